@@ -8,7 +8,7 @@ use tepui_proto::tepui::agent_link::call;
 use tepui_proto::v1;
 
 use crate::checkpoint::{Drain, Kind, Record, Resources, State};
-use crate::executors::Executor;
+use crate::executors::{Executor, UnsentMessages};
 use crate::history::History;
 use crate::ids::Ids;
 use crate::kills::Leaving;
@@ -58,6 +58,7 @@ pub struct Agent {
     pub(crate) operations: Operations,
     /// Ends of executors that no master could be told of yet.
     pub(crate) unsent_ends: VecDeque<call::ExecutorExited>,
+    pub(crate) unsent_messages: UnsentMessages,
     pub(crate) timers: Timers,
     pub(crate) ids: Ids,
     /// The processes of the checkpoint's tasks are known.
@@ -179,6 +180,7 @@ impl Agent {
             masters: recovered.masters,
             operations: Operations::default(),
             unsent_ends: VecDeque::new(),
+            unsent_messages: UnsentMessages::default(),
             timers: Timers::default(),
             ids,
             leaving: None,

@@ -214,6 +214,8 @@ impl Agent {
         self.expect_next_event(turn);
         turn.note(Note::Registered { agent_id, epoch: self.epoch });
         self.follow_masters(turn, registered.masters);
+        // Before updates and ends: a scheduler may not listen to an executor after those.
+        self.send_unsent_messages(turn);
         let waiting = self.tasks.iter().filter(|(_, task)| !task.outbox.is_empty() || task.waits_for_master);
         let keys: Vec<_> = waiting.map(|(key, _)| key.clone()).collect();
         for key in keys {

@@ -1,8 +1,7 @@
-//! UPDATE, MESSAGE and KILL between an executor and the agent. Owns what the agent adds to an executor's status, and that an
+//! UPDATE and KILL between an executor and the agent. Owns what the agent adds to an executor's status, and that an
 //! update is acknowledged to the executor only when it is durable.
 
 use bytes::Bytes;
-use tepui_proto::tepui::agent_link::{Call, call as link_call, event as link_event};
 use tepui_proto::v1;
 use v1::executor::{Event, event};
 use v1::task_status::{Reason, Source};
@@ -10,7 +9,6 @@ use v1::task_status::{Reason, Source};
 use super::subscribe::new_event;
 use crate::agent::{Agent, Awaiting, Turn};
 use crate::checkpoint::{Kind, Updated};
-use crate::link::LinkState;
 use crate::status::{News, container};
 use crate::task::Phase;
 use crate::{ExecutorKey, Note, TaskKey};
@@ -107,44 +105,6 @@ impl Agent {
         let acknowledged = event::Acknowledged { task_id: Some(task_id), uuid: Some(uuid) };
         let event = Event { acknowledged: Some(acknowledged), ..new_event(event::Type::Acknowledged) };
         self.send_to_executor(turn, key, event);
-    }
-
-    /// MESSAGE of an executor: best effort.
-    pub(crate) fn on_executor_message(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey, data: Bytes) {
-        if self.link.state != LinkState::Up {
-            turn.note(Note::MessageDropped {
-                framework_id: key.framework_id.clone(),
-                executor_id: key.executor_id.clone(),
-            });
-            return;
-        }
-        let message = link_call::Message {
-            framework_id: Some(key.wire_framework_id()),
-            executor_id: Some(key.wire_executor_id()),
-            data: Some(data),
-        };
-        self.send(turn, Call { message: Some(message), ..self.call(link_call::Type::Message) });
-    }
-
-    /// MESSAGE of a framework: best effort.
-    pub(crate) fn on_framework_message(&mut self, turn: &mut Turn<'_>, message: link_event::Message) {
-        let key = ExecutorKey::from_ids(message.framework_id.as_ref(), message.executor_id.as_ref());
-        let listens = |key: &ExecutorKey| {
-            self.executors
-                .get(key)
-                .is_some_and(|executor| executor.connection.is_some() && executor.ending.is_none())
-        };
-        match key.filter(listens) {
-            Some(key) => {
-                let message = event::Message { data: message.data };
-                let event = Event { message: Some(message), ..new_event(event::Type::Message) };
-                self.send_to_executor(turn, &key, event);
-            }
-            None => turn.note(Note::MessageDropped {
-                framework_id: message.framework_id.and_then(|id| id.value).unwrap_or_default(),
-                executor_id: message.executor_id.and_then(|id| id.value).unwrap_or_default(),
-            }),
-        }
     }
 
     /// A task of an executor is to be killed: by the executor if it has it, otherwise here and now.

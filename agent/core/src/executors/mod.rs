@@ -13,6 +13,7 @@ mod calls;
 mod check;
 mod ends;
 mod launch;
+mod messages;
 mod recovery;
 mod subscribe;
 mod volumes;
@@ -21,6 +22,7 @@ use tepui_proto::v1;
 
 pub use check::check_call;
 pub(crate) use launch::NewTask;
+pub(crate) use messages::UnsentMessages;
 
 use crate::{Allowance, Config, ExecutorKey};
 

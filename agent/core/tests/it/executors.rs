@@ -88,7 +88,7 @@ impl Rig {
     }
 
     /// An executor that runs one task.
-    fn with_executor(&mut self, task: &str, executor: &str) {
+    pub(crate) fn with_executor(&mut self, task: &str, executor: &str) {
         self.run_executor(task, executor, 1);
         self.started(executor);
         self.subscribe(executor, 1, &[]);

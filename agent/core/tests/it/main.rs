@@ -4,6 +4,7 @@
 
 mod attach;
 mod executors;
+mod messages;
 mod news;
 mod probes;
 mod random;

@@ -1,0 +1,97 @@
+//! MESSAGE between executors and their frameworks: at most once, and never written down. Owns those that wait for a registration.
+//!
+//! An executor may be back with its restarted agent before that is back with a master. It cannot know, and the first thing it says then
+//! is often what its scheduler waits for.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use tepui_proto::tepui::agent_link::{Call, call as link_call, event as link_event};
+use tepui_proto::v1::executor::{Event, event};
+
+use super::subscribe::new_event;
+use crate::agent::{Agent, Turn};
+use crate::link::LinkState;
+use crate::{ExecutorKey, Note};
+
+const WAITING_MAX: usize = 256;
+const WAITING_BYTES_MAX: usize = 4 << 20;
+/// What has waited longer is no news any more.
+const WAIT_MS_MAX: u64 = 30_000;
+
+/// Messages of executors that no master could be given yet, oldest first.
+#[derive(Default)]
+pub(crate) struct UnsentMessages(VecDeque<Unsent>);
+
+struct Unsent {
+    executor: ExecutorKey,
+    data: Bytes,
+    since_ms: u64,
+}
+
+impl UnsentMessages {
+    fn keep(&mut self, turn: &mut Turn<'_>, executor: &ExecutorKey, data: Bytes) {
+        self.expire(turn);
+        let bytes: usize = self.0.iter().map(|unsent| unsent.data.len()).sum();
+        if self.0.len() >= WAITING_MAX || bytes + data.len() > WAITING_BYTES_MAX {
+            turn.note(dropped(executor.clone()));
+            return;
+        }
+        self.0.push_back(Unsent { executor: executor.clone(), data, since_ms: turn.now.mono_ms });
+    }
+
+    fn expire(&mut self, turn: &mut Turn<'_>) {
+        let oldest_ms = turn.now.mono_ms.saturating_sub(WAIT_MS_MAX);
+        while let Some(old) = self.0.pop_front_if(|unsent| unsent.since_ms < oldest_ms) {
+            turn.note(dropped(old.executor));
+        }
+    }
+}
+
+fn dropped(key: ExecutorKey) -> Note {
+    Note::MessageDropped { framework_id: key.framework_id, executor_id: key.executor_id }
+}
+
+impl Agent {
+    /// MESSAGE of an executor: best effort.
+    pub(crate) fn on_executor_message(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey, data: Bytes) {
+        if self.link.state != LinkState::Up {
+            self.unsent_messages.keep(turn, key, data);
+            return;
+        }
+        let message = link_call::Message {
+            framework_id: Some(key.wire_framework_id()),
+            executor_id: Some(key.wire_executor_id()),
+            data: Some(data),
+        };
+        self.send(turn, Call { message: Some(message), ..self.call(link_call::Type::Message) });
+    }
+
+    pub(crate) fn send_unsent_messages(&mut self, turn: &mut Turn<'_>) {
+        self.unsent_messages.expire(turn);
+        for Unsent { executor, data, .. } in std::mem::take(&mut self.unsent_messages.0) {
+            self.on_executor_message(turn, &executor, data);
+        }
+    }
+
+    /// MESSAGE of a framework: best effort.
+    pub(crate) fn on_framework_message(&mut self, turn: &mut Turn<'_>, message: link_event::Message) {
+        let key = ExecutorKey::from_ids(message.framework_id.as_ref(), message.executor_id.as_ref());
+        let listens = |key: &ExecutorKey| {
+            self.executors
+                .get(key)
+                .is_some_and(|executor| executor.connection.is_some() && executor.ending.is_none())
+        };
+        match key.filter(listens) {
+            Some(key) => {
+                let message = event::Message { data: message.data };
+                let event = Event { message: Some(message), ..new_event(event::Type::Message) };
+                self.send_to_executor(turn, &key, event);
+            }
+            None => turn.note(Note::MessageDropped {
+                framework_id: message.framework_id.and_then(|id| id.value).unwrap_or_default(),
+                executor_id: message.executor_id.and_then(|id| id.value).unwrap_or_default(),
+            }),
+        }
+    }
+}
