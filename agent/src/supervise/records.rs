@@ -8,6 +8,7 @@ use std::path::Path;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 
 use super::confinement::Confinement;
 use super::streams::Streams;
@@ -132,10 +133,13 @@ pub(crate) enum ExitRecord {
     Unseen { message: String },
 }
 
-#[derive(Serialize)]
-struct Versioned<'a, T> {
+#[derive(Serialize, Deserialize)]
+struct Sealed<'a> {
     format: u32,
-    body: &'a T,
+    /// Of the body as it is written. Earlier builds write none and pass over it.
+    crc32c: Option<u32>,
+    #[serde(borrow)]
+    body: &'a RawValue,
 }
 
 /// Read before the rest, which may be anything in another format.
@@ -144,13 +148,13 @@ struct FormatOnly {
     format: u32,
 }
 
-#[derive(Deserialize)]
-struct BodyOnly<T> {
-    body: T,
+fn encode<T: Serialize>(body: &T) -> io::Result<Vec<u8>> {
+    let body = serde_json::value::to_raw_value(body)?;
+    Ok(serde_json::to_vec(&Sealed { format: FORMAT, crc32c: Some(checksum(&body)), body: &body })?)
 }
 
-fn encode<T: Serialize>(body: &T) -> io::Result<Vec<u8>> {
-    Ok(serde_json::to_vec(&Versioned { format: FORMAT, body })?)
+fn checksum(body: &RawValue) -> u32 {
+    crc32c::crc32c(body.get().as_bytes())
 }
 
 fn write<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
@@ -169,8 +173,11 @@ fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
         let file = path.display();
         return Err(invalid(format!("{file} is of format {format}, this build reads format {FORMAT}")));
     }
-    let BodyOnly { body } = serde_json::from_slice(&bytes).map_err(|error| invalid(error.to_string()))?;
-    Ok(Some(body))
+    let sealed: Sealed = serde_json::from_slice(&bytes).map_err(|error| invalid(error.to_string()))?;
+    if sealed.crc32c.is_some_and(|written| written != checksum(sealed.body)) {
+        return Err(invalid(format!("{} is damaged: its checksum is wrong", path.display())));
+    }
+    serde_json::from_str(sealed.body.get()).map(Some).map_err(|error| invalid(error.to_string()))
 }
 
 pub(crate) fn write_spec(folder: &Path, spec: &Spec) -> io::Result<()> {
@@ -296,6 +303,16 @@ mod tests {
         assert!(read_exit(folder).unwrap_err().to_string().contains("format 5"));
         fs::write(folder.join(EXIT), "garbage").unwrap();
         assert!(read_exit(folder).is_err());
+    }
+
+    #[test]
+    fn a_failure_does_not_become_a_success_by_one_bit() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join(EXIT);
+        write_exit(folder.path(), &ExitRecord::Ended { status: 1, kill_asked: false, excess: None }).unwrap();
+        fs::write(&path, fs::read_to_string(&path).unwrap().replace(r#""status":1"#, r#""status":0"#))
+            .unwrap();
+        assert!(read_exit(folder.path()).unwrap_err().to_string().contains("checksum"));
     }
 
     /// As the first build wrote them. A supervising process outlives its agent and may be of an earlier build, or of a later one.
