@@ -27,6 +27,8 @@ pub enum Mutant {
     SkipInstall,
     /// After a start, the place of the snapshot in the log is forgotten, so that it is installed a second time.
     ForgetPlace,
+    /// A command takes effect in another term than the one it was proposed under.
+    IgnoreTerm,
 }
 
 #[cfg(any(test, feature = "simulation"))]
@@ -41,6 +43,7 @@ impl Mutant {
         (Mutant::RefuseReplaced, "refuse-replaced"),
         (Mutant::SkipInstall, "skip-install"),
         (Mutant::ForgetPlace, "forget-place"),
+        (Mutant::IgnoreTerm, "ignore-term"),
     ];
 }
 

@@ -101,7 +101,11 @@ impl Replica {
             self.last_applied = Some(entry.log_id);
             let fate = match entry.payload {
                 EntryPayload::Blank => Fate::NoCommand,
-                EntryPayload::Normal(command) if command.term != entry.log_id.leader_id.term => Fate::Stale,
+                EntryPayload::Normal(command)
+                    if command.term != entry.log_id.leader_id.term && !mutants::on(Mutant::IgnoreTerm) =>
+                {
+                    Fate::Stale
+                }
                 EntryPayload::Normal(command) => {
                     bytes += command.bytes.len();
                     commands.push(Entry { index: entry.log_id.index, command: command.bytes });

@@ -66,6 +66,12 @@ impl RaftStore {
         Ok(RaftStore { node: Arc::new(node) })
     }
 
+    /// For faults that strike behind the proposer.
+    #[cfg(any(test, feature = "simulation"))]
+    pub(crate) fn raft(&self) -> crate::types::Raft {
+        self.node.raft.clone()
+    }
+
     /// Creates the cluster: exactly once, on exactly one replica. Draws and returns the cluster id. Returns before a leader
     /// is elected. If a crash came in between, the same call finishes what was begun.
     ///

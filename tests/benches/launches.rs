@@ -15,9 +15,9 @@ use tepui_proto::wire;
 use tepui_sdk::scheduler::Event;
 use tokio::task::JoinSet;
 
-use super::fleet::TOGETHER;
 use super::{Figure, Settings};
 use crate::harness::{PATIENCE, TestFramework, eventually, lock, slow_timers, task};
+use tepui_fleet::TOGETHER;
 
 const AGENTS: usize = 20;
 /// Tasks of one ACCEPT.

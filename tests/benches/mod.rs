@@ -1,11 +1,9 @@
 //! The figures of `docs/benchmarks.md`: each has an id, a target, and a way to measure it. Prints; judges nothing.
 
 mod allocator;
-mod burial;
 mod commands;
 mod elections;
 mod failover;
-mod fleet;
 mod inputs;
 mod launches;
 mod machine;
@@ -159,9 +157,9 @@ async fn alone(settings: &Settings, measure: fn(&Settings) -> Vec<Figure>) -> an
 }
 
 pub use allocator::peak as allocator_peak;
-pub use fleet::simulated_agents;
 pub use raft::node as raft_node;
 pub use snapshots::node as snapshot_node;
+pub use tepui_fleet::simulated_agents;
 
 #[cfg(test)]
 mod tests {

@@ -30,6 +30,8 @@ pub(super) fn registry(settings: &Settings) -> Vec<Figure> {
     }
     let registry = cluster.registry().clone();
     add("clone".to_owned(), "ns", "", vec![clones(&registry)]);
+    add("read one task by its id".to_owned(), "µs", "", lookups(&registry));
+    add("read all tasks".to_owned(), "ms", "", (0..3).map(|_| scan(&registry)).collect());
     for (what, unit, target, samples) in Lead::new(cluster, size).run() {
         add(what, unit, target, samples);
     }
@@ -46,6 +48,25 @@ fn clones(registry: &Registry) -> f64 {
         std::hint::black_box(registry.clone());
     }
     began.elapsed().as_secs_f64() * 1e9 / CLONES as f64
+}
+
+/// Of tasks that lie far apart, so that none is in a cache for its neighbour's sake.
+fn lookups(registry: &Registry) -> Vec<f64> {
+    let keys: Vec<_> = registry.tasks.keys().step_by(499).collect();
+    let timed = keys.into_iter().map(|key| {
+        let began = Instant::now();
+        std::hint::black_box(registry.tasks.get(key).map(|row| row.read()));
+        began.elapsed().as_secs_f64() * 1e6
+    });
+    timed.collect()
+}
+
+fn scan(registry: &Registry) -> f64 {
+    let began = Instant::now();
+    for row in registry.tasks.values() {
+        std::hint::black_box(row.read());
+    }
+    began.elapsed().as_secs_f64() * 1e3
 }
 
 fn snapshots(registry: &Registry) -> Vec<(&'static str, &'static str, f64)> {

@@ -85,7 +85,7 @@ pub(super) async fn storm(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let mut processes = Vec::new();
     for process in 0..PROCESSES {
         let count = size.agents / PROCESSES;
-        processes.push(agents(settings, &cluster, process, count, &said, &mut tasks)?);
+        processes.push(agents(&cluster, process, count, &said, &mut tasks)?);
     }
     let mut back = [0_u32; PROCESSES];
     wait(&mut heard, "agents", |said| {
@@ -95,6 +95,7 @@ pub(super) async fn storm(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
         back.iter().all(|percent| *percent == 100)
     })
     .await?;
+    let launching = Instant::now();
     for number in 0..FRAMEWORKS {
         let framework = TestFramework::subscribe(cluster.masters(), &format!("storm-{number}")).await?;
         tasks.spawn(launch(framework, size.tasks / FRAMEWORKS, said.clone()));
@@ -105,6 +106,7 @@ pub(super) async fn storm(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
         running == size.tasks
     })
     .await?;
+    let launched = launching.elapsed().as_secs_f64();
     let pids: Vec<i32> = processes.iter().filter_map(Child::id).map(u32::cast_signed).collect();
     let mut figures = Samples::default();
     for number in 0..size.rounds {
@@ -121,6 +123,7 @@ pub(super) async fn storm(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
         figure(&what, "s", "", samples)
     };
     Ok(vec![
+        figure("before the first kill: all tasks launched at once, until all run", "s", "", vec![launched]),
         of("leader kill -9 to the first answer of the next one", "", figures.served),
         of("leader kill -9 to half of the agents back", "", figures.half),
         of("leader kill -9 to all agents back", "<= 2000", figures.agents),
@@ -265,14 +268,13 @@ async fn whole_state(http: &reqwest::Client, master: &str, size: Size) -> anyhow
 
 /// Starts one process of agents and passes on what it says.
 fn agents(
-    settings: &Settings,
     cluster: &LocalCluster,
     process: usize,
     count: usize,
     said: &mpsc::UnboundedSender<Said>,
     tasks: &mut JoinSet<()>,
 ) -> anyhow::Result<Child> {
-    let mut child = Command::new(&settings.executable)
+    let mut child = Command::new(std::env::current_exe()?)
         .arg("simulated-agents")
         .args([(process * count).to_string(), count.to_string()])
         .arg(cluster.secret_file())
@@ -315,6 +317,13 @@ async fn launch(mut framework: TestFramework, total: usize, said: mpsc::Unbounde
         match event {
             Event::Subscribed { again, .. } => {
                 let _ = said.send(Said::Subscribed { again, at: Instant::now() });
+            }
+            Event::Update(status) if status.state().is_terminal() => {
+                let _ = said.send(Said::Ended(format!(
+                    "a task ({}: {})",
+                    status.state().as_str_name(),
+                    status.message()
+                )));
             }
             Event::Update(status) => {
                 let is_running = status.state() == v1::TaskState::TaskRunning;

@@ -46,6 +46,8 @@ pub(crate) struct SimAgent {
     pub(crate) slow_until: Micros,
     /// It will be killed before its next write is on the disk.
     pub(crate) doomed: bool,
+    /// The next order that it hears is of an earlier leadership.
+    pub(crate) meets_old_master: bool,
     /// How far its calendar is off, milliseconds, and its clock ahead.
     pub(crate) calendar_off: i64,
     pub(crate) clock_ahead: Micros,
@@ -68,6 +70,7 @@ impl SimAgent {
             wish: 0,
             slow_until: 0,
             doomed: false,
+            meets_old_master: false,
             calendar_off: 0,
             clock_ahead: 0,
             generation: 0,
@@ -372,7 +375,12 @@ impl World {
             return Ok(());
         }
         match message {
-            ToClient::Agent(event) => {
+            ToClient::Agent(mut event) => {
+                // By itself an agent meets an older master after a newer one in one seed of hundreds.
+                let obeyed = self.agents[agent].disk.epoch;
+                if obeyed > 1 && std::mem::take(&mut self.agents[agent].meets_old_master) && self.faulty {
+                    event.epoch = Some(obeyed - 1);
+                }
                 let stale = self.checks.epoch_at_agent(agent, life, &event)?;
                 self.agent_handle(agent, Input::MasterEvent(event))?;
                 if stale {

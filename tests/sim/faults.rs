@@ -8,7 +8,7 @@ use super::world::World;
 /// A fault, how often it is among 100, and its name in the count.
 type Fault = (u64, &'static str, fn(&mut World) -> bool);
 
-const FAULTS: [Fault; 31] = [
+const FAULTS: [Fault; 32] = [
     (6, "leader killed", |world| world.leader().is_some_and(|node| world.crash(node, false))),
     (5, "leader loses power", |world| world.leader().is_some_and(|node| world.crash(node, true))),
     (5, "leader loses power while it writes", World::doom_leader),
@@ -48,7 +48,11 @@ const FAULTS: [Fault; 31] = [
     (4, "driver paused", World::pause_driver),
     (4, "stream broken", World::break_some_stream),
     (4, "executor killed", World::kill_some_executor),
-    (4, "nothing", |_world| true),
+    (2, "agent meets an old master", |world| {
+        let agent = world.chance.index(world.agents.len());
+        !std::mem::replace(&mut world.agents[agent].meets_old_master, true)
+    }),
+    (2, "nothing", |_world| true),
 ];
 
 impl World {

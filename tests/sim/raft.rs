@@ -46,8 +46,11 @@ fn attempt(seed: u64, settings: &Settings) -> Result<Report, Violation> {
     })
 }
 
-/// The first violation that a bug leads to within so many seeds.
+/// The first violation that a bug leads to in its scene, or within so many seeds.
 pub fn hunt(mutant: Mutant, seeds: u64, threads: usize) -> Option<Violation> {
+    if let Some(found) = simulation::staged(mutant) {
+        return Some(found);
+    }
     let settings = Settings { mutant: Some(mutant), ..Settings::default() };
     let threads_u64 = u64::try_from(threads.max(1)).unwrap_or(1);
     let mut first = 1;

@@ -12,7 +12,7 @@ const FIXED_SEEDS: u64 = 200;
 const BUDGET: Duration = Duration::from_secs(240);
 
 /// What a campaign is for must have happened in it.
-const MUST_HAPPEN: [&str; 26] = [
+const MUST_HAPPEN: [&str; 27] = [
     "leader killed",
     "leader loses power",
     "follower killed",
@@ -36,6 +36,7 @@ const MUST_HAPPEN: [&str; 26] = [
     "host of an agent lost",
     "launch told twice",
     "agent slow",
+    "order of an old master",
     "framework killed",
     "call of an old instance",
     "proposal of an earlier leadership",

@@ -22,6 +22,7 @@ mod machine;
 mod network;
 mod orders;
 mod replica;
+mod scenes;
 #[cfg(test)]
 mod tests;
 mod trace;
@@ -29,6 +30,7 @@ mod world;
 
 pub use self::checks::Violation;
 pub(crate) use self::context::{chance, is_simulated, mutant};
+pub use self::scenes::staged;
 use self::world::World;
 pub use crate::mutants::Mutant;
 

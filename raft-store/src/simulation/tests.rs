@@ -1,8 +1,6 @@
 //! The simulation itself: seeds pass, equal seeds are equal runs, and bugs that are brought back are noticed.
 
-use super::agenda::Fault;
-use super::world::World;
-use super::{Mutant, Settings, context, run};
+use super::{Mutant, Settings, run, scenes, staged};
 
 /// One seed with `TEPUI_RAFT_SEED=17`, many with `TEPUI_RAFT_SEEDS=100`.
 fn seeds() -> std::ops::Range<u64> {
@@ -44,53 +42,24 @@ fn a_bug_that_is_brought_back_is_noticed() {
     assert!(Mutant::ALL.iter().any(|(mutant, _)| *mutant == Mutant::TellBeforeSync));
 }
 
-/// So long a leader is not heard, in milliseconds: others elect within that, and it does not give up by itself yet.
-const MUTE_MS: u64 = 900;
-
-fn go_on(world: &mut World, ms: u64) -> Result<(), String> {
-    (0..ms).try_for_each(|_| world.step())
+/// Without the bug the scene ends well; with it, some seed breaks this law.
+fn assert_noticed(mutant: Mutant, law: &str) {
+    assert_eq!(scenes::play(scenes::of(mutant).unwrap(), 4, None), Ok(()));
+    let what = staged(mutant).unwrap().what;
+    assert!(what.contains(law), "{what}");
 }
 
-/// Lets something happen to the leader of three replicas that have been at work for a second.
-fn strike(
-    seed: u64,
-    mutant: Option<Mutant>,
-    blow: impl FnOnce(&mut World, u64) -> Result<(), String>,
-) -> Result<(), String> {
-    let _context = context::enter(seed, mutant);
-    let mut world = World::new(seed, Settings { replicas: Some(3), ..Settings::default() });
-    world.found()?;
-    go_on(&mut world, 1_000)?;
-    let leader = world.leading().keys().next().copied().ok_or("nobody leads")?;
-    blow(&mut world, leader)
-}
-
-/// It hears the others elect and replace what its clients still wait for, and must not tell them that this has no effect. They are told so only
-/// if the first message of the new leader does both: otherwise its lead has ended by then, and with it their wait.
 #[test]
 fn a_replaced_command_that_counts_as_refused_is_noticed() {
-    let told = |seed, mutant| {
-        strike(seed, mutant, |world, leader| {
-            world.begin(Fault::Mute(leader), MUTE_MS);
-            go_on(world, MUTE_MS)
-        })
-    };
-    assert_eq!(told(4, None), Ok(()));
-    let noticed = |seed| {
-        told(seed, Some(Mutant::RefuseReplaced)).is_err_and(|what| what.contains("but was in the log of"))
-    };
-    assert!((4..=60).step_by(4).any(noticed));
+    assert_noticed(Mutant::RefuseReplaced, "but was in the log of");
 }
 
 #[test]
 fn a_snapshot_that_is_installed_twice_is_noticed() {
-    let told = |mutant| {
-        strike(4, mutant, |world, leader| {
-            world.crash(leader, 10);
-            go_on(world, 100)
-        })
-    };
-    assert_eq!(told(None), Ok(()));
-    let what = told(Some(Mutant::ForgetPlace)).unwrap_err();
-    assert!(what.contains("installed the snapshot through"), "{what}");
+    assert_noticed(Mutant::ForgetPlace, "installed the snapshot through");
+}
+
+#[test]
+fn a_command_that_takes_effect_in_another_term_is_noticed() {
+    assert_noticed(Mutant::IgnoreTerm, "which was refused");
 }

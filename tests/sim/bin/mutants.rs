@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Parser;
-use tepui_tests::mutants_run::{all, hunt};
+use tepui_sim::mutants::{all, hunt};
 
 #[derive(Parser)]
 #[command(
@@ -27,10 +27,6 @@ fn main() -> ExitCode {
     for mutant in all().filter(|mutant| mutant.name.contains(&arguments.name)) {
         if arguments.list {
             println!("{:36} {}", mutant.name, mutant.breaks);
-            continue;
-        }
-        if let Some(test) = mutant.test() {
-            println!("{:36} not put back here; noticed by {test}", mutant.name);
             continue;
         }
         let verdict = hunt(mutant);

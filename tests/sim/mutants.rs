@@ -4,7 +4,7 @@
 
 use std::time::Instant;
 
-use crate::sim::{self, Plan, Settings, raft};
+use crate::{Plan, Settings, campaign, raft};
 
 /// Seeds that a bug may take to be noticed.
 const SEEDS: u64 = 150;
@@ -23,16 +23,10 @@ pub struct Mutant {
 enum Within {
     Cores,
     Store(raft::Mutant),
-    /// Noticed by this test, since no seed comes by the moment at which it matters.
-    Test(&'static str),
 }
 
 const fn mutant(name: &'static str, breaks: &'static str) -> Mutant {
     Mutant { name, breaks, within: Within::Cores }
-}
-
-const fn tested(name: &'static str, breaks: &'static str, test: &'static str) -> Mutant {
-    Mutant { name, breaks, within: Within::Test(test) }
 }
 
 /// All bugs of the cores and of the modelled log.
@@ -56,16 +50,7 @@ const CORES: &[Mutant] = &[
     mutant("used-volume-destroyed", "resources in use are converted"),
     mutant("kill-not-remembered", "a kill is forgotten once it is sent"),
     mutant("launch-not-repeated", "a launch that its agent never got is not sent again"),
-    tested(
-        "agent-obeys-old-masters",
-        "orders of an earlier leadership are carried out",
-        "tepui-agent-core: scenarios::orders_of_a_past_epoch_are_refused_even_after_a_restart",
-    ),
-    tested(
-        "ignore-term",
-        "a command takes effect in another term than the one it was proposed under",
-        "tepui-raft-store: state::tests::a_command_of_another_term_has_no_effect_anywhere",
-    ),
+    mutant("agent-obeys-old-masters", "orders of an earlier leadership are carried out"),
     mutant("launch-taken-twice", "a repeated launch is a second one"),
     mutant("started-before-it-is-durable", "a task starts before its agent would remember it"),
     mutant("newest-update-first", "updates of a task overtake each other"),
@@ -82,16 +67,6 @@ pub fn all() -> impl Iterator<Item = Mutant> {
         within: Within::Store(*mutant),
     });
     CORES.iter().copied().chain(store)
-}
-
-impl Mutant {
-    /// The test that notices it; such a bug is not put back here.
-    pub fn test(&self) -> Option<&'static str> {
-        match self.within {
-            Within::Test(test) => Some(test),
-            Within::Cores | Within::Store(_) => None,
-        }
-    }
 }
 
 /// What became of a bug.
@@ -111,7 +86,7 @@ pub fn hunt(mutant: Mutant) -> Verdict {
     let (caught, seeds) = match mutant.within {
         Within::Cores => {
             let plan = Plan { stop_at_failure: true, mutant: Some(mutant.name), ..Plan::exactly(1, SEEDS) };
-            let outcome = sim::campaign(&plan, &Settings::short(), &|_| {});
+            let outcome = campaign(&plan, &Settings::short(), &|_| {});
             (outcome.violations.into_iter().next().map(|one| (one.seed, one.what)), SEEDS)
         }
         Within::Store(bug) => {
@@ -119,7 +94,6 @@ pub fn hunt(mutant: Mutant) -> Verdict {
             let found = raft::hunt(bug, STORE_SEEDS, threads);
             (found.map(|one| (one.seed, one.what)), STORE_SEEDS)
         }
-        Within::Test(_) => (None, 0),
     };
     Verdict { caught, seeds, seconds: begun.elapsed().as_secs_f64() }
 }

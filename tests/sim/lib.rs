@@ -11,6 +11,20 @@
 //!
 //! Owns the models and the checks. Refuses real time, threads, files and sockets.
 
+/// Whether a known bug is switched on; never, and without any cost, in builds without the feature `mutants`.
+#[cfg(feature = "mutants")]
+macro_rules! mutant {
+    ($name:literal) => {
+        ::tepui_mutants::active($name)
+    };
+}
+#[cfg(not(feature = "mutants"))]
+macro_rules! mutant {
+    ($name:literal) => {
+        false
+    };
+}
+
 mod agenda;
 mod agents;
 mod campaign;
@@ -26,6 +40,8 @@ mod keepers;
 mod log;
 mod masters;
 mod members;
+#[cfg(feature = "mutants")]
+pub mod mutants;
 mod network;
 mod operators;
 mod quotas;
