@@ -5,19 +5,25 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::extract::{Request, State as Shared};
 use axum::http::StatusCode;
 use sha2::{Digest, Sha256};
 use tepui_proto::v1;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 use v1::TaskState as State;
 use v1::command_info::Uri;
 use v1::task_status::Reason;
 
-use crate::master::{Master, shell};
+use crate::executor::task;
+use crate::master::{Master, PATIENCE, shell};
 use crate::rig::{Rig, lines, wait_for};
+
+/// Of a source that a test plays by hand.
+pub(crate) const ANSWER: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-length: 6\r\n\r\nhello\n";
 
 /// A server with some files; counts requests. `/slow` never ends.
 struct Files {
@@ -66,12 +72,12 @@ fn archive() -> Vec<u8> {
     packed.stdout
 }
 
-fn with(mut task: v1::TaskInfo, uris: Vec<Uri>) -> v1::TaskInfo {
+pub(crate) fn with(mut task: v1::TaskInfo, uris: Vec<Uri>) -> v1::TaskInfo {
     task.command.as_mut().unwrap().uris = uris;
     task
 }
 
-fn uri(value: String) -> Uri {
+pub(crate) fn uri(value: String) -> Uri {
     Uri { value: Some(value), ..Default::default() }
 }
 
@@ -153,7 +159,7 @@ async fn a_source_that_says_nothing_is_given_up() {
     let files = Files::start(Vec::new()).await;
     let master = Master::start().await;
     let _rig = Rig::start_with(vec![master.address.clone()], |config| {
-        config.timers.fetcher_stall = std::time::Duration::from_millis(200);
+        config.timers.fetcher_stall = Duration::from_millis(200);
     })
     .await;
     master.registration(1).await;
@@ -161,6 +167,34 @@ async fn a_source_that_says_nothing_is_given_up() {
     master.update("t", State::TaskStarting).await;
     let failed = master.update_of("t").await;
     assert_eq!(failed.state(), State::TaskFailed, "{failed:?}");
+}
+
+#[tokio::test]
+async fn the_time_of_an_executor_to_subscribe_begins_when_its_files_are_there() {
+    let source = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let master = Master::start().await;
+    let timeout = Duration::from_millis(300);
+    let rig = Rig::start_with(vec![master.address.clone()], |config| {
+        config.timers.executor_registration_timeout = timeout;
+    })
+    .await;
+    master.registration(1).await;
+    let mut laden = task("laden", "e1", "sleep 1000");
+    let command = laden.executor.as_mut().unwrap().command.as_mut().unwrap();
+    command.uris = vec![uri(format!("http://{}/file", source.local_addr().unwrap()))];
+    master.run(laden, 1).await;
+    let (asking, _) = tokio::time::timeout(PATIENCE, source.accept()).await.unwrap().unwrap();
+    let mut request = BufReader::new(asking).lines();
+    while !request.next_line().await.unwrap().unwrap().is_empty() {}
+    // One that came later, and has no files, shows that the time would be over.
+    master.run(task("bare", "e2", "sleep 1000"), 2).await;
+    assert_eq!(master.update("bare", State::TaskFailed).await.reason(), Reason::ExecutorRegistrationTimeout);
+
+    let answered_at = Instant::now();
+    request.get_mut().write_all(ANSWER).await.unwrap();
+    assert_eq!(master.update("laden", State::TaskFailed).await.reason(), Reason::ExecutorRegistrationTimeout);
+    assert!(answered_at.elapsed() >= timeout);
+    assert_eq!(lines(&rig.sandbox("e1").join("file")).await, "hello\n");
 }
 
 #[tokio::test]

@@ -1,14 +1,15 @@
 //! What containers may use, as whom they run, and that nothing of them is left. Needs root and the host's control groups; says so where
-//! they are missing.
+//! they are missing, and fails there if `TEPUI_CGROUPS_REQUIRED` is set.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use tepui_agent::{Fitness, examine};
+use tepui_agent::{Finding, Fitness, examine};
 use tepui_proto::v1;
 use v1::TaskState as State;
 use v1::r_limit_info::{RLimit, r_limit::Type as RLimitType};
@@ -20,8 +21,10 @@ use crate::trouble::runs;
 
 /// Returns the folder, named as `tepui doctor` names it, below which agents make the groups of one controller, whatever its version.
 pub(crate) fn place_of(limits: &str) -> Option<PathBuf> {
-    let found = examine(&std::env::temp_dir().join("tepui-isolation"));
-    let found = found.into_iter().find(|one| one.what == limits && one.fitness == Fitness::Good)?;
+    // Once: two looks of one process at the same time would remove each other's groups.
+    static HOST: LazyLock<Vec<Finding>> =
+        LazyLock::new(|| examine(&std::env::temp_dir().join("tepui-isolation")));
+    let found = HOST.iter().find(|one| one.what == limits && one.fitness == Fitness::Good)?;
     let (_, own) = found.found.split_once(", ")?;
     Path::new(own).parent().map(Path::to_path_buf)
 }
@@ -30,13 +33,14 @@ pub(crate) fn place_of(limits: &str) -> Option<PathBuf> {
 pub(crate) fn has(limits: &str) -> bool {
     let found = is_root() && place_of(limits).is_some();
     if !found {
+        assert!(std::env::var_os("TEPUI_CGROUPS_REQUIRED").is_none(), "root and {limits} are required");
         skipped(&format!("needs root and {limits}"));
     }
     found
 }
 
 #[expect(clippy::print_stdout, reason = "a test's output")]
-fn skipped(why: &str) {
+pub(crate) fn skipped(why: &str) {
     println!("skipped: {why}");
 }
 
@@ -100,6 +104,50 @@ async fn who_takes_more_memory_than_allowed_ends_as_a_whole_and_alone() {
     master.kill("calm", 0).await;
     master.update("calm", State::TaskKilled).await;
     wait_for("no process", || rig.processes().is_empty().then_some(())).await;
+}
+
+#[tokio::test]
+async fn a_busy_task_has_its_share_and_is_throttled_only_by_a_hard_quota() {
+    if !has("cpu limits") {
+        return;
+    }
+    // A command has a tenth of a processor more than it asks for. The quota is so small that it is reached on a busy host, too.
+    for (hard, cpus, version_1, version_2) in
+        [(false, 1.9, "2048 -1 100000", "79 max 100000"), (true, 0.01, "112 11000 100000", "5 11000 100000")]
+    {
+        let master = Master::start().await;
+        let _rig =
+            Rig::start_with(vec![master.address.clone()], |config| config.isolation.bounds.hard_cpus = hard)
+                .await;
+        master.registration(1).await;
+        master.run(sized(shell("busy", "while :; do :; done"), "cpus", cpus), 1).await;
+        let running = master.update("busy", State::TaskRunning).await;
+        let container = running.container_status.unwrap().container_id.unwrap();
+        let agents = fs::read_dir(place_of("cpu limits").unwrap()).unwrap().flatten();
+        let group =
+            agents.map(|agent| agent.path().join(container.value())).find(|group| group.exists()).unwrap();
+        let read = |file: &str| fs::read_to_string(group.join(file)).unwrap().trim().to_owned();
+        if group.join("cgroup.controllers").exists() {
+            assert_eq!(["cpu.weight", "cpu.max"].map(read).join(" "), version_2);
+        } else {
+            assert_eq!(
+                ["cpu.shares", "cpu.cfs_quota_us", "cpu.cfs_period_us"].map(read).join(" "),
+                version_1
+            );
+        }
+        assert_eq!(read("cgroup.procs").lines().count(), 1, "the loop, without its supervising process");
+        let throttled = || {
+            read("cpu.stat").lines().find_map(|line| line.strip_prefix("nr_throttled ")?.parse::<u64>().ok())
+        };
+        if hard {
+            wait_for("the kernel to hold it back", || throttled().filter(|times| *times > 0)).await;
+        } else {
+            assert_eq!(throttled(), Some(0));
+        }
+        master.kill("busy", 0).await;
+        master.update("busy", State::TaskKilled).await;
+        wait_for("no group", || (!group.exists()).then_some(())).await;
+    }
 }
 
 #[tokio::test]

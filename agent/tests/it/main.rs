@@ -11,6 +11,7 @@ mod executors;
 mod fetching;
 mod grouped;
 mod hostile;
+mod https;
 mod inherited;
 mod isolation;
 mod kills;

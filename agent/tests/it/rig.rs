@@ -184,6 +184,12 @@ fn with_variable(variable: &str) -> Vec<i32> {
     .collect()
 }
 
+/// Has the agent start its supervising and fetching processes from a shell that runs `line` first.
+pub(crate) fn supervise_after(config: &mut Config, line: &str) {
+    let shell = ["/bin/sh", "-c", &format!("{line}; exec \"$@\""), "sh"].map(Into::into);
+    config.supervisor_command.as_mut().unwrap().splice(..0, shell);
+}
+
 /// Waits for a condition.
 pub(crate) async fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + PATIENCE;

@@ -1,0 +1,72 @@
+//! Files from sources that have to prove who they are. Keys are made for each run, by `openssl`; says so where that is missing.
+
+use std::fs::{self, Permissions};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+use std::sync::Arc;
+
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ServerConfig, ServerConnection, StreamOwned};
+use tepui_proto::v1::TaskState as State;
+
+use crate::fetching::{ANSWER, uri, with};
+use crate::isolation::skipped;
+use crate::master::{Master, shell};
+use crate::rig::{Rig, lines, supervise_after};
+
+/// Returns a key, and a certificate for this address that is signed with it, as PEM.
+fn identity(name: &str, ip: &str) -> Option<Vec<u8>> {
+    let words = format!(
+        "req -x509 -newkey ed25519 -nodes -keyout - -subj /CN={name} \
+         -addext subjectAltName=IP:{ip} -addext basicConstraints=CA:FALSE"
+    );
+    let made = Command::new("openssl").args(words.split(' ')).output().ok()?;
+    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+    Some(made.stdout)
+}
+
+/// Returns the address of a file that is served once.
+fn serve(identity: &[u8]) -> String {
+    let chain = vec![CertificateDer::from_pem_slice(identity).unwrap()];
+    let key = PrivateKeyDer::from_pem_slice(identity).unwrap();
+    let config = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap();
+    let connection = ServerConnection::new(Arc::new(config)).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = format!("https://{}/file", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        let mut stream = StreamOwned::new(connection, listener.accept().unwrap().0);
+        if BufReader::new(&mut stream).lines().map_while(Result::ok).any(|line| line.is_empty()) {
+            stream.write_all(ANSWER).and_then(|()| stream.flush()).unwrap();
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn files_come_only_from_sources_that_the_host_trusts() {
+    let all = [("good", "127.0.0.1"), ("unknown", "127.0.0.1"), ("other", "192.0.2.1")];
+    let [Some(good), Some(unknown), Some(other)] = all.map(|(name, ip)| identity(name, ip)) else {
+        return skipped("needs openssl");
+    };
+    let trusted = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&trusted, [&good[..], &other].concat()).unwrap();
+    // The task's user fetches.
+    fs::set_permissions(&trusted, Permissions::from_mode(0o644)).unwrap();
+    let line = format!("export SSL_CERT_FILE={} NO_PROXY=127.0.0.1", trusted.path().display());
+    let master = Master::start().await;
+    let rig = Rig::start_with(vec![master.address.clone()], |config| supervise_after(config, &line)).await;
+    master.registration(1).await;
+    master.run(with(shell("good", "cat file"), vec![uri(serve(&good))]), 1).await;
+    master.update("good", State::TaskFinished).await;
+    assert_eq!(lines(&rig.sandbox("good").join("stdout")).await, "hello\n");
+
+    for (launch_seq, identity, words) in [(2, unknown, "UnknownIssuer"), (3, other, "not valid for name")] {
+        let id = format!("t{launch_seq}");
+        master.run(with(shell(&id, "true"), vec![uri(serve(&identity))]), launch_seq).await;
+        let failed = master.update(&id, State::TaskFailed).await;
+        assert!(failed.message().contains(words), "{failed:?}");
+    }
+}
