@@ -2,6 +2,7 @@
 //! keys are for this process all the same.
 
 use std::io::{self, IsTerminal, Read};
+use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
 
@@ -13,6 +14,9 @@ use tepui_proto::v1::agent::process_io::{self, control, data};
 use tepui_sdk::v1;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
+
+use crate::commands::signals::interrupted;
+use crate::exit::INTERRUPTED;
 
 const PIECE_BYTES: usize = 8 << 10;
 /// Pieces of input that wait for the container.
@@ -40,6 +44,20 @@ impl Raw {
 impl Drop for Raw {
     fn drop(&mut self) {
         let _gone = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
+    }
+}
+
+/// Runs a command that may hold a [`Raw`]. A signal drops it; left to itself it would end the process with the terminal still raw.
+///
+/// # Errors
+/// Those of the command.
+pub(crate) async fn guarded(
+    command: impl Future<Output = anyhow::Result<ExitCode>>,
+) -> anyhow::Result<ExitCode> {
+    tokio::select! {
+        biased;
+        () = interrupted(), if is_here() => Ok(ExitCode::from(INTERRUPTED)),
+        ended = command => ended,
     }
 }
 

@@ -5,7 +5,7 @@ mod framework;
 mod stream;
 
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -153,6 +153,17 @@ where
         anyhow::ensure!(Instant::now() < deadline, "no {what} after {patience:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+}
+
+/// Waits until a file holds this text; returns all of it.
+///
+/// # Errors
+/// When it does not after [`PATIENCE`].
+pub async fn written(path: &Path, text: &str) -> anyhow::Result<String> {
+    let read = || std::fs::read_to_string(path).ok();
+    let what = format!("{text:?} in {}", path.display());
+    let found = eventually(&what, || async { read().filter(|all| all.contains(text)) }).await;
+    found.with_context(|| format!("the file holds {:?}", read()))
 }
 
 /// Memory of a process, its share of what it has in common with others included (PSS), MB.

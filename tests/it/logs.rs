@@ -1,14 +1,15 @@
 //! What tasks write, as people read it: through any master, beside each other, and what is beside a task.
 
+use std::fs::{self, File};
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
 
 use anyhow::Context;
-use tepui_sdk::v1;
 use tepui_sdk::v1::TaskState::{TaskFinished, TaskRunning};
 use tepui_tests::harness::{self, TestFramework, task};
 
 use crate::TEPUI;
+use crate::terminals::at_terminal;
 
 /// Runs one command of ours to its end.
 fn tepui(masters: &[String], words: &[&str]) -> anyhow::Result<Output> {
@@ -60,9 +61,12 @@ async fn what_tasks_write_is_read_through_the_masters() -> anyhow::Result<()> {
     let id = id["tasks"][0]["framework_id"]["value"].as_str().context("a framework")?.to_owned();
     let merged = tepui(&masters, &["logs", "--framework", &id])?;
     assert_eq!(out(&merged), "one | first\ntwo | begun\n");
-    std::fs::write(&go, "")?;
+    fs::write(&go, "")?;
     framework.wait_state("two", TaskFinished).await?;
-    assert_eq!(out(&followed.await??), "begun\nthe end");
+    let followed = followed.await??;
+    assert_eq!(out(&followed), "begun\nthe end");
+    let end = String::from_utf8_lossy(&followed.stderr);
+    assert_eq!(end, "two ended as TASK_FINISHED: command exited with status 0\n");
     // It hears what is written while it listens, if it came in time for anything.
     let attached = attached.await??;
     assert!("the end".ends_with(&out(&attached)), "{attached:?}");
@@ -83,13 +87,47 @@ async fn what_is_typed_reaches_the_terminal_of_a_task() -> anyhow::Result<()> {
     assert_eq!(ran.status.code(), Some(4), "{ran:?}");
 
     let mut framework = TestFramework::subscribe(masters.clone(), "screens").await?;
-    let (kind, tty_info) = (Some(v1::container_info::Type::Mesos as i32), Some(v1::TtyInfo::default()));
-    let container = Some(v1::ContainerInfo { r#type: kind, tty_info, ..v1::ContainerInfo::default() });
-    framework.launch(vec![v1::TaskInfo { container, ..task("screen", line) }]).await?;
+    framework.launch(vec![at_terminal("screen", line)]).await?;
     framework.wait_state("screen", TaskRunning).await?;
     let attached =
         tokio::task::spawn_blocking(move || tepui_with(&masters, &["attach", "screen"], "again\n"));
     let attached = attached.await??;
     assert!(out(&attached).contains("heard again\r\n"), "{attached:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_tasks_of_a_framework_are_followed_to_their_ends() -> anyhow::Result<()> {
+    let test = harness::start(harness::options(TEPUI, 1, 2)).await?;
+    let masters = test.cluster.masters();
+    let mut framework = TestFramework::subscribe(masters.clone(), "writers").await?;
+    let [go, lines, ends] = ["go", "lines", "ends"].map(|name| test.cluster.dir().join(name));
+    let line =
+        format!("printf 'one\\ntw'; until [ -e {} ]; do sleep 0.05; done; printf o; exit 3", go.display());
+    framework.launch(vec![task("early", &line)]).await?;
+    framework.wait_state("early", TaskRunning).await?;
+    let mut following = tokio::process::Command::new(TEPUI)
+        .args(["logs", "-f", "--framework", framework.id.value()])
+        .env("TEPUI_MASTERS", masters.join(","))
+        .stdout(File::create(&lines)?)
+        .stderr(File::create(&ends)?)
+        .kill_on_drop(true)
+        .spawn()?;
+    harness::written(&lines, "early | one\n").await?;
+    framework.launch(vec![task("late", "echo three; exec sleep 1000")]).await?;
+    framework.wait_state("late", TaskRunning).await?;
+    harness::written(&lines, "late | three\n").await?;
+    fs::write(&go, "")?;
+    let failed = "early ended as TASK_FAILED: command exited with status 3\n";
+    harness::written(&ends, failed).await?;
+    let all = "early | one\nlate | three\nearly | two\n";
+    assert_eq!(fs::read_to_string(&lines)?, all, "whole lines, and the last one before the end is told");
+
+    framework.handle.teardown().await?;
+    assert!(tokio::time::timeout(harness::PATIENCE, following.wait()).await??.success());
+    assert_eq!(fs::read_to_string(&lines)?, all);
+    let ends = fs::read_to_string(&ends)?;
+    assert!(ends.starts_with(&format!("{failed}late ended as TASK_KILLED")), "{ends}");
+    assert_eq!(ends.lines().count(), 2, "{ends}");
     Ok(())
 }

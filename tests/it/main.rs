@@ -26,6 +26,7 @@ mod replaced;
 mod rolling;
 mod savepoints;
 mod stream;
+mod terminals;
 mod together;
 
 /// The binary under test.

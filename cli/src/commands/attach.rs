@@ -37,6 +37,10 @@ pub struct AttachArgs {
 /// # Errors
 /// No leading master answers, the task does not run, or its agent refuses.
 pub async fn run(args: AttachArgs) -> anyhow::Result<ExitCode> {
+    terminal::guarded(Box::pin(attach(args))).await
+}
+
+async fn attach(args: AttachArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let container = Container::find(&client, &args.task, args.framework.as_deref()).await?;
     let attach = call::AttachContainerOutput { container_id: Some(container.id.clone()) };

@@ -40,6 +40,10 @@ pub struct ExecArgs {
 /// # Errors
 /// No leading master answers, the task does not run, or its agent refuses.
 pub async fn run(args: ExecArgs) -> anyhow::Result<ExitCode> {
+    terminal::guarded(Box::pin(exec(args))).await
+}
+
+async fn exec(args: ExecArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let container = Container::find(&client, &args.task, args.framework.as_deref()).await?;
     let at_terminal = !args.no_tty && terminal::is_here();

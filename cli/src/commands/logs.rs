@@ -10,6 +10,7 @@ use tepui_sdk::v1;
 
 use super::merged_logs;
 use crate::args::ClientArgs;
+use crate::output::note;
 use crate::sandbox::{Place, SandboxFile};
 
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
@@ -27,7 +28,7 @@ pub struct LogsArgs {
     /// A task's id, or a driver's name. Without one, all tasks of --framework.
     #[arg(required_unless_present = "framework")]
     task: Option<String>,
-    /// Go on until the task has ended, or the framework.
+    /// Go on until the task has ended, or the framework. How each task ended is said on standard error.
     #[arg(long, short)]
     follow: bool,
     /// Standard error instead of standard output.
@@ -70,21 +71,36 @@ pub async fn run(args: LogsArgs) -> anyhow::Result<ExitCode> {
         file.skip_to_last(bytes).await.context("read the sandbox")?;
     }
     let mut looks = 0;
-    let mut has_ended = !args.follow;
+    let mut end = ending(&task);
     loop {
         // What was written before the task ended is read after that is known.
-        let was_over = has_ended;
         copy(&mut file).await?;
-        if was_over {
+        if !args.follow {
+            return Ok(ExitCode::SUCCESS);
+        }
+        if let Some(end) = &end {
+            note(end);
             return Ok(ExitCode::SUCCESS);
         }
         tokio::time::sleep(LOOK_AGAIN).await;
         looks += 1;
         if looks % LOOKS_PER_STATE == 0 {
             let task = find(&client, &task_id, Some(&framework_id)).await;
-            has_ended = task.is_ok_and(|task| task.state().is_terminal());
+            end = task.ok().as_ref().and_then(ending);
         }
     }
+}
+
+/// Returns how a task ended, for people; nothing while it has not.
+pub(super) fn ending(task: &v1::Task) -> Option<String> {
+    let state = Some(task.state()).filter(|state| state.is_terminal())?;
+    let id = task.task_id.as_ref().map_or("", v1::TaskId::value);
+    // Masters know the state before its update if the framework has not acknowledged an earlier one.
+    let status = task.statuses.iter().rfind(|status| status.state() == state);
+    Some(match status.map_or("", v1::TaskStatus::message) {
+        "" => format!("{id} ended as {}", state.as_str_name()),
+        message => format!("{id} ended as {}: {message}", state.as_str_name()),
+    })
 }
 
 async fn copy(file: &mut SandboxFile) -> anyhow::Result<()> {

@@ -8,7 +8,8 @@ use futures::StreamExt;
 use tepui_sdk::operator::Client;
 use tepui_sdk::v1;
 
-use crate::output::put;
+use super::logs::ending;
+use crate::output::{note, put};
 use crate::sandbox::{Place, SandboxFile};
 
 const LOOK_AGAIN: Duration = Duration::from_millis(300);
@@ -21,9 +22,10 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 struct Told {
     file: SandboxFile,
     line: Vec<u8>,
+    has_ended: bool,
 }
 
-/// Prints what the tasks of a framework have written, and if `follow` what they write until the framework is gone.
+/// Prints what the tasks of a framework have written, and if `follow` what they write and how they end until the framework is gone.
 ///
 /// # Errors
 /// When no leading master answers, there is no such framework, or nobody reads the output.
@@ -34,14 +36,22 @@ pub(super) async fn run(client: &Client, framework: &str, name: &str, follow: bo
         let lives = is_live(client, framework).await?;
         let tasks = client.get_tasks().await.context("get the tasks")?;
         let tasks = tasks.tasks.iter().chain(&tasks.unreachable_tasks).chain(&tasks.completed_tasks);
-        for place in tasks.map(Place::of).filter(|place| place.framework_id == framework) {
+        let tasks = tasks.map(|task| (Place::of(task), task));
+        let mut ends = BTreeMap::new();
+        for (place, task) in tasks.filter(|(place, _)| place.framework_id == framework) {
             let file = || SandboxFile::new(client.caller(), &place, name);
-            all.entry(place.task_id.clone()).or_insert_with(|| Told { file: file(), line: Vec::new() });
+            let told = || Told { file: file(), line: Vec::new(), has_ended: false };
+            all.entry(place.task_id.clone()).or_insert_with(told);
+            // Of an id that was used again, the task that runs comes first.
+            ends.entry(place.task_id).or_insert_with(|| ending(task));
         }
         let reads = all.iter_mut().map(|(task_id, told)| told.copy(task_id));
         let results: Vec<anyhow::Result<()>> =
             futures::stream::iter(reads).buffer_unordered(if follow { AT_ONCE } else { 1 }).collect().await;
         results.into_iter().collect::<anyhow::Result<()>>()?;
+        for (task_id, told) in all.iter_mut().filter(|_| follow) {
+            told.conclude(task_id, ends.remove(task_id).flatten())?;
+        }
         if !follow || !lives {
             // The last line may have no end.
             return all.iter_mut().try_for_each(|(task_id, told)| told.tell(task_id, true));
@@ -71,6 +81,16 @@ impl Told {
             self.line.extend_from_slice(&data);
             self.tell(task_id, false)?;
         }
+    }
+
+    /// Says once how the task ended, behind its last words.
+    fn conclude(&mut self, task_id: &str, end: Option<String>) -> anyhow::Result<()> {
+        let is_known = std::mem::replace(&mut self.has_ended, end.is_some());
+        if let Some(end) = end.filter(|_| !is_known) {
+            self.tell(task_id, true)?;
+            note(&end);
+        }
+        Ok(())
     }
 
     /// Prints whole lines, or all there is.

@@ -1,0 +1,132 @@
+//! `tepui exec` and `tepui attach` as somebody at a terminal meets them: every key and every change of size goes to the container, and the
+//! terminal is left as it was found.
+
+use std::fs::File;
+use std::future::ready;
+use std::io::{Read, Write};
+
+use anyhow::Context;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use rustix::fs::{OFlags, fcntl_setfl};
+use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
+use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
+use tepui_sdk::v1;
+use tepui_sdk::v1::TaskState::TaskRunning;
+use tepui_tests::harness::{self, PATIENCE, TestFramework, eventually, task};
+use tokio::process::{Child, Command};
+
+use crate::TEPUI;
+
+/// The other side of [`Seat::converse`]; Ctrl-C ends it afterwards.
+const PARTNER: &str = r#"read word; echo "$word at $(stty size)"
+until [ "$(stty size)" = "50 132" ]; do sleep 0.05; done
+trap 'exit 7' INT; echo resized; while :; do sleep 0.05; done"#;
+
+/// A task with a terminal of its own.
+pub(crate) fn at_terminal(id: &str, line: &str) -> v1::TaskInfo {
+    let (kind, tty_info) = (Some(v1::container_info::Type::Mesos as i32), Some(v1::TtyInfo::default()));
+    let container = Some(v1::ContainerInfo { r#type: kind, tty_info, ..v1::ContainerInfo::default() });
+    v1::TaskInfo { container, ..task(id, line) }
+}
+
+/// A pseudo-terminal with one command of ours at it.
+struct Seat {
+    /// Keyboard and screen.
+    ours: File,
+    theirs: File,
+    modes_before: String,
+    command: Child,
+}
+
+impl Seat {
+    /// Starts the command, and waits until it has made the terminal raw.
+    async fn take(masters: &[String], words: &[&str]) -> anyhow::Result<Self> {
+        let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+        let ours = File::from(openpt(flags)?);
+        unlockpt(&ours)?;
+        fcntl_setfl(&ours, OFlags::NONBLOCK)?;
+        resize(&ours, 31, 97)?;
+        let theirs = File::from(ioctl_tiocgptpeer(&ours, flags)?);
+        let modes_before = modes(&theirs)?;
+        // Only of its controlling terminal does a process get signals.
+        let command = Command::new("setsid")
+            .args(["--ctty", TEPUI])
+            .args(words)
+            .env("TEPUI_MASTERS", masters.join(","))
+            .stdin(theirs.try_clone()?)
+            .stdout(theirs.try_clone()?)
+            .stderr(theirs.try_clone()?)
+            .kill_on_drop(true)
+            .spawn()?;
+        let cooked = LocalModes::ICANON | LocalModes::ECHO | LocalModes::ISIG;
+        let raw = || ready(tcgetattr(&theirs).ok().filter(|now| !now.local_modes.intersects(cooked)));
+        eventually("raw terminal", raw).await?;
+        Ok(Self { ours, theirs, modes_before, command })
+    }
+
+    async fn converse(&mut self) -> anyhow::Result<()> {
+        self.ours.write_all(b"hello\r")?;
+        assert_eq!(self.see("97\r\n").await?, "hello\r\nhello at 31 97\r\n", "only one terminal echoes");
+        resize(&self.ours, 50, 132)?;
+        self.see("resized\r\n").await.map(drop)
+    }
+
+    /// Returns what comes on the screen until this text is there.
+    async fn see(&mut self, text: &str) -> anyhow::Result<String> {
+        let mut screen = String::new();
+        let seen = eventually(text, || {
+            let _nothing_more = self.ours.read_to_string(&mut screen);
+            ready(screen.contains(text).then_some(()))
+        });
+        seen.await.with_context(|| format!("the screen shows {screen:?}"))?;
+        Ok(screen)
+    }
+
+    /// Returns the exit code of the command, which has to have restored the terminal.
+    async fn leave(mut self) -> anyhow::Result<Option<i32>> {
+        let status = tokio::time::timeout(PATIENCE, self.command.wait()).await??;
+        assert_eq!(modes(&self.theirs)?, self.modes_before, "after {status}");
+        Ok(status.code())
+    }
+}
+
+fn modes(terminal: &File) -> anyhow::Result<String> {
+    Ok(format!("{:?}", tcgetattr(terminal)?))
+}
+
+fn resize(terminal: &File, ws_row: u16, ws_col: u16) -> anyhow::Result<()> {
+    Ok(tcsetwinsize(terminal, Winsize { ws_row, ws_col, ws_xpixel: 0, ws_ypixel: 0 })?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_and_sizes_are_passed_on_and_the_terminal_is_restored() -> anyhow::Result<()> {
+    let mut test = harness::start(harness::options(TEPUI, 1, 1)).await?;
+    let masters = test.cluster.masters();
+    let mut framework = TestFramework::subscribe(masters.clone(), "screens").await?;
+    framework.launch(vec![at_terminal("partner", PARTNER), at_terminal("idle", "cat")]).await?;
+    framework.wait_state("partner", TaskRunning).await?;
+    framework.wait_state("idle", TaskRunning).await?;
+
+    let mut seat = Seat::take(&masters, &["attach", "partner"]).await?;
+    seat.converse().await?;
+    seat.ours.write_all(b"\x10\x11")?;
+    seat.see("left; the task goes on\r\n").await?;
+    assert_eq!(seat.leave().await?, Some(0));
+
+    let mut seat = Seat::take(&masters, &["exec", "partner", "--", "sh", "-c", PARTNER]).await?;
+    seat.converse().await?;
+    seat.ours.write_all(b"\x03")?;
+    assert_eq!(seat.leave().await?, Some(7), "Ctrl-C is for the container");
+
+    for command in ["exec", "attach"] {
+        let seat = Seat::take(&masters, &[command, "idle"]).await?;
+        kill(Pid::from_raw(seat.command.id().context("it runs")?.cast_signed()), Signal::SIGTERM)?;
+        assert_eq!(seat.leave().await?, Some(130), "{command}");
+    }
+
+    let seat = Seat::take(&masters, &["exec", "idle"]).await?;
+    test.cluster.kill_agent(0);
+    assert_eq!(seat.leave().await?, Some(1));
+    Ok(())
+}
