@@ -62,6 +62,7 @@ impl Container {
     /// This process can talk to nobody.
     pub(crate) fn at(agent: String, id: v1::ContainerId, has_terminal: bool) -> anyhow::Result<Self> {
         let client = reqwest::Client::builder()
+            .tls_certs_only([])
             .no_proxy()
             .http1_only()
             .tcp_nodelay(true)

@@ -89,6 +89,7 @@ impl Follower {
     async fn listen(&mut self, master: &str) -> anyhow::Result<()> {
         tepui_sdk::transport::install_crypto();
         let client = reqwest::Client::builder()
+            .tls_certs_only([])
             .no_proxy()
             .connect_timeout(Duration::from_secs(2))
             .build()

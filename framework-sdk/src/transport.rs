@@ -170,6 +170,8 @@ impl Transport {
     pub fn new() -> Result<Self, SetupError> {
         install_crypto();
         let client = reqwest::Client::builder()
+            // It speaks no TLS, and could otherwise not be made on a host without certificates.
+            .tls_certs_only([])
             .no_proxy()
             .redirect(reqwest::redirect::Policy::none())
             .retry(reqwest::retry::never())

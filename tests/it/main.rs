@@ -16,6 +16,7 @@ mod members;
 mod memory;
 mod page;
 mod pipeline;
+mod pods;
 mod procedures;
 mod programs;
 mod rate_limits;

@@ -48,7 +48,8 @@ impl Container {
     pub(super) fn new(agent: &str, id: v1::ContainerId) -> Result<Self, String> {
         // Fails only if there is one already.
         drop(rustls::crypto::ring::default_provider().install_default());
-        let client = reqwest::Client::builder().no_proxy().connect_timeout(CONNECT_TIMEOUT).build();
+        let client =
+            reqwest::Client::builder().tls_certs_only([]).no_proxy().connect_timeout(CONNECT_TIMEOUT).build();
         let client = client.map_err(|error| format!("set up the HTTP client: {error}"))?;
         Ok(Self { client, url: format!("http://{agent}/api/v1"), id })
     }

@@ -65,6 +65,7 @@ impl MasterLink {
         // Another part of the process may have installed it already.
         drop(rustls::crypto::ring::default_provider().install_default());
         let client = reqwest::Client::builder()
+            .tls_certs_only([])
             .no_proxy()
             // One connection to each master carries everything, and is open before it is needed.
             .http2_prior_knowledge()

@@ -168,8 +168,9 @@ fn download(
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(|error| error.to_string())?.block_on(async {
-        let client =
-            reqwest::Client::builder().connect_timeout(stall).read_timeout(stall).build().map_err(explain)?;
+        let builder = || reqwest::Client::builder().connect_timeout(stall).read_timeout(stall);
+        // A host without certificates trusts nobody, and can still speak plain HTTP.
+        let client = builder().build().or_else(|_| builder().tls_certs_only([]).build()).map_err(explain)?;
         let response = client.get(address).send().await.map_err(explain)?;
         if !response.status().is_success() {
             return Err(format!("the server answered {}", response.status()));

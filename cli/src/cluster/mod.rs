@@ -174,6 +174,7 @@ impl LocalCluster {
         }
         tepui_sdk::transport::install_crypto();
         let client = reqwest::Client::builder()
+            .tls_certs_only([])
             .no_proxy()
             .timeout(Duration::from_secs(2))
             .redirect(reqwest::redirect::Policy::none())

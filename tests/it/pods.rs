@@ -1,0 +1,196 @@
+//! Groups of tasks under the real default executor, `tepui executor`: an agent that dies, graces of kills, health that fails, a bare host.
+
+use std::fs;
+use std::future::ready;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use tepui_scheduler_core::testing::{launch_group, resources};
+use tepui_sdk::scheduler::Event;
+use tepui_sdk::v1;
+use tepui_sdk::v1::TaskState::{TaskFailed, TaskFinished, TaskKilled, TaskRunning, TaskStarting};
+use tepui_tests::harness::{self, TestCluster, TestFramework, eventually, task, written};
+
+use crate::TEPUI;
+
+/// No test lasts as long.
+const HOUR: Duration = Duration::from_secs(3_600);
+
+/// One agent, and a framework whose tasks are steered by files.
+struct Pods {
+    framework: TestFramework,
+    test: TestCluster,
+}
+
+impl Pods {
+    async fn start() -> anyhow::Result<Self> {
+        Self::start_with(&[]).await
+    }
+
+    async fn start_with(environment: &[(String, String)]) -> anyhow::Result<Self> {
+        let mut options = harness::options(TEPUI, 1, 1);
+        options.agent_args.push("--executor-reregistration-timeout=15secs".to_owned());
+        let mut test = harness::prepare(options)?;
+        test.cluster.agent_environment(0).extend_from_slice(environment);
+        test.cluster.start_master(0)?;
+        test.cluster.start_agent(0)?;
+        test.wait_for_agents(1).await?;
+        Ok(Self { framework: TestFramework::subscribe(test.cluster.masters(), "pods").await?, test })
+    }
+
+    fn file(&self, id: &str, kind: &str) -> PathBuf {
+        self.test.cluster.dir().join(format!("{id}.{kind}"))
+    }
+
+    /// A task that runs until it is given its exit code. With a grace, it only notes SIGTERM.
+    fn member(&self, id: &str, grace: Option<Duration>) -> v1::TaskInfo {
+        let [asked, pid, code] =
+            ["asked", "pid", "code"].map(|kind| self.file(id, kind).display().to_string());
+        let trap = grace.map(|_| format!("trap 'echo >> {asked}' TERM;")).unwrap_or_default();
+        let line = format!(
+            "{trap} echo $$ >> {pid}; until [ -s {code} ]; do sleep 0.05; done; read code < {code}; exit $code"
+        );
+        let kill_policy = grace.map(|grace| v1::KillPolicy {
+            grace_period: Some(v1::DurationInfo { nanoseconds: i64::try_from(grace.as_nanos()).ok() }),
+        });
+        v1::TaskInfo { kill_policy, ..task(id, &line) }
+    }
+
+    /// Launches each group under an executor of its own, and waits until all tasks run.
+    async fn launch(&mut self, groups: &[&[v1::TaskInfo]]) -> anyhow::Result<()> {
+        let offer = self.framework.offer().await?;
+        let operations = groups.iter().enumerate().map(|(number, tasks)| {
+            let executor = v1::ExecutorInfo {
+                r#type: Some(v1::executor_info::Type::Default as i32),
+                executor_id: Some(v1::ExecutorId { value: Some(format!("pod{number}")) }),
+                framework_id: Some(self.framework.id.clone()),
+                resources: resources("cpus:0.1;mem:128;disk:16"),
+                ..Default::default()
+            };
+            let place = |task| v1::TaskInfo {
+                agent_id: offer.agent_id.clone(),
+                executor: Some(executor.clone()),
+                ..task
+            };
+            launch_group(tasks.iter().cloned().map(place).collect())
+        });
+        self.framework.handle.accept(offer.id.iter().cloned().collect(), operations.collect(), None).await?;
+        for task in groups.concat() {
+            self.framework.wait_state(task.name(), TaskRunning).await?;
+            written(&self.file(task.name(), "pid"), "\n").await?;
+        }
+        Ok(())
+    }
+
+    /// Whether the process of a task is there; an error if it had more than one.
+    fn runs(&self, id: &str) -> anyhow::Result<bool> {
+        let pid: u32 = fs::read_to_string(self.file(id, "pid"))?.trim().parse()?;
+        Ok(Path::new(&format!("/proc/{pid}")).exists())
+    }
+
+    async fn exit(&self, id: &str, code: u8) -> anyhow::Result<()> {
+        fs::write(self.file(id, "code"), format!("{code}\n"))?;
+        eventually("end of a process", || ready(self.runs(id).is_ok_and(|runs| !runs).then_some(()))).await
+    }
+
+    async fn kill(&self, id: &str, grace_ms: Option<u64>) -> anyhow::Result<()> {
+        Ok(self.framework.handle.kill(v1::TaskId { value: Some(id.to_owned()) }, None, grace_ms).await?)
+    }
+
+    /// Waits for the end of a task, which has to be its only one, and told with these words.
+    async fn ended(&mut self, id: &str, state: v1::TaskState, words: &str) -> anyhow::Result<v1::TaskStatus> {
+        let status = self.framework.wait_state(id, state).await?;
+        assert!(status.message().contains(words), "{status:?}");
+        let own = self.framework.updates().filter(|update| update.task_id == status.task_id);
+        let mut states: Vec<_> = own.map(v1::TaskStatus::state).collect();
+        states.dedup();
+        assert_eq!(states, [TaskStarting, TaskRunning, state], "{id}");
+        assert!(!self.runs(id)?, "{id}");
+        Ok(status)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn groups_outlive_their_agent_and_tell_what_ended_meanwhile() -> anyhow::Result<()> {
+    let mut pods = Pods::start().await?;
+    let [lasting, failing] =
+        [["stays", "finishes"], ["fails", "follows"]].map(|ids| ids.map(|id| pods.member(id, None)));
+    pods.launch(&[&lasting, &failing]).await?;
+    pods.test.cluster.kill_agent(0);
+    pods.exit("finishes", 0).await?;
+    pods.exit("fails", 7).await?;
+    pods.test.cluster.start_agent(0)?;
+    pods.ended("fails", TaskFailed, "status 7").await?;
+    pods.ended("follows", TaskKilled, "SIGTERM").await?;
+    pods.ended("finishes", TaskFinished, "status 0").await?;
+    assert!(pods.runs("stays")?);
+    pods.kill("stays", None).await?;
+    pods.ended("stays", TaskKilled, "SIGTERM").await?;
+    let containers = pods.test.cluster.agent_dir(0).join("meta/containers");
+    let is_empty = || fs::read_dir(&containers).is_ok_and(|all| all.count() == 0);
+    eventually("end of both executors", || ready(is_empty().then_some(()))).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_task_of_a_killed_group_has_its_own_grace() -> anyhow::Result<()> {
+    let mut pods = Pods::start().await?;
+    // Longer than that of a task without a policy.
+    let grace = Duration::from_millis(3_500);
+    let graces = [("deaf", grace), ("tidy", HOUR), ("slow", HOUR)];
+    pods.launch(&[&graces.map(|(id, grace)| pods.member(id, Some(grace)))]).await?;
+    let asked_at = Instant::now();
+    pods.kill("deaf", None).await?;
+    pods.ended("deaf", TaskKilled, "SIGKILL").await?;
+    assert!(asked_at.elapsed() >= grace);
+
+    for id in ["tidy", "slow"] {
+        written(&pods.file(id, "asked"), "\n").await?;
+    }
+    pods.exit("tidy", 0).await?;
+    pods.ended("tidy", TaskKilled, "status 0").await?;
+    assert!(pods.runs("slow")?);
+    pods.kill("slow", Some(0)).await?;
+    pods.ended("slow", TaskKilled, "SIGKILL").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_task_that_falls_ill_is_killed_with_its_group() -> anyhow::Result<()> {
+    let mut pods = Pods::start().await?;
+    let illness = pods.file("ill", "ill");
+    let health_check = Some(v1::HealthCheck {
+        r#type: Some(v1::health_check::Type::Command as i32),
+        command: task("", &format!("test ! -e {}", illness.display())).command,
+        delay_seconds: Some(0.0),
+        interval_seconds: Some(0.1),
+        timeout_seconds: Some(HOUR.as_secs_f64()),
+        grace_period_seconds: Some(0.0),
+        consecutive_failures: Some(2),
+        ..Default::default()
+    });
+    let group = [v1::TaskInfo { health_check, ..pods.member("ill", None) }, pods.member("well", None)];
+    pods.launch(&[&group]).await?;
+    while !pods.framework.updates().any(|status| status.healthy == Some(true)) {
+        pods.framework.wait("good health", |event| matches!(event, Event::Update(_)).then_some(())).await?;
+    }
+    fs::write(&illness, "")?;
+    assert_eq!(pods.ended("ill", TaskKilled, "health check failed").await?.healthy, Some(false));
+    assert_eq!(pods.ended("well", TaskKilled, "SIGTERM").await?.healthy, None);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn agent_executor_fetcher_and_command_line_need_no_certificates() -> anyhow::Result<()> {
+    let none = ["SSL_CERT_FILE", "SSL_CERT_DIR"].map(|name| (name.to_owned(), "/dev/null".to_owned()));
+    let mut pods = Pods::start_with(&none).await?;
+    let master = pods.test.cluster.masters().remove(0);
+    let mut member = pods.member("bare", None);
+    let uri = v1::command_info::Uri { value: Some(format!("http://{master}/version")), ..Default::default() };
+    member.command.get_or_insert_default().uris.push(uri);
+    pods.launch(&[&[member]]).await?;
+    let mut exec = tokio::process::Command::new(TEPUI);
+    exec.args(["exec", "bare", "--", "test", "-s", "tasks/bare/version"]).stdin(Stdio::null());
+    let ran = exec.envs(none).env("TEPUI_MASTERS", master).output().await?;
+    assert!(ran.status.success(), "{ran:?}");
+    Ok(())
+}
