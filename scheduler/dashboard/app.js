@@ -479,7 +479,11 @@ function renderStream(card, register) {
   const recent = Array.isArray(value.stats) ? value.stats.filter((one) => one && typeof one === "object") : [];
   const stats = [...older(register.scope, finite(recent[0]?.batch) ?? Infinity), ...recent];
   const last = stats.at(-1);
-  const [state, tone] = value.finished ? ["finished", "good"] : stateBadge(driver.state);
+  // How long a commit took reaches the register with the next write.
+  const timed = finite(last?.commit_ms) ? last : stats.at(-2);
+  const waiting = registerValue(register.scope, "waiting");
+  const waitsFor = stateName(driver.state) === "running" && waiting?.generation === driver.generation ? waiting?.for : undefined;
+  const [state, tone] = waitsFor ? ["waiting", "warn"] : value.finished ? ["finished", "good"] : stateBadge(driver.state);
   card.querySelector("h3").replaceChildren(
     document.createTextNode(value.job ?? register.scope),
     el("span", { class: `badge ${tone}` }, state),
@@ -490,7 +494,8 @@ function renderStream(card, register) {
     ["Records committed", number(value.totals?.records ?? committed.records)],
     ["Records/s", value.finished ? "–" : number(recentRate(stats))],
     ["Batch", number(committed.batch)],
-    ["Last batch", last ? `${span(last.ms)}${finite(last.commit_ms) !== undefined ? ` + ${span(last.commit_ms)} commit` : ""}` : "–"],
+    ["Last batch", last ? span(last.ms) : "–"],
+    ["Commit took", timed ? span(timed.commit_ms) : "–"],
     ["Began late", last ? span(finite(last.delay_ms) ?? 0) : "–"],
     ["Committed", finite(register.written_ms) ? `${span(live.now() - register.written_ms)} ago` : "–"],
     ["Position", position(committed.position)],
@@ -499,6 +504,7 @@ function renderStream(card, register) {
     ["State", committed.state ? `${number(stateBytes(committed.state) / 1024)} KiB` : "–"],
     ["Launched again after", causes(driver.restarts_by_cause)],
     ["Guarantee", value.guarantee ?? "–"],
+    ["Waits for", waitsFor ?? "–"],
     ["Stopped by", value.trouble ?? "–"],
     ["To be mended", value.warning ?? "–"],
     ["Planned", value.plan ? `batch ${number(value.plan.batch)}, ${number(value.plan.records)} records` : "–"],
@@ -518,10 +524,21 @@ function renderStream(card, register) {
   const mark = JSON.stringify([register.version, stats.length]);
   if (charts.dataset.mark === mark) return;
   charts.dataset.mark = mark;
+  // Not every job has each of these.
+  const known = (name, key, format) => {
+    const values = stats.map((one) => finite(one[key])).filter((one) => one !== undefined);
+    return values.length > 0 ? [chart(name, values, format)] : [];
+  };
+  const size = (bytes) => `${number(bytes / 1024)} KiB`;
   charts.replaceChildren(
     chart(`Batch time, last ${stats.length}`, stats.map((one) => finite(one.ms) ?? 0), span),
     chart("Began late", stats.map((one) => finite(one.delay_ms) ?? 0), span),
     chart("Records per batch", stats.map((one) => finite(one.records) ?? 0), number),
+    chart("Commit", stats.slice(0, stats.indexOf(timed) + 1).map((one) => finite(one.commit_ms) ?? 0), span),
+    ...known("Watermark behind", "watermark_lag_ms", span),
+    ...known("Messages not read", "ahead", number),
+    ...known("Not read", "ahead_bytes", size),
+    ...known("State", "state_bytes", size),
   );
 }
 
@@ -533,12 +550,19 @@ function chart(name, values, format) {
   return el("figure", {}, el("figcaption", {}, text), spark(values, text));
 }
 
-// Figures of older batches stand in a register of their own, as lists.
+function registerValue(scope, key) {
+  return live.all("register").find((one) => one.key === key && one.scope === scope)?.value;
+}
+
+// Figures of older batches stand in two registers of their own, as lists.
 function older(scope, first) {
-  const history = live.all("register").find((one) => one.key === "history" && one.scope === scope)?.value;
-  const batches = Array.isArray(history?.batches) ? history.batches.filter(Array.isArray) : [];
-  return batches
-    .map(([batch, records, ms, commit_ms, at, generation, delay_ms]) => ({ batch, records, ms, commit_ms, at, generation, delay_ms }))
+  const rows = (key) => {
+    const batches = registerValue(scope, key)?.batches;
+    return Array.isArray(batches) ? batches.filter(Array.isArray) : [];
+  };
+  const lags = new Map(rows("history-lags").map(([batch, watermark_lag_ms, ahead, ahead_bytes, state_bytes]) => [batch, { watermark_lag_ms, ahead, ahead_bytes, state_bytes }]));
+  return rows("history")
+    .map(([batch, records, ms, commit_ms, at, generation, delay_ms]) => ({ batch, records, ms, commit_ms, at, generation, delay_ms, ...lags.get(batch) }))
     .filter((one) => one.batch < first);
 }
 

@@ -13,7 +13,7 @@ use nix::fcntl::{Flock, FlockArg};
 use tepui::cluster::{LocalCluster, Options};
 
 pub use framework::{TestFramework, task};
-pub use stream::{SteadyStream, Struck, Victim, doors, megabytes, stream_processes};
+pub use stream::{SteadyStream, Struck, Victim, doors, megabytes, stream_processes, was_logged};
 
 /// How long anything may take on the slowest machine. No test judges speed by it.
 pub const PATIENCE: Duration = Duration::from_secs(120);

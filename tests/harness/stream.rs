@@ -6,7 +6,6 @@ use std::fs::{self, File, Metadata};
 use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
@@ -20,6 +19,7 @@ use tepui_proto::tepui::operator::RaftMember;
 use tepui_sdk::operator::Client;
 use tepui_streaming::Job;
 use tepui_streaming::submit::driver_spec;
+use tepui_streaming::testing::recount;
 
 use super::{PATIENCE, pss, within};
 
@@ -38,8 +38,6 @@ const STANDSTILL: Duration = Duration::from_secs(600);
 const IN_STEP: u64 = 50;
 /// Lines of what a server logged before it ended.
 const LAST_WORDS: usize = 20;
-/// Counts again, and shares nothing with the framework.
-const RECOUNT: &str = include_str!("../it/recount.py");
 
 /// What a stream needs, and loses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -308,16 +306,8 @@ impl SteadyStream {
             (picture::driver(&self.live, JOB).state == "FINISHED").then_some(())
         })
         .await?;
-        let mut command = Command::new("python3");
-        command.args(["-c", RECOUNT, "sums"]).arg(&self.output);
-        command.args([PARTITIONS, records].map(|number| number.to_string()));
-        let output = match tokio::task::spawn_blocking(move || command.output()).await? {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            output => output.context("run python3")?,
-        };
-        let said = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-        anyhow::ensure!(!said.is_empty(), "the recount failed: {}", String::from_utf8_lossy(&output.stderr));
-        Ok(Some(said))
+        let output = self.output.clone();
+        Ok(tokio::task::spawn_blocking(move || recount("sums", &output, PARTITIONS, records)).await?)
     }
 }
 
@@ -397,6 +387,11 @@ fn logs(folder: &Path) -> BTreeMap<PathBuf, u64> {
         }
     });
     found
+}
+
+/// Whether any process of the cluster in this folder has logged these words.
+pub fn was_logged(folder: &Path, words: &str) -> bool {
+    said_since(&BTreeMap::new(), folder).iter().any(|line| line.contains(words))
 }
 
 /// The lines that these logs have got since. Each begins with its time.

@@ -2,17 +2,16 @@
 //! published, counts again.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
 
 use anyhow::Context;
 use tepui_proto::tepui::operator::{Driver, DriverSpec, DriverState};
 use tepui_sdk::operator::Client;
-use tepui_sdk::v1;
 use tepui_streaming::Job;
-use tepui_streaming::submit::driver_spec;
+use tepui_streaming::testing::recount;
 use tepui_tests::harness;
 
 use crate::TEPUI;
+use crate::jobs::{each_once, failing};
 
 const PARTITIONS: u64 = 3;
 /// Of each partition.
@@ -40,16 +39,7 @@ fn stream(root: &Path, name: &str, steps: &str, points: &[&str]) -> anyhow::Resu
          [checkpoint]\npath = '{shown}/state-{name}'\n[batch]\ninterval_ms = 50\nmax_records = 600\n\
          [backpressure]\nenabled = false\n[executors]\ncpus = 0.2\n"
     );
-    let mut spec = driver_spec(&Job::from_toml_str(&text)?)?;
-    let command = spec.command.get_or_insert_default();
-    command.environment.get_or_insert_default().variables.push(v1::environment::Variable {
-        name: Some("TEPUI_STREAM_FAIL_POINTS".to_owned()),
-        value: Some(points.join(",")),
-        ..Default::default()
-    });
-    let supervise = spec.supervise.get_or_insert_default();
-    (supervise.max_restarts, supervise.backoff_max_ms) = (Some(100), supervise.backoff_initial_ms);
-    Ok((spec, root.join(name)))
+    Ok((failing(&Job::from_toml_str(&text)?, points)?, root.join(name)))
 }
 
 async fn end(operator: &Client, name: &str) -> anyhow::Result<Driver> {
@@ -58,22 +48,6 @@ async fn end(operator: &Client, name: &str) -> anyhow::Result<Driver> {
         drivers.into_iter().find(|driver| driver.state() == DriverState::DriverFinished)
     })
     .await
-}
-
-/// `None` without an interpreter.
-fn recount(what: &str, folder: &Path) -> anyhow::Result<Option<Output>> {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("it/recount.py");
-    let mut command = Command::new("python3");
-    command.arg(script).arg(what).arg(folder).args([PARTITIONS, RECORDS].map(|number| number.to_string()));
-    match command.output() {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        output => Ok(Some(output.context("run python3")?)),
-    }
-}
-
-#[expect(clippy::print_stdout, reason = "a test's output")]
-fn skipped() {
-    println!("skipped: there is no python3 to count again");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -98,21 +72,17 @@ async fn a_driver_that_dies_at_every_point_loses_and_repeats_nothing() -> anyhow
     }
 
     for (what, folder) in [("records", &records), ("sums", &sums)] {
-        let Some(counted) = recount(what, folder)? else {
-            skipped();
-            return Ok(());
-        };
-        assert!(counted.status.success(), "{what}: {}", String::from_utf8_lossy(&counted.stdout));
+        each_once(recount(what, folder, PARTITIONS, RECORDS)).context(what)?;
     }
     // It finds what is wrong, if something is.
     let mut files = tepui_streaming::local::published_files(&records)?;
     let file = files.pop().context("a published file")?;
     std::fs::copy(&file, file.with_file_name("part-more.csv"))?;
-    let told =
-        |output: Option<Output>| String::from_utf8_lossy(&output.expect("it ran before").stdout).into_owned();
-    assert!(told(recount("records", &records)?).contains("twice"));
+    let finds =
+        |word| recount("records", &records, PARTITIONS, RECORDS).is_none_or(|said| said.contains(word));
+    assert!(finds("twice"));
     std::fs::remove_file(file.with_file_name("part-more.csv"))?;
     std::fs::remove_file(&file)?;
-    assert!(told(recount("records", &records)?).contains("lost"));
+    assert!(finds("lost"));
     Ok(())
 }

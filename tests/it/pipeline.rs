@@ -3,20 +3,21 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use krafka::Record;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-use tepui::demo::{self, picture};
-use tepui::live::Live;
+use krafka::admin::{DeleteRecordsOptions, TopicPartition};
+use nix::sys::signal::Signal::SIGKILL;
+use tepui_proto::tepui::operator::DriverState;
 use tepui_streaming::Job;
 use tepui_streaming::job::edit;
+use tepui_streaming::submit::driver_spec;
 use tepui_streaming::testing::{Apache, Broker, Postgres};
 use tepui_tests::harness::{self, PATIENCE, TestCluster};
 use toml::Value;
 
 use crate::TEPUI;
+use crate::jobs::{DRIVER, Submitted, signal};
 
 const JOB: &str = "clicks";
 const PAGES: usize = 7;
@@ -60,43 +61,16 @@ async fn send(broker: &Broker) -> anyhow::Result<Visits> {
     Ok(expected)
 }
 
-struct Pipeline {
-    test: TestCluster,
-    live: Live,
-}
-
-impl Pipeline {
-    async fn wait(&mut self, what: &str, is_there: impl Fn(&Live) -> bool) -> anyhow::Result<()> {
-        let deadline = Instant::now() + PATIENCE;
-        while !is_there(&self.live) {
-            let driver = picture::driver(&self.live, JOB);
-            let tails = || self.test.cluster.tails();
-            anyhow::ensure!(
-                Instant::now() < deadline,
-                "no {what} after {PATIENCE:?}: {driver:?}\n{}",
-                tails()
-            );
-            self.live.changed(Duration::from_millis(100)).await;
-        }
-        Ok(())
-    }
-
-    /// Waits until so many more batches are committed.
-    async fn further(&mut self, what: &str, batches: u64) -> anyhow::Result<()> {
-        let wanted = picture::stream(&self.live, JOB).batch + batches;
-        self.wait(what, |live| picture::stream(live, JOB).batch >= wanted).await
-    }
-}
-
-fn job(broker: &Broker, database: &Postgres, folder: &Path) -> anyhow::Result<Job> {
+fn job(name: &str, broker: &Broker, database: &Postgres, folder: &Path) -> anyhow::Result<Job> {
     let example = include_str!("../../examples/clicks.toml");
     let text = |text: String| Value::String(text);
     let changes = [
+        ("name", text(name.to_owned())),
         ("source.brokers", text(broker.servers())),
         ("source.finite", Value::Boolean(true)),
         ("window.size", text("1s".to_owned())),
         ("sink.url", text(database.url())),
-        ("checkpoint.path", text(folder.display().to_string())),
+        ("checkpoint.path", text(folder.join(name).display().to_string())),
         ("batch.interval_ms", Value::Integer(200)),
         ("batch.max_records", Value::Integer(400)),
         ("backpressure.enabled", Value::Boolean(false)),
@@ -124,38 +98,33 @@ async fn clicks_are_counted_once_whatever_of_their_pipeline_dies() -> anyhow::Re
     };
     let mut broker = Broker::Apache(apache);
     let expected = send(&broker).await?;
-    let test = harness::start(harness::options(TEPUI, 3, 2)).await?;
+    let mut test = harness::start(harness::options(TEPUI, 3, 2)).await?;
     let folder = tempfile::tempdir()?;
-    let job = job(&broker, &database, folder.path())?;
-    tepui::commands::submit::submit_job(&test.cluster.masters(), &job).await?;
-    let live = Live::follow(test.cluster.masters());
-    let mut pipeline = Pipeline { test, live };
+    let clicks = job(JOB, &broker, &database, folder.path())?;
+    let pipeline = Submitted::with_spec(&test, clicks.clone(), driver_spec(&clicks)?).await?;
 
-    pipeline.further("first batches", 3).await?;
-    for pid in demo::driver_processes(pipeline.test.cluster.dir(), 1) {
-        kill(Pid::from_raw(pid), Signal::SIGKILL)?;
-    }
-    pipeline.further("batch after the driver's death", 3).await?;
-    let leader = pipeline.test.cluster.wait_for_leader(PATIENCE).await?;
-    pipeline.test.cluster.kill_master(leader);
-    pipeline.further("batch after the leader's death", 3).await?;
-    pipeline.test.cluster.start_master(leader)?;
+    pipeline.goes_on().await?;
+    signal(&pipeline.processes(DRIVER).await?, SIGKILL);
+    pipeline.goes_on().await?;
+    let leader = test.cluster.wait_for_leader(PATIENCE).await?;
+    test.cluster.kill_master(leader);
+    pipeline.goes_on().await?;
+    test.cluster.start_master(leader)?;
     let Broker::Apache(server) = &mut broker else { unreachable!("it is Apache Kafka") };
     server.stop();
+    pipeline.waits_for(Some("its source")).await?;
     server.begin();
-    pipeline.further("batch after the broker's death", 3).await?;
+    pipeline.goes_on().await?;
     database.stop();
+    pipeline.waits_for(Some("its sink: error connecting")).await?;
     database.begin().await;
-    pipeline.further("batch after the database's death", 3).await?;
+    pipeline.waits_for(None).await?;
+    pipeline.goes_on().await?;
 
-    pipeline.wait("end of the stream", |live| picture::driver(live, JOB).state == "FINISHED").await?;
+    pipeline.driver(|driver| driver.state() == DriverState::DriverFinished).await?;
     assert_eq!(recount(&database).await, expected);
-    let masters = pipeline.test.cluster.masters().join(",");
-    let status = tokio::process::Command::new(TEPUI)
-        .args(["stream", "status", JOB, "--output", "json", "--masters", &masters])
-        .output()
-        .await?;
-    let shown: serde_json::Value = serde_json::from_slice(&status.stdout)?;
+    let shown: serde_json::Value =
+        serde_json::from_str(&pipeline.status(&["--output", "json", "--batches", "1000"]).await?)?;
     let stream = &shown[0];
     assert_eq!(
         (&stream["records"], &stream["bad"]),
@@ -163,5 +132,40 @@ async fn clicks_are_counted_once_whatever_of_their_pipeline_dies() -> anyhow::Re
         "{stream}"
     );
     assert_eq!((&stream["late"], &stream["ahead"], &stream["generation"]), (&0.into(), &0.into(), &2.into()));
+    // The one from the history, the other from the job's register.
+    for number in [10, 90] {
+        let batch = &stream["batches"][number - 1];
+        assert_eq!(
+            (&batch["batch"], &batch["ahead"]),
+            (&number.into(), &(MESSAGES - 400 * number).into()),
+            "{batch}"
+        );
+        assert!(
+            ["watermark_lag_ms", "state_bytes"].iter().all(|key| batch[key].as_u64() > Some(0)),
+            "{batch}"
+        );
+    }
+    let late = job("late", &broker, &database, folder.path())?;
+    Box::pin(messages_deleted_below_the_plan_stop_the_job_and_are_named(&test, &broker, late)).await
+}
+
+async fn messages_deleted_below_the_plan_stop_the_job_and_are_named(
+    test: &TestCluster,
+    broker: &Broker,
+    job: Job,
+) -> anyhow::Result<()> {
+    let stream = Submitted::new(test, job, &["Planned:1:pause"]).await?;
+    let driver = stream.paused().await?;
+    // Fewer than were planned: only the slot that reads them can notice it.
+    let before = [(TopicPartition::new(JOB, 1), 20)];
+    let admin = broker.connect().await.admin();
+    for deleted in admin.delete_records(before, DeleteRecordsOptions::default()).await?.into_values() {
+        deleted?;
+    }
+    signal(&[driver], SIGKILL);
+    stream.driver(|driver| driver.state() == DriverState::DriverFailed).await?;
+    let trouble = stream.trouble().await?;
+    assert!(trouble.contains("offsets 0 to 20 of clicks-1 were deleted"), "{trouble}");
+    assert_eq!(stream.register().await?.committed.batch, 0);
     Ok(())
 }

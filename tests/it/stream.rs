@@ -3,8 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 use tepui::cluster::{NODE_VARIABLE, find_processes};
 use tepui::demo::{self, picture};
 use tepui::live::Live;
@@ -13,6 +12,7 @@ use tepui_tests::harness::{self, PATIENCE, TestCluster};
 
 use crate::TEPUI;
 use crate::drivers::tepui;
+use crate::jobs::signal;
 
 const JOB: &str = "flights";
 
@@ -118,12 +118,6 @@ async fn a_stream_gets_more_executors_and_keeps_those_that_it_has() -> anyhow::R
     assert!(before.iter().all(|task| after.contains(task)), "{before:?} {after:?}");
     streaming.counted_once().await?;
     streaming.ended_in_generation(2, "one more driver for the new number").await
-}
-
-fn signal(pids: &[i32], signal: Signal) {
-    for pid in pids {
-        let _gone = kill(Pid::from_raw(*pid), signal);
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -12,6 +12,7 @@
 //! submit    job → driver specification        kafka     connections, for source and sink
 //! savepoint a job's last committed point as a folder, from which another one begins
 //! shared    whether executors see their driver's folders
+//! waits     what a stream that stands still is waiting for
 //! program   functions of an author, in an executable of their own
 //! ```
 
@@ -40,6 +41,7 @@ pub mod submit;
 pub mod testing;
 mod time;
 pub mod value;
+mod waits;
 mod wire;
 
 pub use batch::{Inconsistent, SlotFailure};

@@ -6,12 +6,16 @@ use std::fmt::Write;
 use serde::Deserialize;
 use serde_json::Value;
 use tepui_proto::restarts;
+use tepui_proto::tepui::operator::DriverState;
 use tepui_scheduler_core::Registry;
+use tepui_scheduler_core::registry::RegisterKey;
 
 use super::exposition::escaped;
 
 /// Key of the register in which a job keeps its position.
 const STREAM: &str = "stream";
+/// Key of the one in which its driver says what it waits for.
+const WAITING: &str = "waiting";
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -25,6 +29,8 @@ struct Stream {
     committed: Committed,
     totals: Totals,
     stats: Vec<Batch>,
+    #[serde(skip)]
+    waits: bool,
 }
 
 #[derive(Default, Deserialize)]
@@ -78,11 +84,25 @@ fn ahead(stream: &Stream) -> Option<f64> {
     left.sum::<Option<u64>>().map(|messages| messages as f64)
 }
 
+/// Whether the driver that runs says that it waits; what others have said is left over.
+fn waits(registry: &Registry, job: &str) -> bool {
+    let said = registry.registers.get(&RegisterKey { scope: job.into(), key: WAITING.into() });
+    let said = said.and_then(|record| serde_json::from_slice::<Value>(&record.value).ok());
+    said.zip(registry.driver(job)).is_some_and(|(said, driver)| {
+        driver.state() == DriverState::DriverRunning
+            && said["generation"] == driver.generation
+            && said["for"].is_string()
+    })
+}
+
 /// Renders all streams, at this wall clock time in milliseconds since 1970.
 pub(super) fn render(registry: &Registry, now_ms: i64) -> String {
     let registers = registry.registers.iter().filter(|(key, _)| &*key.key == STREAM);
     let streams: Vec<(String, Stream)> = registers
-        .filter_map(|(key, record)| Some((escaped(&key.scope), serde_json::from_slice(&record.value).ok()?)))
+        .filter_map(|(key, record)| {
+            let stream = serde_json::from_slice(&record.value).ok()?;
+            Some((escaped(&key.scope), Stream { waits: waits(registry, &key.scope), ..stream }))
+        })
         .collect();
     let mut text = String::new();
     let mut family = |name: &str, help: &str, of: &dyn Fn(&Stream) -> Option<f64>| {
@@ -130,6 +150,9 @@ pub(super) fn render(registry: &Registry, now_ms: i64) -> String {
     });
     family("generation", "drivers so far", &|one| Some(one.generation as f64));
     family("finished", "1 once the input has ended", &|one| Some(f64::from(u8::from(one.finished))));
+    family("waiting", "1 while source, executors, state or sink hold it up", &|one| {
+        Some(f64::from(u8::from(one.waits)))
+    });
     family("stopped", "1 if the last driver stopped and somebody has to mend something", &|one| {
         Some(f64::from(u8::from(one.trouble.is_some())))
     });
@@ -156,7 +179,7 @@ mod tests {
     use bytes::Bytes;
     use tepui_proto::tepui::operator::Attempt;
     use tepui_proto::v1::TaskState;
-    use tepui_scheduler_core::registry::{DriverRecord, RegisterKey, RegisterRecord};
+    use tepui_scheduler_core::registry::{DriverRecord, RegisterRecord};
 
     use super::*;
 

@@ -6,20 +6,18 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
 use serde::Serialize;
+use serde_json::Value;
 use tepui_proto::restarts;
 use tepui_sdk::operator::Client;
-use tepui_sdk::tepui::operator::Driver;
+use tepui_sdk::tepui::operator::{Driver, DriverState};
+use tepui_streaming::register::{HISTORY_KEY, LAGS_KEY, REGISTER_KEY, WAITING_KEY};
 
 use super::summary::Summary;
 use crate::args::ClientArgs;
 use crate::commands::drivers;
 use crate::output::{self, Format, Table, milliseconds, quantity};
 
-/// Key of the register in which a job keeps its position.
-const REGISTER: &str = "stream";
 const EVERY: Duration = Duration::from_secs(1);
-/// Key of the register with older batches.
-const HISTORY: &str = "history";
 
 /// Flags of `tepui stream status`.
 #[derive(Clone, Debug, clap::Args)]
@@ -50,6 +48,9 @@ struct Stream {
     restarts: u32,
     /// Of the last 50 launches those that followed another one, by how that had ended.
     restarts_by_cause: BTreeMap<String, u64>,
+    /// What holds it up just now, and why.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    waits_for: Option<String>,
     #[serde(flatten)]
     summary: Summary,
 }
@@ -86,25 +87,33 @@ async fn streams(client: &Client, name: Option<&str>, batches: usize) -> anyhow:
     }
     let mut streams = Vec::new();
     for driver in drivers {
-        let is_stream = driver.registers.iter().any(|register| register.key() == REGISTER);
+        let is_stream = driver.registers.iter().any(|register| register.key() == REGISTER_KEY);
         if !is_stream && name.is_none() {
             continue;
         }
         let mut stream = stream(client, &driver).await?;
         if name.is_some() && batches > stream.summary.batches.len() {
             // Of other builds, or of a young job, there is none.
-            let history = client.state_get(&stream.name, HISTORY).await.context("read the job's history")?;
-            stream.summary.add_history(&serde_json::from_slice(history.value()).unwrap_or_default());
+            let history = read(client, &stream.name, HISTORY_KEY).await?;
+            stream.summary.add_history(&history, &read(client, &stream.name, LAGS_KEY).await?);
         }
         streams.push(stream);
     }
     Ok(streams)
 }
 
+async fn read(client: &Client, job: &str, key: &str) -> anyhow::Result<Value> {
+    let found =
+        client.state_get(job, key).await.with_context(|| format!("read the job's register `{key}`"))?;
+    Ok(serde_json::from_slice(found.value()).unwrap_or_default())
+}
+
 async fn stream(client: &Client, driver: &Driver) -> anyhow::Result<Stream> {
     let name = driver.spec.as_ref().map(|spec| spec.name().to_owned()).unwrap_or_default();
-    let found = client.state_get(&name, REGISTER).await.context("read the job's register")?;
-    let register = serde_json::from_slice(found.value()).unwrap_or_default();
+    let register = read(client, &name, REGISTER_KEY).await?;
+    let waiting = read(client, &name, WAITING_KEY).await?;
+    let is_current =
+        driver.state() == DriverState::DriverRunning && waiting["generation"] == driver.generation();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
     Ok(Stream {
@@ -112,6 +121,7 @@ async fn stream(client: &Client, driver: &Driver) -> anyhow::Result<Stream> {
         generation: driver.generation(),
         restarts: driver.restarts(),
         restarts_by_cause: restarts::by_cause(&driver.attempts),
+        waits_for: waiting["for"].as_str().filter(|_| is_current).map(str::to_owned),
         summary: Summary::read(&register, now_ms),
         name,
     })
@@ -147,8 +157,8 @@ fn overview(streams: &[Stream]) -> String {
             time(summary.processing_ms),
             time(summary.commit_ms),
             summary.idle_ms.map(|ms| format!("{} ago", milliseconds(ms))).unwrap_or_default(),
-            ahead(summary),
-            summary.watermark_lag_ms.map(|ms| format!("{} behind", milliseconds(ms))).unwrap_or_default(),
+            ahead(summary.ahead, summary.ahead_bytes),
+            behind(summary.watermark_lag_ms),
             summary.late.to_string(),
             summary.bad.to_string(),
         ]);
@@ -158,6 +168,9 @@ fn overview(streams: &[Stream]) -> String {
         if let Some(trouble) = &stream.summary.trouble {
             text.push_str(&format!("\n{} stopped: {trouble}\n", stream.name));
         }
+        if let Some(what) = &stream.waits_for {
+            text.push_str(&format!("\n{} waits for {what}\n", stream.name));
+        }
         if let Some(warning) = &stream.summary.warning {
             text.push_str(&format!("\n{} goes on, but {warning}\n", stream.name));
         }
@@ -165,13 +178,21 @@ fn overview(streams: &[Stream]) -> String {
     text
 }
 
-fn ahead(summary: &Summary) -> String {
-    let bytes = || summary.ahead_bytes.map(|bytes| format!("{} KiB", quantity(bytes.div_ceil(1024) as f64)));
-    summary.ahead.map(|messages| messages.to_string()).or_else(bytes).unwrap_or_default()
+fn ahead(messages: Option<u64>, bytes: Option<u64>) -> String {
+    messages.map_or_else(|| size(bytes), |messages| messages.to_string())
+}
+
+fn size(bytes: Option<u64>) -> String {
+    bytes.map(|bytes| format!("{} KiB", quantity(bytes.div_ceil(1024) as f64))).unwrap_or_default()
+}
+
+fn behind(lag_ms: Option<u64>) -> String {
+    lag_ms.map(|ms| format!("{} behind", milliseconds(ms))).unwrap_or_default()
 }
 
 fn batches(stream: &Stream, count: usize) -> String {
-    let headings = ["BATCH", "RECORDS", "BEGAN LATE", "TOOK", "COMMIT", "GENERATION"];
+    let headings =
+        ["BATCH", "RECORDS", "BEGAN LATE", "TOOK", "COMMIT", "AHEAD", "WATERMARK", "STATE", "GENERATION"];
     let mut table = Table::new(headings, "no batch has been committed");
     let all = &stream.summary.batches;
     for batch in &all[all.len().saturating_sub(count)..] {
@@ -181,6 +202,9 @@ fn batches(stream: &Stream, count: usize) -> String {
             milliseconds(batch.delay_ms),
             milliseconds(batch.ms),
             milliseconds(batch.commit_ms),
+            ahead(batch.ahead, batch.ahead_bytes),
+            behind(batch.watermark_lag_ms),
+            size(batch.state_bytes),
             batch.generation.to_string(),
         ]);
     }

@@ -1,6 +1,8 @@
 //! What a job's register says, in figures for people. Reads defensively: a job may be of another build, and large parts of its
 //! register stand in files that only its agents see.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 use serde_json::Value;
 
@@ -51,13 +53,21 @@ pub(super) struct Batch {
     /// Wall clock of the commit, milliseconds since 1970.
     pub(super) at: u64,
     pub(super) generation: u64,
+    /// These four as in [`Summary`], after this batch.
+    pub(super) watermark_lag_ms: Option<u64>,
+    pub(super) ahead: Option<u64>,
+    pub(super) ahead_bytes: Option<u64>,
+    pub(super) state_bytes: Option<u64>,
 }
 
 impl Summary {
     /// Puts older batches before those that the job's register remembers.
-    pub(super) fn add_history(&mut self, history: &Value) {
+    pub(super) fn add_history(&mut self, history: &Value, lags: &Value) {
         let first = self.batches.first().map_or(u64::MAX, |first| first.batch);
         let number = |row: &Value, index: usize| row[index].as_u64().unwrap_or_default();
+        let lags: BTreeMap<u64, &Value> =
+            list(lags, "batches").iter().map(|row| (number(row, 0), row)).collect();
+        let lag = |row: &Value, index: usize| lags.get(&number(row, 0))?[index].as_u64();
         let older = list(history, "batches").iter().map(|row| Batch {
             batch: number(row, 0),
             records: number(row, 1),
@@ -66,6 +76,10 @@ impl Summary {
             commit_ms: number(row, 3),
             at: number(row, 4),
             generation: number(row, 5),
+            watermark_lag_ms: lag(row, 1),
+            ahead: lag(row, 2),
+            ahead_bytes: lag(row, 3),
+            state_bytes: lag(row, 4),
         });
         self.batches.splice(..0, older.filter(|one| one.batch < first).collect::<Vec<_>>());
     }
@@ -138,6 +152,10 @@ fn batch(value: &Value) -> Batch {
         commit_ms: number("commit_ms"),
         at: number("at"),
         generation: number("generation"),
+        watermark_lag_ms: value["watermark_lag_ms"].as_u64(),
+        ahead: value["ahead"].as_u64(),
+        ahead_bytes: value["ahead_bytes"].as_u64(),
+        state_bytes: value["state_bytes"].as_u64(),
     }
 }
 
@@ -170,7 +188,11 @@ mod tests {
         let mut summary = summary;
         summary.add_history(
             &json!({"format": 1, "batches": [[7, 1, 2, 3, 4, 5], [8, 1, 2, 3, 4, 5, 6], [9, 0, 0, 0, 0, 0, 0]]}),
+            &json!({"format": 1, "batches": [[8, 10, null, 30, 40]]}),
         );
+        let lags = |one: &Batch| [one.watermark_lag_ms, one.ahead, one.ahead_bytes, one.state_bytes];
+        assert_eq!(lags(&summary.batches[0]), [None; 4], "of an older build");
+        assert_eq!(lags(&summary.batches[1]), [Some(10), None, Some(30), Some(40)]);
         let numbers: Vec<u64> = summary.batches.iter().map(|one| one.batch).collect();
         assert_eq!((numbers, summary.batches[1].at), (vec![7, 8, 9, 10, 11], 4));
         assert_eq!((summary.batches[0].delay_ms, summary.batches[1].delay_ms), (0, 6));

@@ -70,7 +70,7 @@ mod tests {
     }
 
     fn stats(records: u64, ms: u64) -> BatchStats {
-        BatchStats { batch: 1, records, ms, delay_ms: 0, commit_ms: 0, at: 0, generation: 1 }
+        BatchStats { batch: 1, records, ms, generation: 1, ..BatchStats::default() }
     }
 
     /// Batches one after the other, each planned while the one before it runs; returns the limit after each, and how long the last one took.

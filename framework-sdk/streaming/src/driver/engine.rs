@@ -14,6 +14,7 @@ use std::future::Future;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use super::error::EngineError;
@@ -36,6 +37,7 @@ use crate::sink::files::FileSink;
 use crate::source::scout::ScanLimits;
 use crate::source::{Scan, Scout, SourceError, listing};
 use crate::state;
+use crate::waits::{Awaited, Waits};
 
 /// Attempts to claim a register that somebody else keeps writing.
 const MAX_CLAIMS: u32 = 100;
@@ -55,7 +57,11 @@ pub(crate) struct BatchWork {
 /// Runs slots somewhere, again and elsewhere if need be.
 pub(crate) trait Slots: Send {
     /// Returns one answer per task, or the failure that no further attempt will mend.
-    fn run(&mut self, work: BatchWork) -> impl Future<Output = Result<Vec<SlotDone>, SlotFailure>> + Send;
+    fn run(
+        &mut self,
+        work: BatchWork,
+        waits: &Waits,
+    ) -> impl Future<Output = Result<Vec<SlotDone>, SlotFailure>> + Send;
 
     /// Returns what keeps some of those from working that could run slots, if anything does.
     fn warning(&self) -> Option<String> {
@@ -89,6 +95,7 @@ pub(crate) struct Engine<S, X, P> {
     /// Files that the register's last encoding refers to.
     spilled: Vec<String>,
     history: History,
+    waits: Waits,
     /// How much later than due the present batch began, milliseconds.
     delay_ms: u64,
 }
@@ -107,6 +114,7 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
             version: 0,
             spilled: Vec::new(),
             history: History::default(),
+            waits: Waits::default(),
             delay_ms: 0,
             setup,
         }
@@ -201,7 +209,9 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
 
     async fn go_on(&mut self) -> Result<(), EngineError> {
         self.setup.probe.reach(Point::Claimed, self.register.committed.batch).await?;
+        self.waits.begin(Awaited::Checkpoint);
         self.load_state().await?;
+        self.waits.set(Awaited::Checkpoint, None);
         self.publish().await?;
         self.setup.probe.reach(Point::Recovered, self.register.committed.batch).await?;
         let mut due = Instant::now();
@@ -241,6 +251,10 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
         &self.register
     }
 
+    pub(crate) fn waits(&self) -> Waits {
+        self.waits.clone()
+    }
+
     // A plan that has just been made is run at once; without input the source is looked at once per interval.
     fn pause(&self) -> Duration {
         let fresh = self.register.plan.as_ref().is_some_and(|plan| plan.batch == 1);
@@ -249,7 +263,7 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
 
     async fn plan_first(&mut self) -> Result<(), EngineError> {
         let limits = self.limits();
-        let scan = self.scout.scan(&self.register.committed.position, limits).await?;
+        let scan = self.scout.scan(&self.register.committed.position, limits, &self.waits).await?;
         self.check_source(&scan)?;
         let Some(plan) = self.plan(self.register.committed.batch + 1, &scan) else {
             return self.settle().await;
@@ -281,11 +295,21 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
         let ahead = self.register.planned_position();
         let work = self.work(&plan);
         // The input of the batch after is looked for while this one runs.
-        let (limits, scout) = (self.limits(), &mut self.scout);
-        let scanning =
-            async { if plan.end_of_input { Ok(Scan::default()) } else { scout.scan(&ahead, limits).await } };
+        let (limits, scout, waits) = (self.limits(), &mut self.scout, &self.waits);
+        let ran = CancellationToken::new();
+        let scanning = async {
+            let scan =
+                if plan.end_of_input { Scan::default() } else { scout.scan(&ahead, limits, waits).await? };
+            ran.run_until_cancelled(Box::pin(scout.watch(waits))).await;
+            waits.set(Awaited::Source, scan.amiss.as_deref());
+            Ok::<_, SourceError>(scan)
+        };
         let slots = &mut self.setup.slots;
-        let running = async { (slots.run(work).await, started.elapsed()) };
+        let running = async {
+            let done = slots.run(work, waits).await;
+            ran.cancel();
+            (done, started.elapsed())
+        };
         let (scan, (done, run_for)) = tokio::join!(scanning, running);
         let done = match done {
             Ok(done) => done,
@@ -296,15 +320,16 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
         self.scout.learn(&done);
         batch::check_done(&plan, &done)?;
         let merging = Instant::now();
+        self.waits.begin(Awaited::Checkpoint);
         let outcome = self.merge(&plan, done).await?;
+        self.waits.set(Awaited::Checkpoint, None);
         // Without the time that its successor's input took to be found.
         let ms = millis(run_for + merging.elapsed());
         let next = if plan.end_of_input { None } else { self.plan(batch + 1, &scan) };
         let mut register = batch::next_register(&self.register, outcome, next)?;
         register.unread_bytes = scan.unread_bytes;
-        let generation = self.setup.generation;
         let (records, delay_ms) = (plan.records, self.delay_ms);
-        let stats = BatchStats { batch, records, ms, delay_ms, commit_ms: 0, at: now_ms(), generation };
+        let stats = BatchStats { records, ms, delay_ms, ..register.figures(now_ms()) };
         register.push_stats(stats);
         register.limit_records =
             pressure::next_limit(&self.setup.job, register.limit_records, &register.stats);
@@ -416,7 +441,7 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
     }
 
     async fn publish(&mut self) -> Result<(), EngineError> {
-        self.publisher.publish(&self.register, &self.setup.store, &self.setup.probe).await
+        self.publisher.publish(&self.register, &self.setup.store, &self.setup.probe, &self.waits).await
     }
 
     // Staged files are safe to remove two commits after their batch; all of them once the job has finished.

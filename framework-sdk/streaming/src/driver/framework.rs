@@ -11,6 +11,7 @@ use tokio::time::{Instant, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
+use super::fail_point;
 use super::fleet::Fleet;
 use super::pool::{PoolEvent, Roster, Standing};
 use super::resources;
@@ -287,12 +288,14 @@ impl Framework {
             (DRIVER_NAME, self.environment.name.clone()),
             (environment::JOB, environment::encode(&self.job)),
         ];
+        let mut command = environment::command("stream-executor", variables);
+        fail_point::hand_on(self.environment.generation, &mut command);
         v1::TaskInfo {
             name: Some(format!("{} executor", self.job.name)),
             task_id: Some(v1::TaskId { value: Some(task.to_owned()) }),
             agent_id: offer.agent_id.clone(),
             resources: resources.to_proto(),
-            command: Some(ship(&self.job, environment::command("stream-executor", variables))),
+            command: Some(ship(&self.job, command)),
             ..v1::TaskInfo::default()
         }
     }

@@ -1,21 +1,23 @@
-//! The figures of the last thousand batches, for whoever wants to see what happened in the night. They stand in a register of their own, which is
+//! The figures of the last thousand batches, for whoever wants to see what happened in the night. They stand in two registers of their own, which are
 //! written now and then: what is newer is in the job's register. Nothing depends on them.
 
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 
-use crate::register::{BatchStats, HISTORY_KEY, MAX_STATS, RegisterStore};
+use crate::register::{BatchStats, HISTORY_KEY, LAGS_KEY, MAX_STATS, RegisterStore};
 
 /// Batches that are kept.
 const KEPT: usize = 1_000;
 
-/// What the register holds. Its names are read by dashboards and command lines.
+/// The figures of one batch; older builds have written fewer.
+type Row = Vec<Option<u64>>;
+
+/// What each of the registers holds. Its names, and the order within rows, are read by dashboards and command lines.
 #[derive(Default, Serialize, Deserialize)]
 struct Document {
     format: u32,
-    /// Batch, records, milliseconds of its slots and of its commit, wall clock of the commit, generation, and how many milliseconds later than due
-    /// it began; oldest first. Older builds have written less.
-    batches: Vec<Vec<u64>>,
+    /// Oldest first.
+    batches: Vec<Row>,
 }
 
 /// Collects figures until they are written.
@@ -35,10 +37,9 @@ impl History {
             return;
         }
         if !self.read {
-            let Ok(written) = store.read_note(HISTORY_KEY).await else { return };
-            let before: Document = serde_json::from_slice(&written).unwrap_or_default();
+            let Some(before) = read(store).await else { return };
             let first = stats.first().map_or(0, |first| first.batch);
-            self.batches = before.batches.into_iter().map(stats_of).filter(|one| one.batch < first).collect();
+            self.batches = before.into_iter().filter(|one| one.batch < first).collect();
             self.read = true;
         }
         let known = self.batches.last().map_or(0, |last| last.batch);
@@ -46,21 +47,43 @@ impl History {
         self.batches.extend(older.iter().filter(|one| one.batch > known).cloned());
         let excess = self.batches.len().saturating_sub(KEPT);
         self.batches.drain(..excess);
-        let document = Document { format: 1, batches: self.batches.iter().map(row_of).collect() };
-        let text = serde_json::to_vec(&document).expect("plain data always has a JSON form");
-        if let Err(error) = store.note(HISTORY_KEY, text).await {
-            debug!(%error, "the history is written later");
-        }
+        write(store, LAGS_KEY, self.batches.iter().map(lags_of).collect()).await;
+        write(store, HISTORY_KEY, self.batches.iter().map(times_of).collect()).await;
     }
 }
 
-fn row_of(one: &BatchStats) -> Vec<u64> {
-    let at = u64::try_from(one.at).unwrap_or_default();
-    vec![one.batch, one.records, one.ms, one.commit_ms, at, one.generation, one.delay_ms]
+async fn write(store: &impl RegisterStore, key: &str, batches: Vec<Row>) {
+    let text =
+        serde_json::to_vec(&Document { format: 1, batches }).expect("plain data always has a JSON form");
+    if let Err(error) = store.note(key, text).await {
+        debug!(%error, key, "the history is written later");
+    }
 }
 
-fn stats_of(row: Vec<u64>) -> BatchStats {
-    let number = |index: usize| row.get(index).copied().unwrap_or_default();
+async fn read(store: &impl RegisterStore) -> Option<Vec<BatchStats>> {
+    let rows = |text: Vec<u8>| serde_json::from_slice::<Document>(&text).unwrap_or_default().batches;
+    let times = rows(store.read_note(HISTORY_KEY).await.ok()?);
+    let lags = rows(store.read_note(LAGS_KEY).await.ok()?);
+    // A driver may have died between the two writes, or been of a build without the second register.
+    let lags_at = |row: &Row| match lags.binary_search_by(|other| other.first().cmp(&row.first())) {
+        Ok(index) => lags[index].as_slice(),
+        Err(_) => &[],
+    };
+    Some(times.iter().map(|row| stats_of(row, lags_at(row))).collect())
+}
+
+fn times_of(one: &BatchStats) -> Row {
+    let at = u64::try_from(one.at).unwrap_or_default();
+    [one.batch, one.records, one.ms, one.commit_ms, at, one.generation, one.delay_ms].map(Some).to_vec()
+}
+
+fn lags_of(one: &BatchStats) -> Row {
+    vec![Some(one.batch), one.watermark_lag_ms, one.ahead, one.ahead_bytes, one.state_bytes]
+}
+
+fn stats_of(times: &[Option<u64>], lags: &[Option<u64>]) -> BatchStats {
+    let number = |index: usize| times.get(index).copied().flatten().unwrap_or_default();
+    let lag = |index: usize| lags.get(index).copied().flatten();
     BatchStats {
         batch: number(0),
         records: number(1),
@@ -69,6 +92,10 @@ fn stats_of(row: Vec<u64>) -> BatchStats {
         commit_ms: number(3),
         at: i64::try_from(number(4)).unwrap_or(i64::MAX),
         generation: number(5),
+        watermark_lag_ms: lag(1),
+        ahead: lag(2),
+        ahead_bytes: lag(3),
+        state_bytes: lag(4),
     }
 }
 
@@ -80,7 +107,7 @@ mod tests {
     #[tokio::test]
     async fn a_thousand_batches_are_kept_across_drivers() {
         let register = MemoryRegister::default();
-        let store = register.writer(1);
+        let store = register.writer(register.next_generation());
         let stats = |batch: u64| BatchStats {
             batch,
             records: 200_000,
@@ -89,6 +116,10 @@ mod tests {
             commit_ms: 999,
             at: 1_766_000_000_000,
             generation: 9_999,
+            watermark_lag_ms: Some(1_766_000_000_000),
+            ahead: None,
+            ahead_bytes: Some(1 << 40),
+            state_bytes: Some((1 << 34) + batch),
         };
         let mut history = History::default();
         for last in 1..=1_500u64 {
@@ -99,16 +130,21 @@ mod tests {
                 (last.saturating_sub(MAX_STATS as u64 - 1).max(1)..=last).map(stats).collect();
             history.look(&recent, &store).await;
         }
-        let text = store.read_note(HISTORY_KEY).await.unwrap();
-        assert!(text.len() < crate::register::MAX_REGISTER_BYTES, "{}", text.len());
-        let document: Document = serde_json::from_slice(&text).unwrap();
-        assert!(
-            document.batches.iter().all(|row| stats_of(row.clone()) == stats(row[0])),
-            "all of it is kept"
+        for key in [HISTORY_KEY, LAGS_KEY] {
+            // With room for numbers of batches that have six more digits.
+            let bytes = store.read_note(key).await.unwrap().len() + 6 * KEPT;
+            assert!(bytes < crate::register::MAX_REGISTER_BYTES, "{key}: {bytes}");
+        }
+        let kept = read(&store).await.unwrap();
+        assert!(kept.iter().all(|one| *one == stats(one.batch)), "all of it is kept");
+        store.note(HISTORY_KEY, br#"{"format":1,"batches":[[8,1,2,3,4,5]]}"#.to_vec()).await.unwrap();
+        let short = read(&store).await.unwrap().remove(0);
+        assert_eq!(
+            (short.batch, short.generation, short.delay_ms, short.state_bytes),
+            (8, 5, 0, None),
+            "of an older build"
         );
-        let short = stats_of(vec![8, 1, 2, 3, 4, 5]);
-        assert_eq!((short.batch, short.generation, short.delay_ms), (8, 5, 0), "of an older build");
-        let numbers: Vec<u64> = document.batches.iter().map(|row| row[0]).collect();
+        let numbers: Vec<u64> = kept.iter().map(|one| one.batch).collect();
         let last = numbers[KEPT - 1];
         assert!(last > 1_500 - MAX_STATS as u64, "{last}");
         assert_eq!(numbers, (last + 1 - KEPT as u64..=last).collect::<Vec<_>>());

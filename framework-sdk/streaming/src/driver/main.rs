@@ -83,17 +83,25 @@ pub(super) async fn run(job: &Job, environment: &DriverEnvironment, orders: Orde
     let roster = Roster::default();
     let gate = Gate::new(job, environment.generation, key);
     let listener = Listener::new(listener, gate, roster.clone(), reports.clone());
+    let store = || anyhow::Ok(MastersRegister::new(RegisterClient::from_environment(environment)?, probe));
     let mut engine = Engine::new(Setup {
         job: job.clone(),
-        store: MastersRegister::new(RegisterClient::from_environment(environment)?),
-        slots: PoolSlots::new(inbox, job.batch.slot_timeout, probe, roster.clone()),
+        store: store()?,
+        slots: PoolSlots::new(inbox, job.batch.slot_timeout, job.supervision, probe, roster.clone()),
         probe,
         disk: Disk::DURABLE,
         generation: environment.generation,
         address: Some(address),
         orders,
     });
-    let lease = keep_lease(Lease::from_environment(environment)?);
+    let (lease, waits, notes) = (Lease::from_environment(environment)?, engine.waits(), store()?);
+    // Both are signs of life that go on wherever the engine stands.
+    let lease = async {
+        tokio::select! {
+            code = probe.muffle(Box::pin(keep_lease(lease))) => code,
+            never = waits.tell(&notes, environment.generation) => match never {},
+        }
+    };
     tokio::pin!(lease);
     // The claim comes first: it fences older generations, and a finished job needs no framework any more.
     let claimed = tokio::select! {
@@ -141,7 +149,7 @@ pub(super) async fn run(job: &Job, environment: &DriverEnvironment, orders: Orde
     let end = tokio::select! {
         end = work => end,
         code = &mut lease => return Ok(code),
-        ended = &mut framework_ends => {
+        ended = probe.muffle(&mut framework_ends) => {
             warn!(reason = ended.err().unwrap_or_default(), "the master refuses this driver");
             return Ok(EXIT_REPLACED);
         }

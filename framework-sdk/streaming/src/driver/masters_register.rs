@@ -5,6 +5,7 @@ use std::time::Duration;
 use tepui_sdk::state::{Cas, RegisterClient};
 use tracing::warn;
 
+use super::fail_point::FailPoint;
 use crate::register::{CasOutcome, REGISTER_KEY, RegisterStore, StoreError, Versioned};
 
 /// Between two tries while the masters cannot be reached. The client has its own, shorter ones.
@@ -14,11 +15,12 @@ const RETRY: Duration = Duration::from_millis(200);
 /// A driver that is not wanted any more learns so from its lease.
 pub(super) struct MastersRegister {
     client: RegisterClient,
+    fail_point: FailPoint,
 }
 
 impl MastersRegister {
-    pub(super) fn new(client: RegisterClient) -> Self {
-        Self { client }
+    pub(super) fn new(client: RegisterClient, fail_point: FailPoint) -> Self {
+        Self { client, fail_point }
     }
 }
 
@@ -37,6 +39,10 @@ impl RegisterStore for MastersRegister {
 
     async fn cas(&self, expected: u64, value: Vec<u8>) -> Result<CasOutcome, StoreError> {
         let value = bytes::Bytes::from(value);
+        if self.fail_point == FailPoint::Unanswered {
+            let answer = self.client.cas(REGISTER_KEY, expected, value.clone()).await;
+            warn!("an answer is lost on purpose: {answer:?}");
+        }
         loop {
             // The same bytes again: the masters recognise a write that was applied before its answer got lost.
             match self.client.cas(REGISTER_KEY, expected, value.clone()).await {

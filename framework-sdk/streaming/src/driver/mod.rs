@@ -14,7 +14,7 @@
 
 mod engine;
 mod error;
-mod fail_point;
+pub(crate) mod fail_point;
 mod fleet;
 mod framework;
 mod history;

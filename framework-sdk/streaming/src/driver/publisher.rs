@@ -15,6 +15,7 @@ use crate::sink::postgres::PostgresPublisher;
 use crate::sink::stdout::StdoutPublisher;
 use crate::sink::table::TablePublisher;
 use crate::sink::webhook::WebhookPublisher;
+use crate::waits::Waits;
 
 /// Files that are published at one time: each waits for the disk.
 const FILES_AT_ONCE: usize = 8;
@@ -55,9 +56,10 @@ impl Publisher {
         register: &Register,
         store: &impl RegisterStore,
         probe: &impl Probe,
+        waits: &Waits,
     ) -> Result<(), EngineError> {
         let batch = register.committed.batch;
-        let mut patience = Patience::new();
+        let mut patience = Patience::new(waits);
         match self {
             Self::Files(sink) => {
                 if batch == 0 {

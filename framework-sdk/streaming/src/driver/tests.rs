@@ -43,6 +43,11 @@ struct Log {
 
 fn answer(log: &Mutex<Log>, call: &tepui::Call, token: Option<&str>) -> tepui::Response {
     let mut log = log.lock().unwrap();
+    // What is written to the job's other registers is forgotten.
+    let mut other = Log { generation: log.generation, ..Log::default() };
+    let key =
+        call.state_get.as_ref().map(call::StateGet::key).or(call.state_cas.as_ref().map(call::StateCas::key));
+    let log = if key == Some(crate::register::REGISTER_KEY) { &mut *log } else { &mut other };
     let kind = |kind: tepui::response::Type| Some(kind as i32);
     if let Some(call::StateGet { .. }) = &call.state_get {
         let (version, generation, value) = (Some(log.version), Some(log.generation), Some(log.value.clone()));

@@ -112,7 +112,7 @@ impl World {
         let mut engine = Engine::new(Setup {
             job: self.job.clone(),
             store: self.register.writer(generation),
-            slots: PoolSlots::new(inbox, Duration::from_secs(5), stop, roster),
+            slots: PoolSlots::new(inbox, Duration::from_secs(5), self.job.supervision, stop, roster),
             probe: stop,
             disk: Disk::VOLATILE,
             generation,

@@ -83,6 +83,7 @@ fn read(mut root: Section<'_>, text: &str) -> Job {
         root.problem("executors.count", format!("must be at least {}, as `source.copies`", receiver.copies));
     }
     let back_pressure = root.section("backpressure", |s| back_pressure(s, &batch));
+    let supervision = root.section("supervision", super::receiver::one_for_one);
     let binary = call::binary(&mut root);
     root.finish();
     Job {
@@ -97,6 +98,7 @@ fn read(mut root: Section<'_>, text: &str) -> Job {
         batch,
         executors,
         back_pressure,
+        supervision,
         binary,
         program: Program::new(),
         text: text.to_owned(),

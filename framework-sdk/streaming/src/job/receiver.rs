@@ -82,6 +82,18 @@ impl Receiver {
 
 fn restarts(section: &mut Section<'_>) -> RestartPolicy {
     RestartPolicy {
+        strategy: section.choice(
+            "strategy",
+            &[("one_for_one", Strategy::OneForOne), ("all_for_one", Strategy::AllForOne)],
+            Some(Strategy::OneForOne),
+        ),
+        ..one_for_one(section)
+    }
+}
+
+/// Reads how often something may be started again by itself, and what follows.
+pub(super) fn one_for_one(section: &mut Section<'_>) -> RestartPolicy {
+    RestartPolicy {
         max_restarts: section.integer("max_restarts", 10, 0, 1_000_000),
         within: section.duration("within", Duration::from_secs(1), DAY).unwrap_or(Duration::from_secs(60)),
         on_exhausted: section.choice(
@@ -89,10 +101,6 @@ fn restarts(section: &mut Section<'_>) -> RestartPolicy {
             &[("escalate", OnExhausted::Escalate), ("stop", OnExhausted::Stop)],
             Some(OnExhausted::Escalate),
         ),
-        strategy: section.choice(
-            "strategy",
-            &[("one_for_one", Strategy::OneForOne), ("all_for_one", Strategy::AllForOne)],
-            Some(Strategy::OneForOne),
-        ),
+        strategy: Strategy::OneForOne,
     }
 }

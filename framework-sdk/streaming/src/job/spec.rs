@@ -10,6 +10,7 @@ use super::term::Term;
 use super::{Call, Guarantee, JobError, Join, Selection, Sink, Source, Split, check, edit, topology};
 use crate::files::hex_sha256;
 use crate::program::Program;
+use crate::receiver::RestartPolicy;
 use crate::value::{Column, Type};
 
 /// A checked streaming job.
@@ -29,6 +30,8 @@ pub struct Job {
     pub batch: Batch,
     pub executors: Executors,
     pub back_pressure: BackPressure,
+    /// How often a slot is run again after faults that may pass.
+    pub supervision: RestartPolicy,
     /// Where agents fetch the program that runs the job; without it they run `tepui`.
     pub binary: Option<String>,
     /// Has the functions that the job calls.

@@ -1,9 +1,9 @@
 //! Crash tests: drivers die at named points or fall asleep there, successors take over, left-overs wake up and go on.
 //!
-//! Each seed is one run over its own numbered records: from files to files or a PostgreSQL table, or from one Kafka topic to
+//! Each seed is one run over its own numbered records: from files to files, a PostgreSQL table or a register, or from one Kafka topic to
 //! another. The recount at the end reads only the input and what was published. The negative controls switch off what protects
 //! the output: for files the register's fence and the sink's refusal to replace files (which alone stops most left-overs), for
-//! tables and topics their markers; the recount then has to find something.
+//! tables and topics their markers; the recount then has to find something, and so has `recount.py`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,7 +21,8 @@ use crate::driver::{EngineError, Point, Probe, Stopped};
 use crate::files::Disk;
 use crate::job::{Job, Window};
 use crate::ops::plain;
-use crate::testing::{Apache, Broker, Postgres as Server};
+use crate::register::{RegisterStore, TABLE_KEY};
+use crate::testing::{Apache, Broker, EACH_ONCE, Postgres as Server, recount_lines, seeds};
 
 const MAX_GENERATIONS: u32 = 12;
 
@@ -62,6 +63,7 @@ impl Probe for ChaosProbe {
 #[derive(Clone)]
 enum Place {
     Files,
+    Register,
     Postgres(String),
     Kafka(Arc<Broker>),
 }
@@ -82,12 +84,14 @@ struct Data {
 }
 
 impl Data {
-    fn write(seed: u64, rng: &mut SmallRng, folder: &Path) -> Self {
+    fn write(seed: u64, rng: &mut SmallRng, folder: &Path, place: &Place) -> Self {
+        // A register holds 64 KiB.
+        let most = if matches!(place, Place::Register) { 20 } else { 70 };
         std::fs::create_dir_all(folder).unwrap();
         let (mut records, mut time) = (Vec::new(), 0);
         for file in 0..rng.random_range(2..6) {
             let mut text = String::from("time,seq,key,amount\n");
-            for _ in 0..rng.random_range(0..70) {
+            for _ in 0..rng.random_range(0..most) {
                 time += rng.random_range(0..40);
                 let record = (records.len() as u64, rng.random_range(0..4), rng.random_range(-9..99), time);
                 text.push_str(&format!("{},{},k{},{}\n", record.3, record.0, record.1, record.2));
@@ -124,6 +128,10 @@ impl Data {
         let files = format!("kind = 'files'\npath = '{}/in'", root.display());
         let (source, sink) = match &world.place {
             Place::Files => (files, format!("kind = 'files'\npath = '{}/out'", root.display())),
+            Place::Register => {
+                let key = if self.aggregate { "'window_start', 'key'" } else { "'seq'" };
+                (files, format!("kind = 'register'\nkey = [{key}]"))
+            }
             Place::Postgres(url) => {
                 let table = format!("table = 'chaos_{}'\ncreate = true", self.seed);
                 (files, format!("kind = 'postgres'\nurl = '{url}'\n{table}"))
@@ -158,10 +166,17 @@ impl Data {
     }
 
     /// Reads the output alone.
-    async fn output(&self, out: &Path, world: &World) -> Vec<Vec<String>> {
+    async fn output(&self, out: &Path, register: &MemoryRegister, world: &World) -> Vec<Vec<String>> {
         let url = match &world.place {
             Place::Postgres(url) => url,
-            Place::Kafka(broker) => return self.consumed(broker),
+            Place::Kafka(broker) => {
+                return self.rows(&broker.committed(&[format!("out-{}", self.seed)]).await);
+            }
+            Place::Register => {
+                let table = register.writer(0).read_note(TABLE_KEY).await.unwrap();
+                let table: serde_json::Value = serde_json::from_slice(&table).unwrap_or_default();
+                return self.rows(table["rows"].as_object().into_iter().flat_map(|rows| rows.values()));
+            }
             Place::Files => {
                 let mut output = Vec::new();
                 for file in published_files(out).unwrap() {
@@ -184,8 +199,7 @@ impl Data {
         rows
     }
 
-    /// What somebody reads who reads only what was committed.
-    fn consumed(&self, broker: &Broker) -> Vec<Vec<String>> {
+    fn rows<'a>(&self, rows: impl IntoIterator<Item = &'a serde_json::Value>) -> Vec<Vec<String>> {
         let columns = if self.aggregate {
             ["window_start", "window_end", "key", "n", "sum"].as_slice()
         } else {
@@ -193,8 +207,7 @@ impl Data {
         };
         let text =
             |value: &serde_json::Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        let rows = broker.committed(&format!("out-{}", self.seed));
-        rows.iter().map(|row| columns.iter().map(|name| text(&row[*name])).collect()).collect()
+        rows.into_iter().map(|row| columns.iter().map(|name| text(&row[*name])).collect()).collect()
     }
 
     /// Says what is lost, doubled or wrong.
@@ -251,6 +264,8 @@ struct Report {
     /// What no left-over may say.
     complaints: Vec<String>,
     recount: Option<String>,
+    /// Of a job that passes records on: its output as `recount.py` takes it, and how many there were.
+    passed: Option<(Vec<String>, u64)>,
 }
 
 type Ends = Arc<Mutex<Vec<(u64, Result<(), EngineError>)>>>;
@@ -259,7 +274,7 @@ async fn run_seed(seed: u64, world: &World) -> Report {
     let mut rng = SmallRng::seed_from_u64(seed);
     let folder = tempfile::tempdir().unwrap();
     let root = folder.path();
-    let data = Data::write(seed, &mut rng, &root.join("in"));
+    let data = Data::write(seed, &mut rng, &root.join("in"), &world.place);
     if let Place::Kafka(broker) = &world.place {
         data.produce(&mut rng, broker).await;
     }
@@ -341,21 +356,17 @@ async fn run_seed(seed: u64, world: &World) -> Report {
             Err(EngineError::Slot(failure)) if failure.message.contains("stopped at") => {}
             // Its staged files and state may have been swept meanwhile: it stops, which is all it may do.
             Err(EngineError::File(_) | EngineError::State(_) | EngineError::Slot(_)) if world.fenced => {}
+            Err(EngineError::Sink(lost))
+                if matches!(world.place, Place::Register) && lost.key == "checkpoint.path" => {}
             Err(error) => report.complaints.push(format!("left-over {generation}: {error}")),
         }
     }
     report.refused = register.refused();
-    report.recount = data.recount(data.output(&root.join("out"), world).await).err();
+    let output = data.output(&root.join("out"), &register, world).await;
+    let line = |row: &Vec<String>| format!("0,{}", row[0].parse::<u64>().unwrap() + 1);
+    report.passed = (!data.aggregate).then(|| (output.iter().map(line).collect(), data.records.len() as u64));
+    report.recount = data.recount(output).err();
     report
-}
-
-/// Seeds of the test run; `TEPUI_STREAM_SEEDS=1000` runs more, `TEPUI_STREAM_SEED=7` one of them.
-fn seeds(default: u64) -> std::ops::Range<u64> {
-    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    match number("TEPUI_STREAM_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("TEPUI_STREAM_SEEDS").unwrap_or(default),
-    }
 }
 
 /// Runs seeds, several at a time: most of each is waiting.
@@ -366,7 +377,11 @@ async fn run_seeds(seeds: std::ops::Range<u64>, world: World) -> Vec<(u64, Repor
         if running.len() == AT_ONCE {
             reports.push(running.join_next().await.unwrap().unwrap());
         }
-        let world = world.clone();
+        let mut world = world.clone();
+        // A broker that keeps the topics of all seeds makes each one slower than the one before.
+        if matches!(&world.place, Place::Kafka(broker) if matches!(**broker, Broker::Fake(_))) {
+            world.place = Place::Kafka(Arc::new(Broker::fake().await));
+        }
         running.spawn(async move { (seed, run_seed(seed, &world).await) });
     }
     reports.extend(running.join_all().await);
@@ -388,6 +403,28 @@ fn judge(reports: Vec<(u64, Report)>) -> (u32, u64) {
     (slept, refused)
 }
 
+/// Fails unless both recounts find something, and say `word` of it.
+fn convict(reports: &[(u64, Report)], word: &str) {
+    let reports = reports.iter().map(|(_, report)| report);
+    let wrong: Vec<_> =
+        reports.filter(|report| report.recount.as_ref().is_some_and(|found| found.contains(word))).collect();
+    let passed: Vec<_> = wrong.iter().filter_map(|report| report.passed.as_ref()).collect();
+    println!("{} seeds are wrong, {} of them pass records on", wrong.len(), passed.len());
+    assert!(!passed.is_empty(), "the recount cannot fail");
+    for said in passed.into_iter().filter_map(|(lines, last)| recount_lines("records", lines, *last)) {
+        assert!(said != EACH_ONCE && said.contains(word), "{said}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_register_has_each_row_whatever_dies_or_wakes_up() {
+    let world = World { place: Place::Register, fenced: true, disk: Disk::VOLATILE };
+    let (slept, refused) = judge(run_seeds(seeds(60), world).await);
+    if std::env::var_os("TEPUI_STREAM_SEED").is_none() {
+        assert!(slept > 15 && refused > 5, "the seeds do not reach what they are for");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_is_lost_or_doubled_whatever_dies_or_wakes_up() {
     let world = World { place: Place::Files, fenced: true, disk: Disk::VOLATILE };
@@ -400,9 +437,7 @@ async fn nothing_is_lost_or_doubled_whatever_dies_or_wakes_up() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_the_fence_the_recount_finds_it() {
     let world = World { place: Place::Files, fenced: false, disk: Disk::CARELESS };
-    let found = run_seeds(0..60, world).await.iter().filter(|(_, report)| report.recount.is_some()).count();
-    println!("{found} of 60 seeds are wrong without the fence");
-    assert!(found > 0, "the recount cannot fail");
+    convict(&run_seeds(0..60, world).await, "");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -419,10 +454,7 @@ async fn a_table_has_each_row_once_whatever_dies_or_wakes_up() {
 async fn without_the_marker_the_recount_finds_it() {
     let Some(server) = Server::start().await else { return };
     let world = World { place: Place::Postgres(server.url()), fenced: true, disk: Disk::CARELESS };
-    let twice = |report: &Report| report.recount.as_ref().is_some_and(|found| found.contains("twice"));
-    let found = run_seeds(0..20, world).await.iter().filter(|(_, report)| twice(report)).count();
-    println!("{found} of 20 seeds have rows twice without the marker");
-    assert!(found > 0, "the recount cannot fail");
+    convict(&run_seeds(0..20, world).await, "twice");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -448,8 +480,5 @@ async fn apache_kafka_has_each_message_once_as_well() {
 async fn without_the_marker_the_recount_finds_messages_twice() {
     let broker = Arc::new(Broker::fake().await);
     let world = World { place: Place::Kafka(broker), fenced: true, disk: Disk::CARELESS };
-    let twice = |report: &Report| report.recount.as_ref().is_some_and(|found| found.contains("twice"));
-    let found = run_seeds(0..10, world).await.iter().filter(|(_, report)| twice(report)).count();
-    println!("{found} of 10 seeds have messages twice without the marker");
-    assert!(found > 0, "the recount cannot fail");
+    convict(&run_seeds(0..10, world).await, "twice");
 }

@@ -102,7 +102,14 @@ impl RegisterStore for MemoryWriter {
     }
 
     async fn note(&self, key: &str, value: Vec<u8>) -> Result<(), StoreError> {
-        self.register.lock().notes.insert(key.to_owned(), value);
+        let mut inner = self.register.lock();
+        if inner.fenced && self.generation != inner.generation {
+            return Err(StoreError(format!(
+                "the register `{key}` is that of generation {}",
+                inner.generation
+            )));
+        }
+        inner.notes.insert(key.to_owned(), value);
         Ok(())
     }
 }

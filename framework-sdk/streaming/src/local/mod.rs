@@ -21,13 +21,14 @@ mod savepoints;
 mod slots;
 #[cfg(test)]
 mod table;
+mod twice;
 #[cfg(test)]
 mod webhook;
 
 use std::path::PathBuf;
 
 use crate::batch::SlotFailure;
-use crate::driver::{Engine, EngineError, NoProbe, Probe, Setup};
+use crate::driver::{Engine, EngineError, NoProbe, Probe, Setup, Slots};
 use crate::environment::Orders;
 use crate::files::Disk;
 use crate::job::Job;
@@ -35,6 +36,7 @@ use crate::register::Register;
 
 pub use memory_register::MemoryRegister;
 pub(crate) use slots::LocalSlots;
+use twice::Twice;
 
 /// Counts and sums by key, in windows of 100 ms: what most tests here begin with.
 #[cfg(test)]
@@ -69,10 +71,23 @@ const JOB: &str = r#"
 /// # Errors
 /// Whatever stops the engine, or functions that the job calls and does not have; a source that never ends is waited for.
 pub async fn run(job: &Job) -> Result<Register, EngineError> {
+    run_alone(job, LocalSlots::new(job, Disk::DURABLE, NoProbe)).await
+}
+
+/// Does the same, but runs every slot twice: for tests of jobs with functions of their own.
+///
+/// # Errors
+/// Also if a slot's output, state or counts are not the same both times.
+pub async fn check(job: &Job) -> Result<Register, EngineError> {
+    let slots = || LocalSlots::new(job, Disk::DURABLE, NoProbe);
+    run_alone(job, Twice(slots(), slots())).await
+}
+
+async fn run_alone(job: &Job, slots: impl Slots) -> Result<Register, EngineError> {
     job.fits(&job.program).map_err(|error| SlotFailure::fatal(error.to_string()))?;
     let register = MemoryRegister::default();
     let generation = register.next_generation();
-    run_generation(job, &register, generation, NoProbe, Disk::DURABLE).await
+    Box::pin(run_on(job, &register, generation, slots, NoProbe, Disk::DURABLE, Orders::default())).await
 }
 
 /// Runs a job as one driver generation, which the probe may stop as if its process had died: the next generation goes on from there.
@@ -98,10 +113,23 @@ pub(crate) async fn run_ordered<P: Probe + Clone>(
     disk: Disk,
     orders: Orders,
 ) -> Result<Register, EngineError> {
+    let slots = LocalSlots::new(job, disk, probe.clone());
+    Box::pin(run_on(job, register, generation, slots, probe, disk, orders)).await
+}
+
+async fn run_on(
+    job: &Job,
+    register: &MemoryRegister,
+    generation: u64,
+    slots: impl Slots,
+    probe: impl Probe,
+    disk: Disk,
+    orders: Orders,
+) -> Result<Register, EngineError> {
     let mut engine = Engine::new(Setup {
         job: job.clone(),
         store: register.writer(generation),
-        slots: LocalSlots::new(job, disk, probe.clone()),
+        slots,
         probe,
         disk,
         generation,

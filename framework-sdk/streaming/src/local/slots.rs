@@ -5,6 +5,7 @@ use crate::batch::{SlotDone, SlotFailure};
 use crate::driver::{BatchWork, Point, Probe, Slots};
 use crate::files::Disk;
 use crate::job::Job;
+use crate::waits::Waits;
 
 /// Runs slots on a thread of this process.
 pub(crate) struct LocalSlots<P> {
@@ -21,7 +22,7 @@ impl<P> LocalSlots<P> {
 }
 
 impl<P: Probe> Slots for LocalSlots<P> {
-    async fn run(&mut self, work: BatchWork) -> Result<Vec<SlotDone>, SlotFailure> {
+    async fn run(&mut self, work: BatchWork, _: &Waits) -> Result<Vec<SlotDone>, SlotFailure> {
         let mut done = Vec::new();
         for mut task in work.tasks {
             task.attempt = uuid::Uuid::new_v4().to_string();

@@ -19,6 +19,7 @@ use super::MAX_REQUEST_BYTES;
 use super::block;
 use super::depot::json;
 use super::journal::Journal;
+use crate::driver::fail_point;
 use crate::files::hex_sha256;
 
 /// Requests at one time: more are asked to come again.
@@ -85,6 +86,9 @@ async fn records(State(counter): State<Counter>, headers: HeaderMap, body: Bytes
         && let Err(reason) = counter.journal.write(block).await
     {
         return busy(&reason.to_string());
+    }
+    if headers.contains_key("tepui-fail-point") {
+        fail_point::appended();
     }
     json(&json!({ "records": count }))
 }

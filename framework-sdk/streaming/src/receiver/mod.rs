@@ -37,6 +37,7 @@ pub(crate) use block::encode;
 pub(crate) use block::{Item, items};
 pub(crate) use depots::{Depot, DepotError, Depots, LogInfo, known};
 pub(crate) use main::receive;
+pub(crate) use supervision::{Directive, Fault, Intensity};
 pub use supervision::{OnExhausted, RestartPolicy, Strategy};
 
 /// Most that one sender may send at once, bytes.

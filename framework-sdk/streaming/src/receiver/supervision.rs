@@ -31,9 +31,9 @@ pub struct RestartPolicy {
 /// What follows when all restarts are used up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnExhausted {
-    /// The executor ends.
+    /// The executor ends; for a slot, the driver.
     Escalate,
-    /// The part stays down.
+    /// The part stays down; for a slot, the job.
     Stop,
 }
 
@@ -46,7 +46,7 @@ pub enum Strategy {
 
 /// Why a part has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Fault {
+pub(crate) enum Fault {
     Passing(String),
     Lasting(String),
 }
@@ -63,21 +63,26 @@ impl Fault {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Directive {
+pub(crate) enum Directive {
     Restart { after_ms: u64 },
     Stop,
     Escalate,
 }
 
 /// Counts restarts in a window that slides.
-struct Intensity {
+#[derive(Debug)]
+pub(crate) struct Intensity {
     policy: RestartPolicy,
     restarts: VecDeque<u64>,
 }
 
 impl Intensity {
+    pub(crate) fn new(policy: RestartPolicy) -> Self {
+        Self { policy, restarts: VecDeque::new() }
+    }
+
     /// Decides; `random` in `[0, 1)` spreads the waits by a tenth.
-    fn decide(&mut self, now_ms: u64, fault: &Fault, random: f64) -> Directive {
+    pub(crate) fn decide(&mut self, now_ms: u64, fault: &Fault, random: f64) -> Directive {
         if matches!(fault, Fault::Lasting(_)) {
             return Directive::Stop;
         }
@@ -110,7 +115,7 @@ pub(super) async fn supervise(
     stopped: impl Fn(&str, &str),
 ) -> String {
     let began = Instant::now();
-    let mut intensity = Intensity { policy, restarts: VecDeque::new() };
+    let mut intensity = Intensity::new(policy);
     let mut running = JoinSet::new();
     let mut down = vec![false; parts.len()];
     let start = |running: &mut JoinSet<(usize, Fault)>, index: usize, after: Duration| {
@@ -177,7 +182,7 @@ mod tests {
 
     #[test]
     fn restarts_count_in_a_window_that_slides() {
-        let mut intensity = Intensity { policy: POLICY, restarts: VecDeque::new() };
+        let mut intensity = Intensity::new(POLICY);
         let fault = Fault::Passing("x".into());
         for (now_ms, expected) in [
             (0, Directive::Restart { after_ms: 200 }),

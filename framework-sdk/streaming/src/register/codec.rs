@@ -39,8 +39,12 @@ pub(crate) fn encode(
     folder: &Path,
     mut spill_name: impl FnMut() -> String,
 ) -> Result<Vec<u8>, CodecError> {
+    let mut bytes = serde_json::to_vec(register)?;
+    // The tree costs many times what the text does, with each batch, and few registers need it.
+    if bytes.len() <= SPILL_ABOVE_BYTES {
+        return Ok(bytes);
+    }
     let mut value = serde_json::to_value(register)?;
-    let mut bytes = serde_json::to_vec(&value)?;
     for pointer in SPILLABLE {
         if bytes.len() <= SPILL_ABOVE_BYTES {
             return Ok(bytes);

@@ -162,7 +162,7 @@ pub struct Totals {
 }
 
 /// Figures of one batch.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BatchStats {
     pub batch: u64,
     pub records: u64,
@@ -176,6 +176,18 @@ pub struct BatchStats {
     /// Wall clock of the commit, milliseconds since 1970.
     pub at: i64,
     pub generation: u64,
+    /// How far the watermark was behind the clock then, milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub watermark_lag_ms: Option<u64>,
+    /// Messages of a topic that were left.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ahead: Option<u64>,
+    /// Bytes of files, or of received records, that were left.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ahead_bytes: Option<u64>,
+    /// Of the files with keyed state, if there were any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state_bytes: Option<u64>,
 }
 
 impl Register {
@@ -228,6 +240,23 @@ impl Register {
             }
         }
         position
+    }
+
+    /// Returns the figures of the last batch that the register itself tells, at this wall clock time.
+    pub(crate) fn figures(&self, at: i64) -> BatchStats {
+        let Committed { batch, position, watermark_ms, state, .. } = &self.committed;
+        let lag_ms = |mark: i64| u64::try_from(at.saturating_sub(mark)).unwrap_or_default();
+        let left = position.values().map(|partition| partition.size.saturating_sub(partition.offset));
+        BatchStats {
+            batch: *batch,
+            at,
+            generation: self.generation,
+            watermark_lag_ms: watermark_ms.filter(|_| !self.finished).map(lag_ms),
+            ahead: self.source.is_some().then(|| left.sum()),
+            ahead_bytes: self.unread_bytes,
+            state_bytes: state.files().map(|file| file.bytes).reduce(u64::saturating_add),
+            ..BatchStats::default()
+        }
     }
 
     /// Adds the figures of a batch, and forgets the oldest beyond the limit.

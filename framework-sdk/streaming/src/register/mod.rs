@@ -24,3 +24,7 @@ pub const REGISTER_KEY: &str = "stream";
 pub const TABLE_KEY: &str = "output";
 /// Key of the register with the figures of older batches.
 pub const HISTORY_KEY: &str = "history";
+/// Key of the register with how far behind the stream was after each of them: one register has no room for both.
+pub const LAGS_KEY: &str = "history-lags";
+/// Key of the register with what the stream is waiting for.
+pub const WAITING_KEY: &str = "waiting";

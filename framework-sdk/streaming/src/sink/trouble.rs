@@ -7,6 +7,7 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::files::FileFault;
+use crate::waits::{Awaited, Waits};
 
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(10);
@@ -54,11 +55,18 @@ pub(crate) struct Patience {
     backoff: Backoff,
     since: Instant,
     told: Option<Instant>,
+    waits: Waits,
 }
 
 impl Patience {
-    pub(crate) fn new() -> Self {
-        Self { backoff: Backoff::new(RETRY_MIN, RETRY_MAX), since: Instant::now(), told: None }
+    pub(crate) fn new(waits: &Waits) -> Self {
+        waits.begin(Awaited::Sink);
+        Self {
+            backoff: Backoff::new(RETRY_MIN, RETRY_MAX),
+            since: Instant::now(),
+            told: None,
+            waits: waits.clone(),
+        }
     }
 
     /// Returns when it is time for another attempt.
@@ -70,6 +78,7 @@ impl Patience {
             Trouble::Refused(refused) => return Err(refused),
             Trouble::Passing(reason) => reason,
         };
+        self.waits.set(Awaited::Sink, Some(&reason));
         if self.told.is_none_or(|told| told.elapsed() >= TOLD_EVERY) {
             let seconds = self.since.elapsed().as_secs();
             warn!(reason, seconds, "the sink takes no output; the stream waits for it");
@@ -81,6 +90,7 @@ impl Patience {
 
     /// Says that it is over, if it had been said that it began.
     pub(crate) fn ends(&self) {
+        self.waits.set(Awaited::Sink, None);
         if self.told.is_some() {
             info!(seconds = self.since.elapsed().as_secs(), "the sink takes output again");
         }

@@ -1,5 +1,7 @@
 //! The kinds of sources behind one face: the driver looks ahead with a [`Scout`], slots read with a [`RangeReader`].
 
+use std::time::Duration;
+
 use super::error::SourceError;
 use super::generator::{self, GeneratorScout};
 use super::kafka::{KafkaRanges, KafkaScout, Message};
@@ -9,6 +11,9 @@ use super::received::{LogRanges, LogScout};
 use super::scout::{FileScout, Scan, ScanLimits};
 use crate::batch::SlotDone;
 use crate::job::{Generator, Input, Job};
+use crate::waits::{Awaited, Waits};
+
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Says what follows a position.
 pub(crate) enum Scout {
@@ -37,8 +42,10 @@ impl Scout {
         &mut self,
         position: &Position,
         limits: ScanLimits,
+        waits: &Waits,
     ) -> Result<Scan, SourceError> {
-        match self {
+        waits.begin(Awaited::Source);
+        let scan = match self {
             Self::Files(idle) => {
                 let lost =
                     || SourceError::io("the folder")(std::io::Error::other("nobody looks into it any more"));
@@ -54,11 +61,27 @@ impl Scout {
             Self::Generator(generator) => Ok(generator.scan(position, limits)),
             Self::Kafka(kafka) => kafka.scan(position, limits).await,
             Self::Received(logs) => logs.scan(position, limits).await,
-        }
+        }?;
+        waits.set(Awaited::Source, scan.amiss.as_deref());
+        Ok(scan)
     }
 }
 
 impl Scout {
+    /// Tells whether the source is there, until it is dropped: slots that have lost it after the scan say so only after a minute.
+    pub(crate) async fn watch(&mut self, waits: &Waits) {
+        loop {
+            tokio::time::sleep(WATCH_INTERVAL).await;
+            waits.begin(Awaited::Source);
+            let amiss = match self {
+                Self::Files(_) | Self::Generator(_) => None,
+                Self::Kafka(kafka) => kafka.amiss().await,
+                Self::Received(logs) => logs.amiss().await,
+            };
+            waits.set(Awaited::Source, amiss.as_deref());
+        }
+    }
+
     /// Takes note of what slots have read.
     pub(crate) fn learn(&mut self, done: &[SlotDone]) {
         if let Self::Kafka(kafka) = self {

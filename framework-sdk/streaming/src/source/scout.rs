@@ -45,6 +45,8 @@ pub(crate) struct Scan {
     pub(crate) source: Option<String>,
     /// What lies behind the position, whatever the limits; for sources that are bytes.
     pub(crate) unread_bytes: Option<u64>,
+    /// Why there may be more than was found, for now.
+    pub(crate) amiss: Option<String>,
 }
 
 /// How far to look.

@@ -3,18 +3,21 @@
 //! Where `.ci/kafka` has not installed the latter, its tests are skipped with a word, unless `TEPUI_KAFKA_REQUIRED` is `1`.
 
 use std::fs::File;
+use std::io::{BufRead, BufReader};
 use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use krafka::Kafka;
 use krafka::admin::{CreateTopicsOptions, NewTopic};
 use krafka::testing::FakeBroker;
+use krafka::{Kafka, Record};
 use serde_json::Value;
 use tempfile::TempDir;
 
 const PATIENCE: Duration = Duration::from_secs(120);
+/// The last message of a partition, for its reader.
+const END: &str = "end";
 
 /// Either of them.
 pub enum Broker {
@@ -46,28 +49,50 @@ impl Broker {
     }
 
     /// What somebody reads who reads only what was committed; Apache Kafka is asked by its own program.
-    pub fn committed(&self, topic: &str) -> Vec<Value> {
+    /// Nothing may write to these topics any more.
+    pub async fn committed(&self, topics: &[String]) -> Vec<Value> {
         let parse = |text: &[u8]| serde_json::from_slice(text).unwrap();
-        match self {
+        let server = match self {
+            Self::Apache(server) => server,
             Self::Fake(broker) => {
-                let records = broker.committed_records(topic).unwrap();
-                records.iter().map(|record| parse(record.value.as_ref().unwrap())).collect()
+                let records = topics.iter().flat_map(|topic| broker.committed_records(topic).unwrap());
+                return records.map(|record| parse(record.value.as_ref().unwrap())).collect();
             }
-            Self::Apache(server) => {
-                let output = server
-                    .java("org.apache.kafka.tools.consumer.ConsoleConsumer")
-                    .args(["--bootstrap-server", &self.servers(), "--topic", topic, "--from-beginning"])
-                    .args(["--isolation-level", "read_committed", "--timeout-ms", "10000"])
-                    .output()
-                    .unwrap();
-                output
-                    .stdout
-                    .split(|byte| *byte == b'\n')
-                    .filter(|line| !line.is_empty())
-                    .map(parse)
-                    .collect()
+        };
+        let mut open = self.end(topics).await;
+        let mut command = server.java("org.apache.kafka.tools.consumer.ConsoleConsumer");
+        command
+            .args(["--bootstrap-server", &self.servers(), "--include", &topics.join("|"), "--from-beginning"])
+            .args(["--isolation-level", "read_committed", "--timeout-ms", &PATIENCE.as_millis().to_string()]);
+        let read = tokio::task::spawn_blocking(move || {
+            let mut reader = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+            let (mut lines, mut messages) =
+                (BufReader::new(reader.stdout.take().unwrap()).lines(), Vec::new());
+            while open > 0
+                && let Some(Ok(line)) = lines.next()
+            {
+                if line == END { open -= 1 } else { messages.push(parse(line.as_bytes())) }
+            }
+            reader.kill().unwrap();
+            reader.wait().unwrap();
+            assert_eq!(open, 0, "partitions were not read to their end; is a transaction still open?");
+            messages
+        });
+        read.await.unwrap()
+    }
+
+    /// Marks the end of each partition, and returns how many there are. Silence would tell it late, and on a slow machine wrongly.
+    async fn end(&self, topics: &[String]) -> usize {
+        let kafka = self.connect().await;
+        let (producer, mut count) = (kafka.producer().build().await.unwrap(), 0);
+        for topic in topics {
+            for found in crate::kafka::describe(&kafka.admin(), topic).await.unwrap().partitions {
+                let _ = producer.send(Record::new(topic, END).partition(found.partition)).await.unwrap();
+                count += 1;
             }
         }
+        producer.close().await.unwrap();
+        count
     }
 }
 

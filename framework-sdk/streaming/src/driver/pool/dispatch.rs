@@ -8,9 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::ConnectionId;
 use crate::batch::{SlotDone, SlotFailure, SlotTask};
+use crate::receiver::{Directive, Fault, Intensity, RestartPolicy};
 
-/// Attempts of one slot that may fail before the batch does.
-const MAX_FAILURES: u32 = 5;
 /// Executors that may be killed with one slot before the batch fails.
 const MAX_KILLED: u32 = 3;
 /// Ranges of a slot that are named at most.
@@ -32,7 +31,8 @@ struct Attempt {
 struct Slot {
     task: SlotTask,
     running: Vec<Attempt>,
-    failures: u32,
+    restarts: Intensity,
+    last_failure: Option<String>,
     /// Where an attempt failed last: the next one is made elsewhere if possible.
     avoid: Option<ConnectionId>,
     /// Executors that were lost with it, as long as nobody has said that they were killed.
@@ -43,9 +43,18 @@ struct Slot {
 }
 
 impl Slot {
-    fn new(task: SlotTask) -> Self {
+    fn new(task: SlotTask, policy: RestartPolicy) -> Self {
         let (running, lost) = (Vec::new(), BTreeSet::new());
-        Self { task, running, failures: 0, avoid: None, lost, killed: 0, done: None }
+        Self {
+            task,
+            running,
+            restarts: Intensity::new(policy),
+            last_failure: None,
+            avoid: None,
+            lost,
+            killed: 0,
+            done: None,
+        }
     }
 
     /// Names it by what it reads.
@@ -68,8 +77,12 @@ pub(super) struct Dispatch {
 }
 
 impl Dispatch {
-    pub(super) fn new(tasks: Vec<SlotTask>, slot_timeout_ms: u64) -> Self {
-        Self { slots: tasks.into_iter().map(Slot::new).collect(), slot_timeout_ms, took_ms: Vec::new() }
+    pub(super) fn new(tasks: Vec<SlotTask>, slot_timeout_ms: u64, policy: RestartPolicy) -> Self {
+        Self {
+            slots: tasks.into_iter().map(|task| Slot::new(task, policy)).collect(),
+            slot_timeout_ms,
+            took_ms: Vec::new(),
+        }
     }
 
     /// Returns the attempts to start now. `room` says how many more each executor takes, and is used up by what is returned;
@@ -127,14 +140,25 @@ impl Dispatch {
     /// Takes a failed attempt.
     ///
     /// # Errors
-    /// If no further attempt would help.
-    pub(super) fn on_failed(&mut self, attempt: &str, failure: SlotFailure) -> Result<(), SlotFailure> {
+    /// If no further attempt would help, or the policy allows none.
+    pub(super) fn on_failed(
+        &mut self,
+        now_ms: u64,
+        attempt: &str,
+        failure: SlotFailure,
+    ) -> Result<(), SlotFailure> {
         let found = self.slots.iter_mut().find(|slot| slot.running.iter().any(|a| a.name == attempt));
         let Some(slot) = found else { return Ok(()) };
         slot.avoid = slot.running.iter().find(|a| a.name == attempt).map(|a| a.connection);
         slot.running.retain(|a| a.name != attempt);
-        slot.failures += 1;
-        if failure.transient && slot.failures < MAX_FAILURES { Ok(()) } else { Err(failure) }
+        slot.last_failure = Some(failure.message.clone());
+        let fault = if failure.transient { Fault::Passing } else { Fault::Lasting };
+        match slot.restarts.decide(now_ms, &fault(failure.message.clone()), 0.0) {
+            // Without the wait: it runs elsewhere, and readers have waited for their source themselves.
+            Directive::Restart { .. } => Ok(()),
+            Directive::Escalate => Err(failure),
+            Directive::Stop => Err(SlotFailure::fatal(failure.message)),
+        }
     }
 
     /// Takes the loss of an executor: what ran there runs elsewhere. Costs no slot a failure.
@@ -174,6 +198,14 @@ impl Dispatch {
             return None;
         }
         Some(self.slots.iter_mut().filter_map(|slot| slot.done.take()).collect())
+    }
+
+    /// Names the first slot without an answer, and what has gone wrong with it.
+    pub(super) fn unfinished(&self) -> Option<String> {
+        let slot = self.slots.iter().find(|slot| slot.done.is_none())?;
+        let failed =
+            slot.last_failure.as_ref().map(|why| format!(", and has failed: {why}")).unwrap_or_default();
+        Some(format!("{} of batch {} is not done{failed}", slot.describe(), slot.task.batch))
     }
 
     /// Slots that nobody runs.
@@ -240,7 +272,15 @@ mod tests {
 
     impl Desk {
         fn new(slots: u32) -> Self {
-            Self { dispatch: Dispatch::new((0..slots).map(task).collect(), 10_000), named: 0 }
+            Self::supervised(slots, "max_restarts = 4")
+        }
+
+        fn supervised(slots: u32, keys: &str) -> Self {
+            let text = format!(
+                "name = 'a'\n[source]\nkind = 'generator'\n[sink]\nkind = 'stdout'\n[checkpoint]\npath = '/s'\n[supervision]\n{keys}"
+            );
+            let policy = crate::Job::from_toml_str(&text).unwrap().supervision;
+            Self { dispatch: Dispatch::new((0..slots).map(task).collect(), 10_000, policy), named: 0 }
         }
 
         /// Assigns, and shows what was started as (executor, slot, attempt).
@@ -351,20 +391,39 @@ mod tests {
         let mut desk = Desk::new(1);
         let transient = || SlotFailure::transient("disk");
         assert_eq!(desk.assign(0, &[(A, 1)]).len(), 1);
-        assert_eq!(desk.dispatch.on_failed("t1", transient()), Ok(()));
+        assert_eq!(desk.dispatch.on_failed(0, "t1", transient()), Ok(()));
         assert_eq!(desk.assign(0, &[(A, 5), (B, 1)]), starts(&[(2, 0, "t2")]));
-        assert_eq!(desk.dispatch.on_failed("t1", transient()), Ok(()), "it is over already");
+        assert_eq!(desk.dispatch.on_failed(0, "t1", transient()), Ok(()), "it is over already");
+        assert_eq!(
+            desk.dispatch.unfinished().unwrap(),
+            "slot 0 () of batch 1 is not done, and has failed: disk"
+        );
         for attempt in 2..5 {
-            assert_eq!(desk.dispatch.on_failed(&format!("t{attempt}"), transient()), Ok(()));
+            assert_eq!(desk.dispatch.on_failed(0, &format!("t{attempt}"), transient()), Ok(()));
             desk.assign(0, &[(A, 1)]);
         }
-        assert!(desk.dispatch.on_failed("t5", transient()).is_err());
+        assert!(desk.dispatch.on_failed(0, "t5", transient()).is_err());
 
         let mut desk = Desk::new(1);
         desk.assign(0, &[(A, 1)]);
         assert_eq!(
-            desk.dispatch.on_failed("t1", SlotFailure::fatal("data")),
+            desk.dispatch.on_failed(0, "t1", SlotFailure::fatal("data")),
             Err(SlotFailure::fatal("data"))
         );
+    }
+
+    #[test]
+    fn failures_count_within_a_window_and_then_escalate_or_stop() {
+        for (keys, ends_only_the_driver) in [("", true), ("on_exhausted = 'stop'", false)] {
+            let mut desk = Desk::supervised(1, keys);
+            let mut fail = |now_ms| {
+                let (_, _, attempt) = desk.assign(now_ms, &[(A, 1)]).remove(0);
+                desk.dispatch.on_failed(now_ms, &attempt, SlotFailure::transient("disk"))
+            };
+            for now_ms in [[0; 10], [60_000; 10]].concat() {
+                assert_eq!(fail(now_ms), Ok(()));
+            }
+            assert_eq!(fail(119_999).unwrap_err().transient, ends_only_the_driver);
+        }
     }
 }

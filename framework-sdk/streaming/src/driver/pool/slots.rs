@@ -11,12 +11,15 @@ use super::dispatch::Dispatch;
 use super::{ConnectionId, PoolEvent, Roster};
 use crate::batch::{SlotDone, SlotFailure};
 use crate::driver::{BatchWork, Point, Probe, Slots};
+use crate::receiver::RestartPolicy;
+use crate::waits::{Awaited, Waits};
 use crate::wire::ToExecutor;
 
 /// How often slow slots are looked for.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 /// How often it is said that nobody is there to run slots.
 const COMPLAINT_INTERVAL: Duration = Duration::from_secs(10);
+const NOBODY: &str = "none is connected; has an agent room for `executors.cpus` and `executors.mem`?";
 
 struct Executor {
     name: String,
@@ -31,6 +34,7 @@ pub(crate) struct PoolSlots<P> {
     events: mpsc::Receiver<PoolEvent>,
     executors: BTreeMap<ConnectionId, Executor>,
     slot_timeout_ms: u64,
+    policy: RestartPolicy,
     began: Instant,
     probe: P,
     roster: Roster,
@@ -40,11 +44,20 @@ impl<P: Probe> PoolSlots<P> {
     pub(crate) fn new(
         events: mpsc::Receiver<PoolEvent>,
         slot_timeout: Duration,
+        policy: RestartPolicy,
         probe: P,
         roster: Roster,
     ) -> Self {
         let slot_timeout_ms = u64::try_from(slot_timeout.as_millis()).unwrap_or(u64::MAX);
-        Self { events, executors: BTreeMap::new(), slot_timeout_ms, began: Instant::now(), probe, roster }
+        Self {
+            events,
+            executors: BTreeMap::new(),
+            slot_timeout_ms,
+            policy,
+            began: Instant::now(),
+            probe,
+            roster,
+        }
     }
 
     fn now_ms(&self) -> u64 {
@@ -110,7 +123,7 @@ impl<P: Probe> PoolSlots<P> {
                     executor.running.remove(&attempt);
                     warn!(executor = executor.name, batch, %failure, "slot failed");
                 }
-                dispatch.on_failed(&attempt, failure)?;
+                dispatch.on_failed(self.now_ms(), &attempt, failure)?;
             }
         }
         Ok(())
@@ -118,16 +131,26 @@ impl<P: Probe> PoolSlots<P> {
 }
 
 impl<P: Probe> Slots for PoolSlots<P> {
-    async fn run(&mut self, work: BatchWork) -> Result<Vec<SlotDone>, SlotFailure> {
-        let mut dispatch = Dispatch::new(work.tasks, self.slot_timeout_ms);
+    async fn run(&mut self, work: BatchWork, waits: &Waits) -> Result<Vec<SlotDone>, SlotFailure> {
+        let mut dispatch = Dispatch::new(work.tasks, self.slot_timeout_ms, self.policy);
         let mut look = interval(LOOK_INTERVAL);
-        let mut complain_at = Instant::now() + COMPLAINT_INTERVAL;
+        let began = Instant::now();
+        let mut complain_at = began + COMPLAINT_INTERVAL;
         loop {
             self.roster.standing()?;
             self.start(&mut dispatch);
             if let Some(done) = dispatch.finished() {
+                waits.set(Awaited::Executors, None);
                 return Ok(done);
             }
+            let amiss = if self.executors.is_empty() {
+                Some(self.warning().unwrap_or_else(|| NOBODY.to_owned()))
+            } else if began.elapsed() >= COMPLAINT_INTERVAL {
+                dispatch.unfinished()
+            } else {
+                None
+            };
+            waits.set(Awaited::Executors, amiss.as_deref());
             if Instant::now() >= complain_at {
                 complain_at += COMPLAINT_INTERVAL;
                 let (waiting, executors) = (dispatch.waiting(), self.executors.len());

@@ -78,13 +78,20 @@ impl KafkaScout {
                     );
                     self.told = Some(Instant::now());
                 }
-                return Ok(Scan::default());
+                return Ok(Scan { amiss: Some(fault.to_string()), ..Scan::default() });
             }
             Err(fault) => return Err(fault.into()),
         };
         self.told = None;
         let records = limits.records.min(limits.bytes / self.message_bytes).max(1);
         Ok(Scan { source: Some(source), ..plan(&self.topic, position, &ends, records)? })
+    }
+
+    /// Returns why the cluster cannot be asked, if it cannot.
+    pub(crate) async fn amiss(&mut self) -> Option<String> {
+        let fault = self.ends().await.err()?;
+        self.client = None;
+        Some(fault.to_string())
     }
 
     /// Returns the topic's own id, and the ends of its partitions.

@@ -102,7 +102,7 @@ impl LogScout {
         self.single.next_round();
         let before: Vec<u64> = logs.iter().map(|(log, _)| log.at).collect();
         let gap = self.read(&depots, &mut logs, &mut senders, &mut left, &mut chunks, &away).await?;
-        self.complain(&away, gap.as_ref());
+        let amiss = self.complain(&away, gap.as_ref());
         for ((log, copies), before) in logs.iter().zip(&before) {
             if log.at < log.end {
                 // The watermark has to wait for it.
@@ -118,7 +118,13 @@ impl LogScout {
         let unread = logs.iter().zip(&before).map(|((log, _), before)| log.end.saturating_sub(*before)).sum();
         chunks.extend(notes);
         chunks.extend(senders.remember());
-        Ok(Scan { chunks, remember, unread_bytes: Some(unread), ..Scan::default() })
+        Ok(Scan { chunks, remember, unread_bytes: Some(unread), amiss, ..Scan::default() })
+    }
+
+    /// Returns which agents cannot be asked, if there are any. Changes nothing on their disks.
+    pub(crate) async fn amiss(&mut self) -> Option<String> {
+        let found = self.inquiry.ask(self.depots.as_ref()?).await.ok()?;
+        self.complain(&found.away, None)
     }
 
     /// Returns how far a log may be read, and sees to it that it may.
@@ -213,14 +219,21 @@ impl LogScout {
         Ok(())
     }
 
-    fn complain(&mut self, away: &[Depot], gap: Option<&Gap>) {
-        if away.is_empty() && gap.is_none() {
+    /// Returns why not everything can be read, and logs it now and then.
+    fn complain(&mut self, away: &[Depot], gap: Option<&Gap>) -> Option<String> {
+        let agents: Vec<&str> = away.iter().map(|depot| depot.agent.as_str()).collect();
+        let amiss = if agents.is_empty() {
+            gap.map(|gap| format!("request {} of sender {} is looked for", gap.missing, gap.sender))
+        } else {
+            Some(format!("the receivers' logs on these agents cannot be read: {}", agents.join(", ")))
+        };
+        if amiss.is_none() {
             self.told = None;
         } else if self.told.is_none_or(|told| told.elapsed() >= TOLD_EVERY) {
             self.told = Some(Instant::now());
-            let agents: Vec<&str> = away.iter().map(|depot| depot.agent.as_str()).collect();
             warn!(agents = agents.join(", "), ?gap, "not all receivers' logs can be read");
         }
+        amiss
     }
 }
 

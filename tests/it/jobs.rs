@@ -1,0 +1,209 @@
+//! Streaming jobs as tests with real processes handle them: submitted with fail points, watched, fed, and their processes found.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::Value;
+use tepui::cluster::find_processes;
+use tepui_proto::tepui::operator::{Driver, DriverSpec};
+use tepui_sdk::environment::DRIVER_NAME;
+use tepui_sdk::operator::Client;
+use tepui_sdk::v1;
+use tepui_streaming::Job;
+use tepui_streaming::register::{REGISTER_KEY, Register, WAITING_KEY};
+use tepui_streaming::submit::driver_spec;
+use tepui_streaming::testing::EACH_ONCE;
+use tepui_tests::harness::{self, PATIENCE, TestCluster, doors, eventually, stream_processes};
+
+use crate::TEPUI;
+use crate::drivers::tepui;
+
+pub(crate) const DRIVER: &str = "stream-driver";
+pub(crate) const EXECUTOR: &str = "stream-executor";
+
+/// Three masters, and two agents with room for many jobs.
+pub(crate) async fn cluster() -> anyhow::Result<TestCluster> {
+    let mut options = harness::options(TEPUI, 3, 2);
+    options.resources = "cpus:16;mem:16384;disk:4096;ports:[31000-32000]".to_owned();
+    harness::start(options).await
+}
+
+/// Describes a driver whose generations each fail at their point, and follow each other without growing waits.
+pub(crate) fn failing(job: &Job, points: &[&str]) -> anyhow::Result<DriverSpec> {
+    let mut spec = driver_spec(job)?;
+    let variable = (!points.is_empty()).then(|| v1::environment::Variable {
+        name: Some("TEPUI_STREAM_FAIL_POINTS".to_owned()),
+        value: Some(points.join(",")),
+        ..Default::default()
+    });
+    spec.command.get_or_insert_default().environment.get_or_insert_default().variables.extend(variable);
+    let supervise = spec.supervise.get_or_insert_default();
+    supervise.backoff_max_ms = supervise.backoff_initial_ms;
+    Ok(spec)
+}
+
+pub(crate) fn signal(pids: &[i32], signal: Signal) {
+    for pid in pids {
+        let _gone = kill(Pid::from_raw(*pid), signal);
+    }
+}
+
+/// Fails with what `recount.py` has found, if it ran.
+pub(crate) fn each_once(said: Option<String>) -> anyhow::Result<()> {
+    said.filter(|said| said != EACH_ONCE).map_or(Ok(()), |said| Err(anyhow::anyhow!(said)))
+}
+
+/// A job that the masters have.
+pub(crate) struct Submitted {
+    pub(crate) job: Job,
+    spec: DriverSpec,
+    operator: Client,
+    http: reqwest::Client,
+    masters: Vec<String>,
+    cluster: PathBuf,
+}
+
+impl Submitted {
+    /// Its lease never runs out: drivers are replaced when the test says so, however slow the machine is.
+    pub(crate) async fn new(test: &TestCluster, job: Job, points: &[&str]) -> anyhow::Result<Self> {
+        let spec = DriverSpec { lease_ms: Some(600_000), ..failing(&job, points)? };
+        Self::with_spec(test, job, spec).await
+    }
+
+    pub(crate) async fn with_spec(test: &TestCluster, job: Job, spec: DriverSpec) -> anyhow::Result<Self> {
+        let operator = test.operator()?.patience(PATIENCE);
+        let http = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(60)).build()?;
+        let (masters, cluster) = (test.cluster.masters(), test.cluster.dir().to_owned());
+        let submitted = Self { job, spec, operator, http, masters, cluster };
+        submitted.submit().await?;
+        Ok(submitted)
+    }
+
+    pub(crate) async fn submit(&self) -> anyhow::Result<()> {
+        self.operator.submit_driver(self.spec.clone()).await?;
+        Ok(())
+    }
+
+    /// Ends it once all that it has committed has arrived; returns how many records that were.
+    pub(crate) async fn stop(&self) -> anyhow::Result<u64> {
+        tepui(&self.masters, &["stream", "stop", &self.job.name]).await?;
+        Ok(self.register().await?.totals.records)
+    }
+
+    async fn read<T: serde::de::DeserializeOwned>(&self, key: &str) -> Option<T> {
+        serde_json::from_slice(self.operator.state_get(&self.job.name, key).await.ok()?.value()).ok()
+    }
+
+    async fn eventually<T>(&self, what: &str, found: impl AsyncFn() -> Option<T>) -> anyhow::Result<T> {
+        match eventually(what, || Box::pin(found())).await {
+            Err(error) => Err(error.context(self.status(&[]).await?)),
+            found => found,
+        }
+    }
+
+    pub(crate) async fn register(&self) -> anyhow::Result<Register> {
+        self.until("register", |_| true).await
+    }
+
+    pub(crate) async fn until(
+        &self,
+        what: &str,
+        is_there: impl Fn(&Register) -> bool,
+    ) -> anyhow::Result<Register> {
+        self.eventually(what, async || self.read(REGISTER_KEY).await.filter(&is_there)).await
+    }
+
+    /// Waits until a batch is committed that had not begun yet.
+    pub(crate) async fn goes_on(&self) -> anyhow::Result<Register> {
+        let before = self.register().await?.committed.batch;
+        self.until("further batch", |register| register.committed.batch > before + 2).await
+    }
+
+    pub(crate) async fn driver(&self, is_there: impl Fn(&Driver) -> bool) -> anyhow::Result<Driver> {
+        let found =
+            async || self.operator.get_drivers(Some(&self.job.name)).await.ok()?.pop().filter(&is_there);
+        self.eventually("such driver", found).await
+    }
+
+    /// Waits until it has stopped, and returns why.
+    pub(crate) async fn trouble(&self) -> anyhow::Result<String> {
+        self.eventually("trouble", async || self.read::<Register>(REGISTER_KEY).await?.trouble).await
+    }
+
+    /// What `tepui stream status` prints.
+    pub(crate) async fn status(&self, more: &[&str]) -> anyhow::Result<String> {
+        let mut command = tokio::process::Command::new(TEPUI);
+        command.args(["stream", "status", &self.job.name, "--masters", &self.masters.join(",")]).args(more);
+        Ok(String::from_utf8(command.output().await?.stdout)?)
+    }
+
+    /// Waits until API, command line and metrics all say that it waits for this, or for nothing.
+    pub(crate) async fn waits_for(&self, words: Option<&str>) -> anyhow::Result<()> {
+        let agrees = |told: Option<&str>| match told.zip(words) {
+            Some((told, words)) => told.contains(words),
+            None => told == words,
+        };
+        let gauge =
+            format!("tepui_stream_waiting{{stream=\"{}\"}} {}", self.job.name, u8::from(words.is_some()));
+        let all_say_so = async || {
+            agrees(self.read::<Value>(WAITING_KEY).await?["for"].as_str()).then_some(())?;
+            agrees(self.status(&[]).await.ok()?.lines().find(|line| line.contains(" waits for ")))
+                .then_some(())?;
+            let metrics = self.http.get(format!("http://{}/metrics", self.masters[0])).send().await.ok()?;
+            metrics.text().await.ok()?.contains(&gauge).then_some(())
+        };
+        self.eventually(&format!("wait for {words:?}"), all_say_so).await
+    }
+
+    /// Waits until it has processes of this kind.
+    pub(crate) async fn processes(&self, kind: &str) -> anyhow::Result<Vec<i32>> {
+        self.eventually(kind, async || {
+            let own = find_processes(&[(DRIVER_NAME, Path::new(&self.job.name))]);
+            let mut found = stream_processes(&self.cluster, kind);
+            found.retain(|pid| own.contains(pid));
+            (!found.is_empty()).then_some(found)
+        })
+        .await
+    }
+
+    /// Waits until its driver stands still at its fail point.
+    pub(crate) async fn paused(&self) -> anyhow::Result<i32> {
+        let pid = self.processes(DRIVER).await?[0];
+        self.eventually("pause", async || (state(pid)? == 'T').then_some(pid)).await
+    }
+
+    /// Makes a request to one of its receivers; they take turns.
+    pub(crate) fn request(
+        &self,
+        turn: usize,
+        number: Option<u64>,
+        body: &str,
+    ) -> Option<reqwest::RequestBuilder> {
+        let doors = doors(&self.job);
+        let (_, door) = doors.get(turn.checked_rem(doors.len())?)?;
+        let request = self.http.post(format!("http://{door}/records")).body(body.to_owned());
+        Some(match number {
+            Some(number) => request.header("tepui-sender", "test").header("tepui-number", number),
+            None => request,
+        })
+    }
+
+    /// Repeats a request until it is acknowledged.
+    pub(crate) async fn send(&self, number: Option<u64>, body: &str) -> anyhow::Result<()> {
+        let mut turn = usize::try_from(number.unwrap_or_default())?;
+        let taken = eventually("acknowledgement", || {
+            turn += 1;
+            let request = self.request(turn, number, body);
+            async { request?.send().await.ok()?.status().is_success().then_some(()) }
+        });
+        taken.await.with_context(|| format!("request {number:?} to {}", self.job.name))
+    }
+}
+
+/// The letter by which `ps` tells the state of a process; nothing once it is gone.
+pub(crate) fn state(pid: i32) -> Option<char> {
+    std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?.rsplit_once(") ")?.1.chars().next()
+}

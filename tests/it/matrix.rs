@@ -1,0 +1,222 @@
+//! Failures of streams that no plain kill brings about, on real processes. Each has a job of its own; most of their time is waiting, so they share
+//! a cluster and run side by side.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::Context;
+use nix::sys::signal::Signal::{SIGCONT, SIGKILL, SIGSTOP};
+use tepui_proto::tepui::operator::DriverState;
+use tepui_streaming::Job;
+use tepui_streaming::testing::{EACH_ONCE, recount};
+use tepui_tests::harness::{TestCluster, eventually, was_logged};
+
+use crate::jobs::{self, EXECUTOR, Submitted, each_once, signal};
+
+const GENERATED: &str =
+    "kind = 'generator'\npartitions = 1\nrecords_per_second = 100\n[executors]\ncount = 1";
+
+/// `rest` begins with the keys of the source.
+fn job(root: &Path, name: &str, rest: &str) -> anyhow::Result<Job> {
+    let root = root.display();
+    Ok(Job::from_toml_str(&format!(
+        "name = '{name}'\nslots = 2\n[sink]\nkind = 'files'\npath = '{root}/{name}'\n[checkpoint]\npath = '{root}/state-{name}'\n\
+         [batch]\ninterval_ms = 200\n[source]\n{rest}"
+    ))?)
+}
+
+fn receiving(root: &Path, name: &str) -> anyhow::Result<Job> {
+    let source = format!(
+        "kind = 'http'\nlisten = '127.0.0.1:0'\nwal = '{}/wal-{name}/{{agent}}'\n\
+         columns = [{{ name = 'partition', type = 'int' }}, {{ name = 'seq', type = 'int' }}]",
+        root.display()
+    );
+    job(root, name, &source)
+}
+
+fn record(seq: u64) -> String {
+    format!("{{\"partition\":0,\"seq\":{seq}}}\n")
+}
+
+async fn counted_once(stream: &Submitted) -> anyhow::Result<()> {
+    let last = stream.stop().await?;
+    each_once(recount("records", &stream.job.sink.path, 1, last)).context(stream.job.name.clone())
+}
+
+async fn gone(pids: &[i32]) -> anyhow::Result<()> {
+    let is_gone = |pid: &i32| jobs::state(*pid).is_none_or(|state| state == 'Z');
+    eventually("end of the processes", || async { pids.iter().all(is_gone).then_some(()) }).await
+}
+
+async fn an_executor_that_stands_still_is_replaced(test: &TestCluster, root: &Path) -> anyhow::Result<()> {
+    let stream = Submitted::new(test, job(root, "silent", GENERATED)?, &[]).await?;
+    stream.goes_on().await?;
+    let executors = stream.processes(EXECUTOR).await?;
+    signal(&executors, SIGSTOP);
+    stream.goes_on().await?;
+    signal(&executors, SIGCONT);
+    assert_eq!(stream.goes_on().await?.generation, 1);
+    counted_once(&stream).await
+}
+
+async fn a_commit_whose_answer_is_lost_counts_once(test: &TestCluster, root: &Path) -> anyhow::Result<()> {
+    let stream = Submitted::new(test, job(root, "unanswered", GENERATED)?, &["Unanswered"]).await?;
+    assert_eq!(stream.goes_on().await?.generation, 1, "it does not take its own write for somebody else's");
+    assert!(was_logged(test.cluster.dir(), "lost on purpose: Ok(Ok("));
+    counted_once(&stream).await
+}
+
+async fn damaged_state_stops_the_job_until_it_is_put_back(
+    test: &TestCluster,
+    root: &Path,
+) -> anyhow::Result<()> {
+    let counted = format!(
+        "{GENERATED}\n[window]\nsize = '1h'\n[aggregate]\nkeys = ['key']\nvalues = [{{ function = 'count', as = 'n' }}]"
+    );
+    let stream = Submitted::new(test, job(root, "damaged", &counted)?, &["Published:2:pause"]).await?;
+    let driver = stream.paused().await?;
+    let before = stream.register().await?.committed;
+    let name = &before.state.deltas.first().or(before.state.base.as_ref()).context("a state file")?.name;
+    let path = stream.job.checkpoint.path.join("state").join(name);
+    let flip = || {
+        let mut content = fs::read(&path)?;
+        *content.last_mut().context("a byte")? ^= 1;
+        anyhow::Ok(fs::write(&path, content)?)
+    };
+    flip()?;
+    signal(&[driver], SIGKILL);
+    stream.driver(|driver| driver.state() == DriverState::DriverFailed).await?;
+    let trouble = stream.trouble().await?;
+    assert!(trouble.contains(name) && trouble.contains("SHA-256"), "{trouble}");
+    assert_eq!(stream.register().await?.committed, before);
+    flip()?;
+    stream.submit().await?;
+    assert_eq!(stream.goes_on().await?.trouble, None);
+    stream.stop().await.map(drop)
+}
+
+async fn a_receiver_dies_between_disk_and_answer(
+    test: &TestCluster,
+    root: &Path,
+    numbered: bool,
+) -> anyhow::Result<()> {
+    let stream =
+        Submitted::new(test, receiving(root, &format!("numbered-{numbered}"))?, &["Appended"]).await?;
+    stream.send(numbered.then_some(1), &record(1)).await?;
+    let request = stream.request(0, numbered.then_some(2), &record(2)).context("a receiver")?;
+    let answer = request.header("tepui-fail-point", "Appended").send().await;
+    assert!(answer.is_err(), "{answer:?}");
+    stream.until("record that was never acknowledged", |register| register.totals.records == 2).await?;
+    for seq in [2, 3] {
+        stream.send(numbered.then_some(seq), &record(seq)).await?;
+    }
+    let (records, expected) = if numbered { (3, EACH_ONCE) } else { (4, "0/2 is there twice") };
+    stream.until("last record", |register| register.totals.records >= records).await?;
+    assert_eq!(stream.stop().await?, records);
+    let said = recount("records", &stream.job.sink.path, 1, 3);
+    assert!(said.as_ref().is_none_or(|said| said == expected), "{said:?}");
+    Ok(())
+}
+
+async fn the_loss_of_both_disks_stops_the_job_and_is_named(
+    test: &TestCluster,
+    root: &Path,
+) -> anyhow::Result<()> {
+    let stream = Submitted::new(test, receiving(root, "wiped")?, &["Planned:1:pause"]).await?;
+    stream.send(Some(1), &record(1)).await?;
+    let driver = stream.paused().await?;
+    let receivers = stream.processes(EXECUTOR).await?;
+    signal(&receivers, SIGKILL);
+    gone(&receivers).await?;
+    fs::remove_dir_all(root.join("wal-wiped"))?;
+    signal(&[driver], SIGKILL);
+    let trouble = stream.trouble().await?;
+    assert!(trouble.contains("were acknowledged and are on no disk any more"), "{trouble}");
+    assert_eq!(stream.stop().await?, 0);
+    Ok(())
+}
+
+async fn a_job_without_executors_says_so(test: &TestCluster, root: &Path) -> anyhow::Result<()> {
+    let stream = Submitted::new(test, job(root, "greedy", &format!("{GENERATED}\ncpus = 17"))?, &[]).await?;
+    stream.waits_for(Some("its executors: none is connected")).await?;
+    stream.stop().await?;
+    let status = stream.status(&[]).await?;
+    assert!(status.contains("FINISHED") && !status.contains("waits for"), "{status}");
+    Ok(())
+}
+
+async fn logs_that_are_away_are_named(test: &TestCluster, root: &Path) -> anyhow::Result<()> {
+    let stream = Submitted::new(test, receiving(root, "away")?, &[]).await?;
+    stream.send(Some(1), &record(1)).await?;
+    // What an agent leaves behind that never comes back.
+    let card = stream.job.checkpoint.path.join("receivers/absent.json");
+    fs::write(root.join("card"), r#"{"id":"absent","address":"127.0.0.1:1","agent":"absentee"}"#)?;
+    fs::rename(root.join("card"), &card)?;
+    stream.waits_for(Some("absentee")).await?;
+    fs::remove_file(card)?;
+    stream.waits_for(None).await?;
+    stream.stop().await.map(drop)
+}
+
+async fn the_commit_of_a_replaced_driver_is_fenced(test: &TestCluster, root: &Path) -> anyhow::Result<()> {
+    let job = job(root, "zombie", GENERATED)?;
+    let spec = jobs::failing(&job, &["BeforeCommit:3:pause"])?;
+    let stream = Submitted::with_spec(test, job, spec).await?;
+    let zombie = stream.paused().await?;
+    // Its agent would end it on the masters' order.
+    let sandbox = fs::read_link(format!("/proc/{zombie}/cwd"))?;
+    let agent = (0..2).find(|agent| sandbox.starts_with(test.cluster.agent_dir(*agent)));
+    let agent = agent.and_then(|agent| test.cluster.agent_pid(agent)).context("its agent")?;
+    signal(&[agent], SIGSTOP);
+    let successor = stream.goes_on().await?.generation;
+    signal(&[zombie], SIGCONT);
+    gone(&[zombie]).await?;
+    signal(&[agent], SIGCONT);
+    let fenced = format!("generation 1 of this driver has been replaced by generation {successor}");
+    let said = fs::read_to_string(sandbox.join("stderr"))?;
+    assert!(said.contains(&fenced), "{said}");
+    assert_eq!(stream.goes_on().await?.generation, successor);
+    counted_once(&stream).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_failure_ends_as_the_table_says() -> anyhow::Result<()> {
+    let folder = tempfile::tempdir()?;
+    let (test, root) = (&jobs::cluster().await?, folder.path());
+    tokio::try_join!(
+        Box::pin(an_executor_that_stands_still_is_replaced(test, root)),
+        Box::pin(a_commit_whose_answer_is_lost_counts_once(test, root)),
+        Box::pin(damaged_state_stops_the_job_until_it_is_put_back(test, root)),
+        Box::pin(a_receiver_dies_between_disk_and_answer(test, root, true)),
+        Box::pin(a_receiver_dies_between_disk_and_answer(test, root, false)),
+        Box::pin(the_loss_of_both_disks_stops_the_job_and_is_named(test, root)),
+        Box::pin(a_job_without_executors_says_so(test, root)),
+        Box::pin(logs_that_are_away_are_named(test, root)),
+    )?;
+    // Alone, because it holds up an agent.
+    Box::pin(the_commit_of_a_replaced_driver_is_fenced(test, root)).await
+}
+
+#[test]
+fn the_plan_says_what_a_job_guarantees() -> anyhow::Result<()> {
+    let folder = tempfile::tempdir()?;
+    let plan = |job: Job, format: &str| {
+        let path = folder.path().join("job.toml");
+        fs::write(&path, job.as_toml())?;
+        let output = std::process::Command::new(crate::TEPUI)
+            .args(["stream", "plan", "--output", format])
+            .arg(path)
+            .output()?;
+        anyhow::ensure!(output.status.success(), "{output:?}");
+        Ok(String::from_utf8(output.stdout)?)
+    };
+    let once = plan(job(folder.path(), "once", GENERATED)?, "table")?;
+    assert!(
+        once.starts_with("once: exactly-once") && once.contains("source") && once.contains("sink"),
+        "{once}"
+    );
+    let maybe: serde_json::Value = serde_json::from_str(&plan(receiving(folder.path(), "maybe")?, "json")?)?;
+    assert_eq!(maybe["guarantee"], "at-least-once");
+    assert!(maybe["because"].as_str().is_some_and(|why| why.contains("sender")), "{maybe}");
+    Ok(())
+}

@@ -1,0 +1,183 @@
+//! Seeded kills of real processes under two jobs in a row: numbered records go over HTTP into Apache Kafka, and their sums from there into PostgreSQL.
+//! Kafka's own consumer reads the topics, SQL the tables, and `recount.py` judges both.
+//!
+//! A seed decides where each job's first driver dies, and who else is killed in which order; what those are doing then is up to the machine.
+
+use std::cell::Cell;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use nix::sys::signal::Signal::SIGKILL;
+use rand::rngs::SmallRng;
+use rand::seq::SliceRandom;
+use rand::{Rng, SeedableRng};
+use tepui_streaming::Job;
+use tepui_streaming::testing::{Apache, Broker, Postgres, recount_lines, seeds};
+use tepui_tests::harness::{PATIENCE, TestCluster};
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::jobs::{self, DRIVER, EXECUTOR, Submitted, each_once, signal};
+
+/// Records of a request.
+const RECORDS: u64 = 10;
+const PACE: Duration = Duration::from_millis(50);
+/// Those that every batch passes.
+const POINTS: [&str; 6] = ["Planned", "MidSlots", "BeforeCommit", "Committed", "MidPublish", "Published"];
+/// Number, and so event time, of the record that closes all windows but its own.
+const CLOSING: u64 = 1_000_000_000;
+
+#[derive(Clone, Copy, Debug)]
+enum Victim {
+    Driver,
+    Executor,
+    Receiver,
+    Leader,
+    /// With all that runs on it.
+    Agent,
+}
+
+fn topic(seed: u64) -> String {
+    format!("numbers-{seed}")
+}
+
+fn describe(seed: u64, broker: &Broker, database: &Postgres, folder: &Path) -> anyhow::Result<[Job; 2]> {
+    let root = folder.display();
+    let kafka = format!("kind = 'kafka'\nbrokers = '{}'\ntopic = '{}'", broker.servers(), topic(seed));
+    let job = |name: &str, rest: String| {
+        Job::from_toml_str(&format!(
+            "name = '{name}-{seed}'\nslots = 2\n[checkpoint]\npath = '{root}/{name}-{seed}'\n[batch]\ninterval_ms = 100\n\
+             [backpressure]\nenabled = false\n[executors]\ncount = 2\ncpus = 0.2\n[source]\n\
+             columns = [{{ name = 'seed', type = 'int' }}, {{ name = 'seq', type = 'int' }}, {{ name = 'key', type = 'int' }}]\n{rest}"
+        ))
+    };
+    let received = format!(
+        "kind = 'http'\nlisten = '127.0.0.1:0'\nwal = '{root}/{{agent}}'\nnumbered = true\n[sink]\n{kafka}"
+    );
+    // Without `sink.key`, which would hide rows that come twice.
+    let summed = format!(
+        "{kafka}\nevent_time = {{ column = 'seq', format = 'unix_ms', watermark_delay = '20ms' }}\n[window]\nsize = '10ms'\n\
+         [aggregate]\nkeys = ['key']\nvalues = [{{ function = 'count', as = 'n' }}, {{ function = 'sum', column = 'seq', as = 'sum' }}]\n\
+         [sink]\nkind = 'postgres'\nurl = '{}'\ntable = 'sums_{seed}'\ncreate = true",
+        database.url()
+    );
+    Ok([job("received", received)?, job("summed", summed)?])
+}
+
+/// Sends until it is `over`, and counts what was acknowledged.
+async fn feed(seed: u64, job: &Submitted, sent: &Cell<u64>, over: &Cell<bool>) -> anyhow::Result<()> {
+    let line = |seq: u64| format!("{{\"seed\":{seed},\"seq\":{seq},\"key\":{}}}\n", seq % 997);
+    let number = || Some(sent.get() / RECORDS + 1);
+    let mut pace = interval(PACE);
+    pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    while !over.get() {
+        pace.tick().await;
+        let last = sent.get() + RECORDS;
+        job.send(number(), &(sent.get() + 1..=last).map(line).collect::<String>()).await?;
+        sent.set(last);
+    }
+    job.send(number(), &line(CLOSING)).await
+}
+
+/// Kills the first or the second of its kind; servers are started again at once.
+async fn strike(
+    test: &mut TestCluster,
+    both: [&Submitted; 2],
+    victim: Victim,
+    which: usize,
+) -> anyhow::Result<()> {
+    let pids = match victim {
+        Victim::Driver => both[which].processes(DRIVER).await?,
+        Victim::Receiver => both[0].processes(EXECUTOR).await?,
+        Victim::Executor => both[1].processes(EXECUTOR).await?,
+        Victim::Leader => {
+            let leader = test.cluster.wait_for_leader(PATIENCE).await?;
+            test.cluster.kill_master(leader);
+            return test.cluster.start_master(leader);
+        }
+        Victim::Agent => {
+            test.cluster.kill_agent_host(which);
+            return test.cluster.start_agent(which);
+        }
+    };
+    signal(&[pids[which % pids.len()]], SIGKILL);
+    Ok(())
+}
+
+/// Runs both jobs to their end; returns how many records there were before the closing one.
+async fn run(test: &mut TestCluster, seed: u64, [received, summed]: [Job; 2]) -> anyhow::Result<u64> {
+    let (mut random, began) = (SmallRng::seed_from_u64(seed), Instant::now());
+    let points = [(); 2]
+        .map(|()| format!("{}:{}", POINTS[random.random_range(0..POINTS.len())], random.random_range(1..5)));
+    let mut victims = [Victim::Driver, Victim::Executor, Victim::Receiver, Victim::Leader, Victim::Agent];
+    victims.shuffle(&mut random);
+    let received = Submitted::new(test, received, &[&points[0]]).await?;
+    let summed = Submitted::new(test, summed, &[&points[1]]).await?;
+    let (sent, over, mut story) = (Cell::new(0), Cell::new(false), points.join(", "));
+    let kills = async {
+        for job in [&received, &summed] {
+            job.until("second driver", |register| register.generation > 1).await?;
+        }
+        for (turn, victim) in victims.into_iter().enumerate() {
+            // Some find records on their way through all of it, others the recovery from the one before. Never more than two
+            // in a row: a slot with which three executors die stops its job.
+            if turn % 2 == usize::from(seed.is_multiple_of(2)) {
+                let before = sent.get() + RECORDS;
+                summed
+                    .until(&format!("record after {story}"), |register| register.totals.records > before)
+                    .await?;
+            }
+            story += &format!(", {victim:?} at {:.1?}", began.elapsed());
+            strike(test, [&received, &summed], victim, random.random_range(0..2)).await?;
+        }
+        over.set(true);
+        anyhow::Ok(())
+    };
+    tokio::try_join!(Box::pin(kills), Box::pin(feed(seed, &received, &sent, &over)))?;
+    let closing = Some(i64::try_from(CLOSING)?);
+    summed
+        .until(&format!("end after {story}"), |register| register.committed.max_event_ms == closing)
+        .await?;
+    tokio::try_join!(received.stop(), summed.stop())?;
+    tell(&format!("seed {seed}: {story}; {} records in {:.1?}", sent.get(), began.elapsed()));
+    Ok(sent.get())
+}
+
+#[expect(clippy::print_stdout, reason = "a test's output")]
+fn tell(line: &str) {
+    println!("{line}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn topic_and_table_have_each_record_once_whoever_is_killed() -> anyhow::Result<()> {
+    let folder = tempfile::tempdir()?;
+    let mut test = jobs::cluster().await?;
+    let (Some(apache), Some(database)) = (Apache::start(), Postgres::start().await) else { return Ok(()) };
+    let (broker, mut runs) = (Broker::Apache(apache), Vec::new());
+    for seed in seeds(2) {
+        // One partition keeps the order, so that no record is late.
+        broker.create_topic(&topic(seed), 1).await;
+        let last = Box::pin(run(&mut test, seed, describe(seed, &broker, &database, folder.path())?)).await;
+        let last = last.with_context(|| format!("TEPUI_STREAM_SEED={seed}\n{}", test.cluster.tails()))?;
+        let rows =
+            Postgres::query(&database.url(), &format!("SELECT window_start, key, n, sum FROM sums_{seed}"))
+                .await;
+        let lines: Vec<String> = rows.iter().map(|row| row.join(",")).collect();
+        each_once(recount_lines("sums", &lines, last))
+            .with_context(|| format!("the table of seed {seed}"))?;
+        runs.push((seed, last));
+    }
+    // All at once: the reader takes seconds to start.
+    let messages = broker.committed(&runs.iter().map(|(seed, _)| topic(*seed)).collect::<Vec<_>>()).await;
+    for (seed, last) in runs {
+        let numbers = messages
+            .iter()
+            .filter(|one| one["seed"] == seed)
+            .map(|one| one["seq"].as_u64().unwrap_or_default());
+        let lines: Vec<String> =
+            numbers.map(|seq| format!("0,{}", if seq == CLOSING { last + 1 } else { seq })).collect();
+        each_once(recount_lines("records", &lines, last + 1))
+            .with_context(|| format!("the topic of seed {seed}"))?;
+    }
+    Ok(())
+}
