@@ -78,21 +78,49 @@ pub(super) async fn run(cluster: &LocalCluster, job: &Job) -> anyhow::Result<(f6
     Ok((rate, batches.iter().map(|batch| batch.commit_ms as f64).collect()))
 }
 
-/// The same windows by one thread that reads, counts and writes.
-fn alone(folder: &Path) -> anyhow::Result<f64> {
-    let (began, mut records) = (Instant::now(), 0u64);
-    let mut counts: HashMap<(i64, Vec<u8>), (u64, u64)> = HashMap::new();
-    let mut record = csv::ByteRecord::new();
+/// The same filter by one thread that reads, compares and writes.
+fn filter_alone(folder: &Path) -> anyhow::Result<f64> {
+    let began = Instant::now();
+    let mut writer = csv::Writer::from_path(folder.join("passed-alone.csv"))?;
+    let records = read_input(folder, |record| {
+        if number(record, 2)? >= 500 {
+            writer.write_byte_record(record)?;
+        }
+        Ok(())
+    })?;
+    writer.flush()?;
+    Ok(records as f64 / began.elapsed().as_secs_f64())
+}
+
+/// Shows each record; returns how many there were.
+fn read_input(
+    folder: &Path,
+    mut take: impl FnMut(&csv::ByteRecord) -> anyhow::Result<()>,
+) -> anyhow::Result<u64> {
+    let (mut record, mut records) = (csv::ByteRecord::new(), 0);
     for file in 0..FILES {
         let mut reader = csv::Reader::from_path(folder.join(format!("in/{file}.csv")))?;
         while reader.read_byte_record(&mut record)? {
-            let number =
-                |index: usize| -> anyhow::Result<i64> { Ok(std::str::from_utf8(&record[index])?.parse()?) };
-            let count = counts.entry((number(3)? / 10_000, record[1].to_vec())).or_default();
-            *count = (count.0 + 1, count.1 + u64::try_from(number(2)?)?);
+            take(&record)?;
             records += 1;
         }
     }
+    Ok(records)
+}
+
+fn number(record: &csv::ByteRecord, index: usize) -> anyhow::Result<i64> {
+    Ok(std::str::from_utf8(&record[index])?.parse()?)
+}
+
+/// The same windows by one thread that reads, counts and writes.
+fn alone(folder: &Path) -> anyhow::Result<f64> {
+    let began = Instant::now();
+    let mut counts: HashMap<(i64, Vec<u8>), (u64, u64)> = HashMap::new();
+    let records = read_input(folder, |record| {
+        let count = counts.entry((number(record, 3)? / 10_000, record[1].to_vec())).or_default();
+        *count = (count.0 + 1, count.1 + u64::try_from(number(record, 2)?)?);
+        Ok(())
+    })?;
     let mut text = String::new();
     for ((window, key), (count, sum)) in counts {
         writeln!(text, "{window},{},{count},{sum}", String::from_utf8_lossy(&key))?;
@@ -109,6 +137,7 @@ pub(super) async fn throughput(settings: &Settings) -> anyhow::Result<Vec<Figure
     let cluster = cluster(settings, folder.path()).await?;
     let (mut passed, mut counted, mut commits, mut baseline) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut passed_alone = Vec::new();
     let filter = "operators = [{ filter = 'amount >= 500' }]";
     let count = "window = { size = '10s' }\naggregate = { keys = ['key'], values = [{ function = 'count', as = 'n' }, \
                  { function = 'sum', column = 'amount', as = 'sum' }] }";
@@ -121,9 +150,12 @@ pub(super) async fn throughput(settings: &Settings) -> anyhow::Result<Vec<Figure
         commits.extend(ms);
         let place = folder.path().to_owned();
         baseline.push(tokio::task::spawn_blocking(move || alone(&place)).await??);
+        let place = folder.path().to_owned();
+        passed_alone.push(tokio::task::spawn_blocking(move || filter_alone(&place)).await??);
     }
     Ok(vec![
         Figure::of("P14", "CSV files, filter, CSV files", "/s", ">= 500000", passed),
+        Figure::of("P14", "the same filter by one thread without any of it", "/s", "", passed_alone),
         Figure::of("P14", "CSV files, count and sum by key in windows of 10 s", "/s", ">= 200000", counted),
         Figure::of("P14", "the same windows by one thread without any of it", "/s", "", baseline),
         Figure::of("P14", "commit of a batch, three masters", "ms", "<= 20", commits),
