@@ -53,7 +53,8 @@ impl Handle {
         self.send(Command::Message(data)).await
     }
 
-    /// Ends the driver as soon as every update is acknowledged, or five seconds later.
+    /// Ends the driver as soon as every update is acknowledged, or five seconds later. An agent that is away is waited for until
+    /// the recovery timeout, and has its five seconds when it is back.
     ///
     /// # Errors
     /// The driver has ended.

@@ -23,7 +23,7 @@ use crate::v1::executor::{Call, Event as WireEvent, call};
 
 /// Updates that may wait for their acknowledgement before the executor has to wait.
 const LIMIT: usize = 4096;
-/// How long a stopped driver waits for acknowledgements.
+/// How long a stopped driver waits for acknowledgements of an agent that is there.
 const LINGER_MS: u64 = 5_000;
 /// The first wait between two attempts to subscribe.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
@@ -117,7 +117,8 @@ impl Session {
             executor_id: environment.executor_id.clone(),
             checkpoint: environment.checkpoint,
             recovery_ms: u64::try_from(recovery_ms).unwrap_or(u64::MAX),
-            backoff: Backoff::new(BACKOFF_MIN, environment.subscription_backoff_max),
+            // By default an agent that is back waits no longer than this maximum: whoever used all of it could come too late.
+            backoff: Backoff::new(BACKOFF_MIN, environment.subscription_backoff_max / 4),
             link: Link::Waiting(0),
             away_since_ms: Some(0),
             was_subscribed: false,
@@ -142,7 +143,12 @@ impl Session {
             Link::Waiting(at_ms) => Some(at_ms),
             _ => None,
         };
-        [attempt, self.given_up_at_ms(), self.stop_by_ms].into_iter().flatten().min()
+        [attempt, self.given_up_at_ms(), self.lingers_until_ms()].into_iter().flatten().min()
+    }
+
+    /// Nobody else knows how the last tasks ended, so an agent that is away is waited for as if they still ran.
+    fn lingers_until_ms(&self) -> Option<u64> {
+        self.stop_by_ms.filter(|_| self.link == Link::Subscribed || !self.was_subscribed)
     }
 
     fn given_up_at_ms(&self) -> Option<u64> {
@@ -160,7 +166,7 @@ impl Session {
             Input::Opened => self.link = Link::Open,
             Input::OpenFailed { reason } => self.wait(now_ms, random, &reason, &mut actions),
             Input::StreamEnded { reason } => self.lost(now_ms, random, reason, &mut actions),
-            Input::Event(event) => self.on_event(*event, &mut actions),
+            Input::Event(event) => self.on_event(now_ms, *event, &mut actions),
             Input::Answered { epoch, answer } if epoch == self.epoch => {
                 self.on_answer(now_ms, random, answer, &mut actions);
             }
@@ -175,9 +181,9 @@ impl Session {
         if self.ended {
             return;
         }
-        if let Some(by_ms) = self.stop_by_ms {
+        if self.stop_by_ms.is_some() {
             let is_done = self.updates.is_empty() && self.queue.is_empty();
-            if is_done || now_ms >= by_ms {
+            if is_done || self.lingers_until_ms().is_some_and(|until_ms| now_ms >= until_ms) {
                 self.end(Ok(()), actions);
                 return;
             }
@@ -246,13 +252,14 @@ impl Session {
         }
     }
 
-    fn on_event(&mut self, event: WireEvent, actions: &mut Vec<Action>) {
+    fn on_event(&mut self, now_ms: u64, event: WireEvent, actions: &mut Vec<Action>) {
         let kind = event.r#type();
         match (kind, event) {
             (Type::Subscribed, WireEvent { subscribed: Some(info), .. }) => {
                 self.link = Link::Subscribed;
                 self.away_since_ms = None;
                 self.backoff.reset();
+                self.stop_by_ms = self.stop_by_ms.map(|_| now_ms.saturating_add(LINGER_MS));
                 let again = std::mem::replace(&mut self.was_subscribed, true);
                 actions.push(Action::Deliver(Event::Subscribed { info: Box::new(info), again }));
             }

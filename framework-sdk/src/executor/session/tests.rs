@@ -217,3 +217,38 @@ fn kills_carry_their_grace_and_commands_wait_when_too_much_is_unacknowledged() {
     }
     assert!(!session.wants_commands());
 }
+
+#[test]
+fn last_updates_wait_for_an_agent_that_is_away() {
+    let stopped = || {
+        let mut session = running();
+        session.handle(0, 0.5, Input::StreamEnded { reason: String::new() });
+        session.handle(0, 0.5, update("t", 1));
+        session.handle(0, 0.5, Input::Command(Command::Stop));
+        assert_eq!(opened(&session.handle(LINGER_MS, 0.5, Input::Tick)).1, [1]);
+        assert_eq!(session.wake_at_ms(), Some(10_000), "the recovery timeout");
+        session
+    };
+    let mut session = stopped();
+    session.handle(9_000, 0.5, Input::Opened);
+    session.handle(9_000, 0.5, subscribed());
+    assert_eq!(session.wake_at_ms(), Some(9_000 + LINGER_MS));
+    assert_eq!(session.handle(9_001, 0.5, acknowledged("t", 1)), [Action::End(Ok(()))]);
+
+    let actions = stopped().handle(10_000, 0.5, Input::Tick);
+    assert!(matches!(actions.last(), Some(Action::End(Err(_)))), "{actions:?}");
+}
+
+#[test]
+fn it_tries_several_times_in_the_two_seconds_that_an_agent_waits() {
+    let mut session = running();
+    session.handle(0, 0.99, Input::StreamEnded { reason: String::new() });
+    let mut last_ms = 0;
+    while last_ms < 9_000 {
+        let now_ms = session.wake_at_ms().unwrap();
+        assert!(now_ms - last_ms <= 500, "nothing from {last_ms} to {now_ms}");
+        opened(&session.handle(now_ms, 0.99, Input::Tick));
+        session.handle(now_ms, 0.99, Input::OpenFailed { reason: String::new() });
+        last_ms = now_ms;
+    }
+}
