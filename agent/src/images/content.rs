@@ -43,6 +43,7 @@ struct Descriptor {
 #[derive(Clone, Deserialize)]
 struct Platform {
     architecture: String,
+    os: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -127,7 +128,7 @@ fn parts(folder: &Path, tag: &str) -> io::Result<(String, Vec<String>)> {
     Err(io::Error::other("its index leads to no manifest"))
 }
 
-/// Returns the manifest of this tag for this kind of processor.
+/// Returns the manifest of this tag for Linux on this kind of processor.
 fn choose(index: &Index, tag: Option<&str>) -> io::Result<Descriptor> {
     let name = |one: &Descriptor| one.annotations.get(REF_NAME).cloned();
     let tagged: Vec<&Descriptor> = match tag {
@@ -142,7 +143,8 @@ fn choose(index: &Index, tag: Option<&str>) -> io::Result<Descriptor> {
         "aarch64" => "arm64",
         other => other,
     };
-    let fits = |one: &&&Descriptor| one.platform.as_ref().is_none_or(|platform| platform.architecture == own);
+    let is_own = |one: &Platform| one.architecture == own && one.os.as_ref().is_none_or(|os| os == "linux");
+    let fits = |one: &&&Descriptor| one.platform.as_ref().is_none_or(is_own);
     let found = tagged.iter().find(fits).copied().cloned();
     found.ok_or_else(|| io::Error::other(format!("no manifest for tag '{}' and {own}", tag.unwrap_or("any"))))
 }
@@ -171,5 +173,123 @@ fn below(folder: &Path, path: &str) -> io::Result<PathBuf> {
         Ok(whole)
     } else {
         Err(io::Error::other(format!("'{path}' leads out of the image")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+    use sha2::{Digest, Sha256};
+
+    use super::*;
+
+    const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+    const INDEX: &str = "application/vnd.oci.image.index.v1+json";
+    const LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
+
+    /// An OCI layout whose layers are words.
+    struct Layout(tempfile::TempDir);
+
+    impl Layout {
+        fn new() -> Self {
+            let folder = tempfile::tempdir().unwrap();
+            fs::create_dir_all(folder.path().join("blobs/sha256")).unwrap();
+            Self(folder)
+        }
+
+        /// Stores a blob, and returns its descriptor.
+        fn put(&self, media_type: &str, content: impl ToString) -> Value {
+            let content = content.to_string();
+            let digest = format!("{:x}", Sha256::digest(&content));
+            fs::write(self.0.path().join("blobs/sha256").join(&digest), &content).unwrap();
+            json!({ "mediaType": media_type, "digest": format!("sha256:{digest}"), "size": content.len() })
+        }
+
+        fn image(&self, name: &str) -> Value {
+            self.manifest(name, &["base", name])
+        }
+
+        fn manifest(&self, command: &str, layers: &[&str]) -> Value {
+            let config = json!({ "config": { "Cmd": [command] }, "rootfs": { "diff_ids": ["1", "2"] } });
+            let config = self.put("application/vnd.oci.image.config.v1+json", config);
+            let layers = layers.iter().map(|layer| self.put("application/vnd.oci.image.layer.v1.tar", layer));
+            self.put(MANIFEST, json!({ "config": config, "layers": layers.collect::<Vec<_>>() }))
+        }
+
+        fn open(&self, manifests: &[Value], tag: &str) -> Result<String, String> {
+            fs::write(self.0.path().join("index.json"), json!({ "manifests": manifests }).to_string())
+                .unwrap();
+            open(self.0.path(), tag)
+        }
+    }
+
+    /// Returns each layer with its digest, and the command.
+    fn open(path: &Path, tag: &str) -> Result<String, String> {
+        let (home, mut seen) = (tempfile::tempdir().unwrap(), Vec::new());
+        let source = Source { path: path.to_owned(), tag: tag.to_owned() };
+        let runtime = source.open(home.path(), |layer, digest| {
+            seen.push(format!("{digest}={}", io::read_to_string(layer)?));
+            Ok(())
+        });
+        seen.extend(runtime.map_err(|error| error.to_string())?.cmd.unwrap());
+        Ok(seen.join(" "))
+    }
+
+    fn tagged(mut descriptor: Value, name: &str) -> Value {
+        descriptor["annotations"] = json!({ "org.opencontainers.image.ref.name": name });
+        descriptor
+    }
+
+    #[test]
+    fn a_tag_chooses_the_image_of_a_layout_packed_or_not() {
+        let layout = Layout::new();
+        assert_eq!(layout.open(&[layout.image("only")], "any").unwrap(), "1=base 2=only only");
+        let both = [tagged(layout.image("new"), "host/app:11"), tagged(layout.image("old"), "1")];
+        assert_eq!(layout.open(&both, "1").unwrap(), "1=base 2=old old");
+        assert_eq!(layout.open(&both, "11").unwrap(), "1=base 2=new new");
+        assert!(layout.open(&both, "latest").unwrap_err().contains("no manifest for tag 'latest'"));
+
+        let mut archive = tar::Builder::new(tempfile::NamedTempFile::new().unwrap());
+        archive.append_dir_all(".", layout.0.path()).unwrap();
+        assert_eq!(open(archive.into_inner().unwrap().path(), "1").unwrap(), "1=base 2=old old");
+    }
+
+    #[test]
+    #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+    fn an_inner_index_leads_to_the_image_for_this_host() {
+        let layout = Layout::new();
+        let own = if cfg!(target_arch = "x86_64") { "amd64" } else { "arm64" };
+        let platforms = [("unknown", "unknown"), ("linux", "s390x"), ("windows", own), ("linux", own)];
+        let images = platforms.map(|(os, architecture)| {
+            let mut image = layout.image(&format!("{os}/{architecture}"));
+            image["platform"] = json!({ "os": os, "architecture": architecture });
+            image
+        });
+        for kind in [INDEX, LIST] {
+            let inner = tagged(layout.put(kind, json!({ "manifests": images })), "1");
+            assert_eq!(layout.open(&[inner], "1").unwrap(), format!("1=base 2=linux/{own} linux/{own}"));
+        }
+        assert!(layout.open(&images[..3], "1").unwrap_err().contains("no manifest"));
+    }
+
+    #[test]
+    fn a_layout_that_is_damaged_or_leads_elsewhere_is_refused() {
+        let layout = Layout::new();
+        let named = |digest: &str| json!({ "mediaType": INDEX, "digest": digest });
+        let blobs = layout.0.path().join("blobs/sha256");
+        fs::write(blobs.join("loop"), json!({ "manifests": [named("sha256:loop")] }).to_string()).unwrap();
+        std::os::unix::fs::symlink("/etc/passwd", blobs.join("link")).unwrap();
+        for (descriptor, words) in [
+            (named("sha256:loop"), "leads to no manifest"),
+            (named("sha256:link"), "leads out of the image"),
+            (named("sha256:../../../other"), "not inside the image"),
+            (named("sha256:"), "is no digest"),
+            (named("sha256:missing"), "blobs/sha256/missing"),
+            (layout.put(MANIFEST, "{}"), "missing field"),
+            (layout.manifest("short", &["base"]), "1 layers, and digests for 2"),
+        ] {
+            let error = layout.open(&[descriptor], "1").unwrap_err();
+            assert!(error.contains(words), "{error}");
+        }
     }
 }
