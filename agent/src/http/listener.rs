@@ -55,6 +55,8 @@ pub(crate) async fn serve(listener: TcpListener, app: App, bounds: Bounds, stop:
         }
         connections.spawn(connection(stream, router.clone(), bounds, stop.clone()));
     }
+    // The port is for the next agent, however long the last requests take.
+    drop(listener);
     while connections.join_next().await.is_some() {}
 }
 

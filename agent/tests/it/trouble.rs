@@ -10,11 +10,12 @@ use nix::unistd::{Pid, Uid};
 use tempfile::TempDir;
 use tepui_agent::GroupTask;
 use tepui_proto::v1;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use v1::TaskState as State;
 
 use crate::master::{Master, PATIENCE, shell};
-use crate::rig::{Rig, lines, wait_for};
+use crate::rig::{Rig, lines, supervise_after, wait_for};
 
 /// A file system of a few megabytes; gone when dropped.
 struct SmallDisk(TempDir);
@@ -88,6 +89,50 @@ async fn after_a_loss_of_power_half_a_record_keeps_no_agent_from_starting() {
     rig.start_agent(|_| {}).await;
     let ended = master.update("t", State::TaskFailed).await;
     assert!(ended.message().contains("the host was restarted"), "{}", ended.message());
+}
+
+#[tokio::test]
+async fn a_start_that_hangs_fails_at_its_deadline_and_is_not_made_up_for() {
+    let hold = tempfile::NamedTempFile::new().unwrap();
+    let master = Master::start().await;
+    // The second task has to start within it, also on a busy host.
+    let timeout = PATIENCE / 4;
+    let rig = Rig::start_with(vec![master.address.clone()], |config| {
+        config.timers.launch_timeout = timeout;
+        supervise_after(config, &format!("while [ -e {} ]; do sleep 0.05; done", hold.path().display()));
+    })
+    .await;
+    master.registration(1).await;
+    master.run(shell("late", "touch ran"), 1).await;
+    let failed = master.update("late", State::TaskFailed).await;
+    assert_eq!(failed.reason(), v1::task_status::Reason::ContainerLaunchFailed);
+    assert!(failed.message().contains(&format!("not started within {timeout:?}")), "{failed:?}");
+
+    drop(hold);
+    master.run(shell("next", "touch ran"), 2).await;
+    master.update("next", State::TaskFinished).await;
+    wait_for("the end of all processes", || rig.processes().is_empty().then_some(())).await;
+    assert_eq!(["late", "next"].map(|id| rig.sandbox(id).join("ran").exists()), [false, true]);
+}
+
+#[tokio::test]
+async fn a_request_that_never_ends_does_not_keep_the_port_of_a_stopped_agent() {
+    let master = Master::start().await;
+    let mut rig = Rig::start_with(vec![master.address.clone()], |config| {
+        config.timers.drain_timeout = Duration::from_millis(100);
+        config.timers.body_timeout = 10 * PATIENCE;
+    })
+    .await;
+    master.registration(1).await;
+    let mut slow = tokio::net::TcpStream::connect(&rig.address).await.unwrap();
+    let head = "POST /api/v1 HTTP/1.1\r\nhost: agent\r\ncontent-type: application/json\r\n\
+                content-length: 9\r\nexpect: 100-continue\r\n\r\n";
+    slow.write_all(head.as_bytes()).await.unwrap();
+    let mut answer = [0; 12];
+    tokio::time::timeout(PATIENCE, slow.read_exact(&mut answer)).await.unwrap().unwrap();
+    assert_eq!(&answer, b"HTTP/1.1 100", "it waits for the body");
+    rig.stop_agent().await;
+    wait_for("a free port", || std::net::TcpListener::bind(&rig.address).ok()).await;
 }
 
 /// Whether a process with this argument runs.
