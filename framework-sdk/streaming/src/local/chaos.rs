@@ -467,6 +467,13 @@ async fn a_topic_has_each_message_once_whatever_dies_or_wakes_up() {
     }
 }
 
+/// In this seed a driver wakes up to publish a batch whose staged files were swept.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_left_over_does_not_take_published_messages_for_lost() {
+    let broker = Arc::new(Broker::fake().await);
+    judge(run_seeds(38..39, World { place: Place::Kafka(broker), fenced: true, disk: Disk::VOLATILE }).await);
+}
+
 /// Two seeds unless `TEPUI_STREAM_SEEDS` says otherwise.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn apache_kafka_has_each_message_once_as_well() {

@@ -85,7 +85,15 @@ impl KafkaPublisher {
         }
         producer.begin().map_err(KafkaFault::from)?;
         for file in outputs {
-            self.send_part(&producer, file).await?;
+            let sent = self.send_part(&producer, file).await;
+            if let Err(Trouble::Refused(_)) = &sent {
+                // Another driver may have published the batch since the marker was read, and have removed the staged files.
+                drop(self.open(register).await?);
+                if self.arrived >= register.committed.batch {
+                    return Ok(false);
+                }
+            }
+            sent?;
         }
         let marker = Marker { run: register.run().to_owned(), batch: register.committed.batch };
         let marker = serde_json::to_vec(&marker).map_err(|error| Trouble::Passing(error.to_string()))?;
