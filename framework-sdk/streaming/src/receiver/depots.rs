@@ -67,6 +67,8 @@ impl Depots {
     pub(crate) fn new(job: &Job) -> Result<Self, reqwest::Error> {
         install_crypto();
         let http = reqwest::Client::builder()
+            // It speaks no TLS, and could otherwise not be made on a host without certificates.
+            .tls_certs_only([])
             .no_proxy()
             .retry(reqwest::retry::never())
             .connect_timeout(CONNECT_TIMEOUT)
