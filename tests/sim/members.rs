@@ -6,7 +6,7 @@ use super::log::{Members, Payload};
 use super::masters::Node;
 use super::world::World;
 
-/// Masters that there ever are in one run.
+/// Once there have been so many masters in one run, no fault calls for another.
 const MOST_MASTERS: usize = 9;
 /// A learner that lacks no more entries than this may vote.
 const CAUGHT_UP: usize = 20;
@@ -31,7 +31,9 @@ impl World {
 
     /// This master is to be replaced, as soon as nothing else is.
     pub(crate) fn plan_replacement(&mut self, old: usize) -> bool {
-        if self.replacement.is_some() || !self.may_replace() || !self.voters().contains(&old) {
+        // The last number may have gone to another one since its disk was damaged.
+        let may = self.may_replace() || self.nodes[old].refused;
+        if self.replacement.is_some() || !may || !self.voters().contains(&old) {
             return false;
         }
         self.note(|| format!("master {old} is to be replaced"));

@@ -267,6 +267,14 @@ impl World {
                 let taken =
                     log.take(before, before_term, &entries).map_err(|what| format!("master {to}: {what}"))?;
                 if !taken {
+                    // A leader never goes back behind what was confirmed: the two would ask each other for ever.
+                    let lead = self.nodes[from].lead.as_ref().filter(|lead| lead.term == term);
+                    if lead
+                        .and_then(|lead| lead.progress.get(&to))
+                        .is_some_and(|known| known.matched >= before)
+                    {
+                        return Err(format!("master {to} has lost entry {before}, which it had confirmed"));
+                    }
                     self.send_to_peer(to, from, Message::Missing { before, length });
                     return Ok(());
                 }

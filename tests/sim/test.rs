@@ -88,6 +88,12 @@ fn a_cluster_survives_every_seed() {
     assert!(fenced > 0, "no write was ever fenced: the faults do not reach what they are for");
 }
 
+/// In this seed a disk is damaged, and another master is replaced by the last one of the run before anybody notices.
+#[test]
+fn a_damaged_master_is_always_replaced() {
+    run(1134, &Settings::minutes(10));
+}
+
 /// Equal in one process, on another thread, and in another process.
 #[test]
 fn the_same_seed_is_the_same_cluster() {
