@@ -67,6 +67,16 @@ impl World {
         });
     }
 
+    /// Whether its removal was ordered and has been decided. `voters` alone does not tell: it may be the word of a leader of the past.
+    pub(super) fn is_voted_out(&self, id: u64) -> bool {
+        let mut running = self.replicas.values().filter_map(|replica| replica.process.as_ref());
+        let applied = running.any(|process| {
+            let members = process.store.members().borrow().clone();
+            id <= members.newest && !members.list.contains_key(&id)
+        });
+        self.ordered_away.contains(&id) && (applied || !self.voters.contains(&id))
+    }
+
     pub(super) fn order_remove(&mut self) {
         let Some(leader) = self.leading().keys().next().copied() else { return };
         let candidates: Vec<u64> = self.voters.iter().copied().filter(|id| *id != leader).collect();

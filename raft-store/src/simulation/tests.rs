@@ -38,7 +38,7 @@ fn the_same_seed_is_the_same_run() {
 #[test]
 fn a_bug_that_is_brought_back_is_noticed() {
     let settings = Settings { mutant: Some(Mutant::TellBeforeSync), ..Settings::default() };
-    assert!((91..=91).chain(1..=60).any(|seed| run(seed, &settings).is_err()));
+    assert!((18..=18).chain(1..=60).any(|seed| run(seed, &settings).is_err()));
     assert!(Mutant::ALL.iter().any(|(mutant, _)| *mutant == Mutant::TellBeforeSync));
 }
 

@@ -338,8 +338,7 @@ impl World {
             }
         }
         for (id, text) in ended {
-            let away = self.ordered_away.contains(&id) && !self.voters.contains(&id);
-            if away && text.contains("was removed from its cluster") {
+            if self.is_voted_out(id) && text.contains("was removed from its cluster") {
                 // As it should: the others told it.
                 self.crash(id, 0);
                 if let Some(replica) = self.replicas.get_mut(&id) {
