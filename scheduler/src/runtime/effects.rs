@@ -4,13 +4,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::vec::Drain;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use prost::Message;
 use tepui_proto::MediaType;
 use tepui_proto::tepui::agent_link;
 use tepui_proto::v1::scheduler;
@@ -27,9 +25,6 @@ use crate::runtime::replica::Replica;
 use crate::runtime::streams::{ConnectionId, Streams};
 use crate::runtime::timers::Clock;
 use crate::stats::Stats;
-
-/// Orders for one agent are put into one piece up to this length.
-const PIECE_BYTES: usize = 16 << 10;
 
 /// Whatever came of a proposal that was not applied.
 pub(crate) struct Failed {
@@ -73,16 +68,13 @@ impl Hands {
     /// Performs what one input caused.
     pub(crate) fn perform(&mut self, effects: &mut Vec<Effect>, lead: &Lead, clock: &mut Clock) {
         let mut touched = Vec::new();
-        let mut effects = effects.drain(..);
-        while let Some(effect) = effects.next() {
+        for effect in effects.drain(..) {
             match effect {
                 Effect::Propose { proposal, envelope } => {
                     self.propose(lead, proposal, encode_envelope(&envelope));
                 }
                 Effect::ToFramework { connection, event } => self.send_to_framework(connection, &event),
-                Effect::ToAgent { connection, event } => {
-                    self.push(connection, orders(connection, &event, &mut effects))
-                }
+                Effect::ToAgent { connection, event } => self.send_to_agent(connection, &event),
                 Effect::Close { connection } => {
                     self.streams.close(connection);
                 }
@@ -164,6 +156,10 @@ impl Hands {
         self.push(connection, encode_record(media, event));
     }
 
+    fn send_to_agent(&mut self, connection: ConnectionId, event: &agent_link::Event) {
+        self.push(connection, encode_record(MediaType::Protobuf, event));
+    }
+
     fn push(&mut self, connection: ConnectionId, record: Bytes) {
         if self.streams.push(connection, record).is_err() {
             tracing::warn!(connection, "disconnected a consumer that does not read its stream");
@@ -179,20 +175,6 @@ impl Hands {
     }
 }
 
-/// Returns the record of an order and of those for the same agent that follow it directly. A welcome is four orders, a launch one for each task:
-/// apart, each would be a frame and perhaps a write. Unlike some frameworks, agents do not mind where a stream is cut.
-fn orders(to: ConnectionId, first: &agent_link::Event, rest: &mut Drain<'_, Effect>) -> Bytes {
-    let mut piece = Vec::from(encode_record(MediaType::Protobuf, first));
-    while let Some(Effect::ToAgent { connection, event }) = rest.as_slice().first()
-        && *connection == to
-        && piece.len() + event.encoded_len() <= PIECE_BYTES
-    {
-        piece.extend_from_slice(&encode_record(MediaType::Protobuf, event));
-        rest.next();
-    }
-    piece.into()
-}
-
 /// Writes one of the core's notes.
 fn log(note: &Note) {
     let mut fields = String::new();
@@ -204,21 +186,5 @@ fn log(note: &Note) {
         Level::Debug => tracing::debug!(fields, "{}", note.message),
         Level::Info => tracing::info!(fields, "{}", note.message),
         Level::Warn => tracing::warn!(fields, "{}", note.message),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn orders_share_a_piece_but_overtake_nothing() {
-        let event = |epoch| agent_link::Event { epoch: Some(epoch), ..Default::default() };
-        let to = |connection, epoch| Effect::ToAgent { connection, event: event(epoch) };
-        let mut effects = vec![to(7, 2), to(7, 3), to(8, 4), to(7, 5)];
-        let mut rest = effects.drain(..);
-        let records = [1, 2, 3].map(|epoch| encode_record(MediaType::Protobuf, &event(epoch)));
-        assert_eq!(orders(7, &event(1), &mut rest), records.concat());
-        assert_eq!(rest.len(), 2);
     }
 }
