@@ -39,7 +39,8 @@ impl Campaign {
             };
             anyhow::ensure!(
                 since.elapsed() < PATIENCE,
-                "not healthy after {PATIENCE:?}: {missing} is missing"
+                "not healthy after {PATIENCE:?}: {missing} is missing; violations so far: {:?}",
+                open(&self.book).violations
             );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

@@ -20,6 +20,8 @@ const KEY: &str = "position";
 const PAUSE: Duration = Duration::from_millis(5);
 /// A master that does not answer within this is asked again later: it may be paused, and others may know better.
 const PATIENCE: Duration = Duration::from_millis(300);
+/// After long without any answer it gets up to this: on a busy machine all may be slower than that.
+const PATIENCE_MAX: Duration = Duration::from_secs(5);
 /// Before the next master is tried.
 const NEXT: Duration = Duration::from_millis(2);
 
@@ -47,7 +49,6 @@ impl Registers {
             .no_proxy()
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(Duration::from_millis(200))
-            .timeout(PATIENCE)
             .build()?;
         Ok(Registers { http, masters, at: 0 })
     }
@@ -55,9 +56,11 @@ impl Registers {
     /// Asks until some master answers, or forever. Returns when the answered request was sent.
     async fn ask(&mut self, call: &Call, token: &str) -> (Instant, Response) {
         let body = wire::encode(MediaType::Protobuf, call);
+        let began = Instant::now();
         loop {
             let sent = Instant::now();
-            if let Some(response) = self.ask_one(body.clone(), token).await {
+            let patience = (began.elapsed() / 8).clamp(PATIENCE, PATIENCE_MAX);
+            if let Some(response) = self.ask_one(body.clone(), token, patience).await {
                 return (sent, response);
             }
             self.at = (self.at + 1) % self.masters.len();
@@ -65,13 +68,14 @@ impl Registers {
         }
     }
 
-    async fn ask_one(&self, body: Bytes, token: &str) -> Option<Response> {
+    async fn ask_one(&self, body: Bytes, token: &str, patience: Duration) -> Option<Response> {
         let request = self
             .http
             .post(format!("http://{}/tepui/v1/operator", self.masters[self.at]))
             .header("content-type", MediaType::Protobuf.as_str())
             .header("accept", MediaType::Protobuf.as_str())
             .header("tepui-driver-token", token)
+            .timeout(patience)
             .body(body);
         let answer = request.send().await.ok().filter(|answer| answer.status() == 200)?;
         wire::decode(MediaType::Protobuf, &answer.bytes().await.ok()?).ok()
@@ -173,4 +177,24 @@ pub(super) async fn zombie_is_fenced(
     // What would have been right to write, had this launch still been the newest.
     let write = Write::after(last.as_ref(), generation);
     matches!(registers.write(&write, token).await, (_, Outcome::Fenced(by)) if by > generation)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_master_that_is_always_slow_is_heard_in_the_end() -> anyhow::Result<()> {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+        let mut registers = Registers::new(vec![listener.local_addr()?.to_string()])?;
+        let slow = axum::Router::new().fallback(async || {
+            tokio::time::sleep(PATIENCE * 5 / 4).await;
+            wire::encode(MediaType::Protobuf, &Response::default())
+        });
+        let call = Call::default();
+        tokio::select! {
+            _ended = axum::serve(listener, slow).into_future() => anyhow::bail!("the master ended"),
+            asked = tokio::time::timeout(crate::harness::PATIENCE, registers.ask(&call, "")) => Ok(asked.map(drop)?),
+        }
+    }
 }
