@@ -67,14 +67,16 @@ impl World {
         });
     }
 
-    /// Whether its removal was ordered and has been decided. `voters` alone does not tell: it may be the word of a leader of the past.
-    pub(super) fn is_voted_out(&self, id: u64) -> bool {
+    /// Whether its removal was ordered and has been decided, or its addition never was and a higher number has been given since.
+    /// `voters` alone does not tell: it may be the word of a leader of the past.
+    pub(super) fn has_no_place(&self, id: u64) -> bool {
         let mut running = self.replicas.values().filter_map(|replica| replica.process.as_ref());
         let applied = running.any(|process| {
             let members = process.store.members().borrow().clone();
             id <= members.newest && !members.list.contains_key(&id)
         });
-        self.ordered_away.contains(&id) && (applied || !self.voters.contains(&id))
+        let removed = self.ordered_away.contains(&id) && (applied || !self.voters.contains(&id));
+        removed || (applied && !self.seated.contains(&id))
     }
 
     pub(super) fn order_remove(&mut self) {

@@ -25,6 +25,12 @@ fn seeds_pass() {
     }
 }
 
+/// In this seed a leader that is cut off adds a replica, and the next leader another one.
+#[test]
+fn a_replica_whose_addition_was_never_committed_may_be_told_to_end() {
+    run(8, &Settings::default()).unwrap();
+}
+
 #[test]
 fn the_same_seed_is_the_same_run() {
     for seed in seeds().take(1) {

@@ -50,6 +50,8 @@ pub(super) struct World {
     pub(super) voters: BTreeSet<u64>,
     /// Members that an operator ordered to be removed.
     pub(super) ordered_away: BTreeSet<u64>,
+    /// Whoever has been in a list of members that somebody applied.
+    pub(super) seated: BTreeSet<u64>,
     pub(super) report: Report,
     pub(super) dir: tempdir::Folder,
 }
@@ -103,6 +105,7 @@ impl World {
             last_decision: 0,
             voters: (1..=count).collect(),
             ordered_away: BTreeSet::new(),
+            seated: (1..=count).collect(),
             report: Report { seed, ..Report::default() },
             dice,
             settings,
@@ -308,6 +311,7 @@ impl World {
                 self.report.leads += 1;
             }
             replica.lead = lead.map(|lead| lead.serial);
+            self.seated.extend(process.store.members().borrow().list.keys());
             if let Some(text) = process.store.fatal().borrow().clone() {
                 ended.push((replica.id, text));
             }
@@ -338,7 +342,7 @@ impl World {
             }
         }
         for (id, text) in ended {
-            if self.is_voted_out(id) && text.contains("was removed from its cluster") {
+            if self.has_no_place(id) && text.contains("was removed from its cluster") {
                 // As it should: the others told it.
                 self.crash(id, 0);
                 if let Some(replica) = self.replicas.get_mut(&id) {
