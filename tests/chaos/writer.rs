@@ -181,6 +181,8 @@ pub(super) async fn zombie_is_fenced(
 
 #[cfg(test)]
 mod tests {
+    use tepui_proto::tepui::operator::response::Type;
+
     use super::*;
 
     #[tokio::test]
@@ -189,7 +191,10 @@ mod tests {
         let mut registers = Registers::new(vec![listener.local_addr()?.to_string()])?;
         let slow = axum::Router::new().fallback(async || {
             tokio::time::sleep(PATIENCE * 5 / 4).await;
-            wire::encode(MediaType::Protobuf, &Response::default())
+            wire::encode(
+                MediaType::Protobuf,
+                &Response { r#type: Some(Type::StateGet.into()), ..Response::default() },
+            )
         });
         let call = Call::default();
         tokio::select! {
