@@ -594,9 +594,9 @@ function causes(counts) {
   return known.length === 0 ? "–" : known.map(([cause, count]) => `${number(count)} × ${cause}`).join(", ");
 }
 
-// Keyed state is a file and what has changed since.
+// Keyed state is a file for each shard (from older drivers: one for all) and what has changed since.
 function stateBytes(state) {
-  return [state.base, ...(Array.isArray(state.deltas) ? state.deltas : [])].reduce((sum, file) => sum + (finite(file?.bytes) ?? 0), 0);
+  return [state].concat(state.shards).map((shard) => shard?.base).concat(state.deltas).reduce((sum, file) => sum + (finite(file?.bytes) ?? 0), 0);
 }
 
 // A position is a map from file to how far it was read, or, if it grew large, a reference to a file.

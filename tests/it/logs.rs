@@ -42,7 +42,9 @@ async fn what_tasks_write_is_read_through_the_masters() -> anyhow::Result<()> {
     let line = format!("echo begun; until [ -e {} ]; do sleep 0.05; done; printf 'the end'", go.display());
     framework.launch(vec![task("one", "echo first; echo aside >&2"), task("two", &line)]).await?;
     framework.wait_state("one", TaskFinished).await?;
-    framework.wait_state("two", TaskRunning).await?;
+    let running = framework.wait_state("two", TaskRunning).await?;
+    // Now, and not with the next wait: else masters may know its end before the words for it.
+    framework.handle.acknowledge(&running).await?;
     assert_eq!(out(&tepui(&masters, &["logs", "one"])?), "first\n");
     assert_eq!(out(&tepui(&masters, &["logs", "one", "--stderr"])?), "aside\n");
     assert_eq!(out(&tepui(&masters, &["logs", "one", "--tail", "3"])?), "st\n");

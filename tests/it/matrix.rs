@@ -76,7 +76,7 @@ async fn damaged_state_stops_the_job_until_it_is_put_back(
     let stream = Submitted::new(test, job(root, "damaged", &counted)?, &["Published:2:pause"]).await?;
     let driver = stream.paused().await?;
     let before = stream.register().await?.committed;
-    let name = &before.state.deltas.first().or(before.state.base.as_ref()).context("a state file")?.name;
+    let name = &before.state.files().next().context("a state file")?.name;
     let path = stream.job.checkpoint.path.join("state").join(name);
     let flip = || {
         let mut content = fs::read(&path)?;

@@ -1,6 +1,8 @@
 //! Receivers on real agents: a host that listens is lost, the driver and the leading master die, and everything that was acknowledged is in the output once.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
@@ -15,6 +17,7 @@ use crate::TEPUI;
 
 const JOB: &str = "events";
 const SENDERS: u64 = 3;
+/// Of each sender, at least.
 const REQUESTS: u64 = 400;
 const RECORDS: u64 = 5;
 
@@ -29,10 +32,13 @@ fn job(folder: &std::path::Path) -> anyhow::Result<Job> {
     Ok(Job::from_toml_str(&text)?)
 }
 
-/// Sends one request after the other, each until somebody has taken it.
-async fn send(job: Job, sender: u64) -> anyhow::Result<()> {
+/// Sends one request after the other, each until somebody has taken it, until the deaths are `over`: without input there are no batches.
+/// Returns how many records that were.
+async fn send(job: Job, sender: u64, over: Arc<AtomicBool>) -> anyhow::Result<u64> {
     let http = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(3)).build()?;
-    for number in 1..=REQUESTS {
+    let mut number = 0_u64;
+    while number < REQUESTS || !over.load(Ordering::Relaxed) {
+        number += 1;
         let first = (number - 1) * RECORDS;
         let lines = (first..first + RECORDS).map(|n| format!("{{\"sender\":{sender},\"n\":{n}}}\n"));
         let body: String = lines.collect();
@@ -50,10 +56,9 @@ async fn send(job: Job, sender: u64) -> anyhow::Result<()> {
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        // So that it lasts for as long as something dies.
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    Ok(())
+    Ok(number * RECORDS)
 }
 
 async fn wait(test: &TestCluster, live: &mut Live, what: &str, batches: u64) -> anyhow::Result<()> {
@@ -74,9 +79,9 @@ async fn what_receivers_acknowledge_counts_once_whoever_dies() -> anyhow::Result
     let job = job(folder.path())?;
     tepui::commands::submit::submit_job(&test.cluster.masters(), &job).await?;
     let mut live = Live::follow(test.cluster.masters());
-    let mut senders = JoinSet::new();
+    let (mut senders, over) = (JoinSet::new(), Arc::new(AtomicBool::new(false)));
     for sender in 0..SENDERS {
-        senders.spawn(send(job.clone(), sender));
+        senders.spawn(send(job.clone(), sender, Arc::clone(&over)));
     }
     wait(&test, &mut live, "first batches", 3).await?;
 
@@ -97,10 +102,11 @@ async fn what_receivers_acknowledge_counts_once_whoever_dies() -> anyhow::Result
     test.cluster.start_master(leader)?;
     test.cluster.start_agent(agent)?;
 
+    over.store(true, Ordering::Relaxed);
+    let mut all = 0_u64;
     while let Some(sent) = senders.join_next().await {
-        sent??;
+        all += sent??;
     }
-    let all = SENDERS * REQUESTS * RECORDS;
     let mut seen = BTreeMap::<String, u32>::new();
     let deadline = Instant::now() + PATIENCE;
     while seen.len() as u64 != all {

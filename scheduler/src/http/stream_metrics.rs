@@ -46,8 +46,15 @@ struct Committed {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct State {
+    /// From drivers that know no shards.
     base: Option<StateFile>,
+    shards: Vec<Shard>,
     deltas: Vec<StateFile>,
+}
+
+#[derive(Deserialize)]
+struct Shard {
+    base: Option<StateFile>,
 }
 
 #[derive(Default, Deserialize)]
@@ -134,7 +141,8 @@ pub(super) fn render(registry: &Registry, now_ms: i64) -> String {
     });
     family("state_bytes", "size of the files with keyed state", &|one| {
         let state = &one.committed.state;
-        Some(state.base.iter().chain(&state.deltas).map(|file| file.bytes).sum::<u64>() as f64)
+        let bases = state.shards.iter().flat_map(|shard| &shard.base).chain(&state.base);
+        Some(bases.chain(&state.deltas).map(|file| file.bytes).sum::<u64>() as f64)
     });
     family("commit_seconds", "time of the last commit that is known", &|one| {
         one.stats.iter().rev().map(|batch| batch.commit_ms).find(|ms| *ms > 0).map(milliseconds)
@@ -204,7 +212,7 @@ mod tests {
             "clicks",
             "stream",
             r#"{"generation":3,"source":"id","committed":{"batch":12,"watermark_ms":4000,
-                "position":{"t-0":{"offset":7,"size":10},"t-1":{"offset":5,"size":5}},"state":{"base":null,"deltas":[{"bytes":5},{"bytes":6}]}},"totals":{"records":6000},
+                "position":{"t-0":{"offset":7,"size":10},"t-1":{"offset":5,"size":5}},"state":{"shards":[{"base":null},{"base":{"bytes":5}}],"deltas":[{"bytes":6}]}},"totals":{"records":6000},
                 "stats":[{"records":400,"ms":30,"commit_ms":7,"at":1},{"records":500,"ms":25,"delay_ms":40,"commit_ms":0,"at":9000}]}"#,
         );
         let ended = |state: TaskState, message: &str| Attempt {

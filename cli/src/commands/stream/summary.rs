@@ -138,7 +138,9 @@ fn list<'a>(value: &'a Value, key: &str) -> &'a [Value] {
 }
 
 fn state_bytes(state: &Value) -> u64 {
-    let files = std::iter::once(&state["base"]).chain(list(state, "deltas"));
+    // Older drivers have one base for all.
+    let bases = list(state, "shards").iter().chain([state]).map(|shard| &shard["base"]);
+    let files = bases.chain(list(state, "deltas"));
     files.filter_map(|file| file["bytes"].as_u64()).sum()
 }
 
@@ -174,7 +176,7 @@ mod tests {
             "committed": {
                 "batch": 12,
                 "watermark_ms": 4000,
-                "state": {"base": {"bytes": 70}, "deltas": [{"bytes": 5}, {"bytes": 6}]},
+                "state": {"shards": [{"base": {"bytes": 70}}], "deltas": [{"bytes": 5}, {"bytes": 6}]},
                 "position": {"t-0": {"offset": 7, "size": 10}, "t-1": {"offset": 5, "size": 5}},
             },
             "totals": {"records": 6000, "dropped_late": 1},

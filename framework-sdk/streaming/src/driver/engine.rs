@@ -19,7 +19,7 @@ use tracing::{debug, info, warn};
 
 use super::error::EngineError;
 use super::history::History;
-use super::merge::{Merged, Merger};
+use super::merge::Merger;
 use super::probe::{Point, Probe};
 use super::publisher::Publisher;
 use crate::batch::{self, Outcome, SlotDone, SlotFailure, SlotTask, plan_next, pressure};
@@ -27,7 +27,7 @@ use crate::environment::Orders;
 use crate::files::Disk;
 use crate::job::{Input, Job};
 use crate::names;
-use crate::ops::{Aggregator, Groups, followed_ms, watermark_ms};
+use crate::ops::{Aggregator, followed_ms, watermark_ms};
 use crate::register::{
     self, BatchStats, CasOutcome, DriverAddress, Plan, Register, RegisterStore, StateRefs, StoreError,
 };
@@ -36,7 +36,7 @@ use crate::shared;
 use crate::sink::files::FileSink;
 use crate::source::scout::ScanLimits;
 use crate::source::{Scan, Scout, SourceError, listing};
-use crate::state;
+use crate::state::Shards;
 use crate::waits::{Awaited, Waits};
 
 /// Attempts to claim a register that somebody else keeps writing.
@@ -87,9 +87,9 @@ pub(crate) struct Engine<S, X, P> {
     setup: Setup<S, X, P>,
     sink: FileSink,
     publisher: Publisher,
-    aggregator: Option<Aggregator>,
     scout: Scout,
-    groups: Groups,
+    /// Of a job that aggregates, once they are loaded.
+    shards: Option<Shards>,
     register: Register,
     version: u64,
     /// Files that the register's last encoding refers to.
@@ -107,9 +107,8 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
         Self {
             publisher: Publisher::new(job, &sink, setup.disk),
             sink,
-            aggregator: Aggregator::new(job),
             scout: Scout::new(job),
-            groups: Groups::new(),
+            shards: None,
             register: Register::new(job),
             version: 0,
             spilled: Vec::new(),
@@ -382,28 +381,20 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
         let followed = followed_ms(&self.setup.job, &batch::position_after(&self.register, &done), seen);
         let watermark_ms =
             committed.watermark_ms.max(watermark_ms(&self.setup.job, followed, plan.end_of_input));
-        let Some(aggregator) = self.aggregator.clone() else {
+        let Some(mut shards) = self.shards.take() else {
             let state = StateRefs::default();
             return Ok(Outcome { done, state, closed_output: None, windows_closed: 0, watermark_ms });
         };
         let merger = Merger {
-            aggregator,
             sink: self.sink.clone(),
-            state_folder: self.setup.job.checkpoint.state_folder(),
             disk: self.setup.disk,
             batch: plan.batch,
             generation: self.setup.generation,
             watermark_ms,
         };
-        let (groups, refs) = (std::mem::take(&mut self.groups), committed.state.clone());
-        let (merged, done) = blocking(move || {
-            let merged = merger.merge(groups, refs, &done);
-            (merged, done)
-        })
-        .await?;
-        let Merged { groups, refs, closed_output, windows_closed } = merged?;
-        self.groups = groups;
-        Ok(Outcome { done, state: refs, closed_output, windows_closed, watermark_ms })
+        let (outcome, shards) = blocking(move || (merger.merge(&mut shards, done), shards)).await?;
+        self.shards = Some(shards);
+        outcome
     }
 
     /// Writes the register; returns how many milliseconds that took.
@@ -432,11 +423,9 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
     }
 
     async fn load_state(&mut self) -> Result<(), EngineError> {
-        let Some(aggregator) = self.aggregator.clone() else { return Ok(()) };
-        let folder = self.setup.job.checkpoint.state_folder();
-        let (refs, watermark_ms) =
-            (self.register.committed.state.clone(), self.register.committed.watermark_ms);
-        self.groups = blocking(move || state::load(&folder, &refs, &aggregator, watermark_ms)).await??;
+        let Some(aggregator) = Aggregator::new(&self.setup.job) else { return Ok(()) };
+        let (checkpoint, committed) = (self.setup.job.checkpoint.clone(), self.register.committed.clone());
+        self.shards = Some(blocking(move || Shards::load(aggregator, &checkpoint, &committed)).await??);
         Ok(())
     }
 

@@ -44,6 +44,19 @@ impl Probe for StopAt {
     }
 }
 
+/// Holds a driver of this generation until the executor with this sandbox has met it: another one might do all the work before.
+#[derive(Clone, Copy)]
+struct Meets<'a>(u64, &'a Path);
+
+impl Probe for Meets<'_> {
+    async fn reach(&self, _: Point, _: u64) -> Result<(), Stopped> {
+        while !HighestGeneration::load(self.1).is_ok_and(|highest| highest.get() >= self.0) {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        Ok(())
+    }
+}
+
 /// Finds the driver in the register, as executors do, but without masters.
 struct MemoryLocate(MemoryRegister);
 
@@ -100,7 +113,7 @@ impl World {
     }
 
     /// Runs one driver generation to its end.
-    async fn drive(&self, stop: StopAt) -> (Result<(), EngineError>, Register) {
+    async fn drive(&self, stop: impl Probe + Copy) -> (Result<(), EngineError>, Register) {
         let generation = self.register.next_generation();
         let key = JobKey::load_or_create(&self.job.checkpoint.path).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -153,7 +166,7 @@ async fn executors_outlive_their_drivers() {
         let (end, _) = world.drive(StopAt(Some((point, batch)))).await;
         assert!(end.is_err(), "it was to stop at {point:?}");
     }
-    let (end, register) = world.drive(StopAt(None)).await;
+    let (end, register) = world.drive(Meets(4, &world.folder.path().join("e1"))).await;
     end.unwrap();
     assert_eq!(register.totals.records, RECORDS as u64);
     world.assert_counted_once();

@@ -68,7 +68,10 @@ fn read(mut root: Section<'_>, text: &str) -> Job {
         Some(operator)
     });
     let aggregate = aggregate(&mut root, &columns, source.event_time.is_some());
-    let checkpoint = root.section("checkpoint", |s| Checkpoint { path: path(s, "path") });
+    let checkpoint = root.section("checkpoint", |s| Checkpoint {
+        path: path(s, "path"),
+        shards: to_u32(s.integer("shards", 8, 1, 32)) as usize,
+    });
     let output = output_columns(columns, aggregate.as_ref());
     let sink = root.section("sink", |s| sink(s, &output, &checkpoint.path));
     let batch = root.section("batch", batch);

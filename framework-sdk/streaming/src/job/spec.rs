@@ -231,6 +231,8 @@ pub enum AggregateFunction {
 #[derive(Clone, Debug)]
 pub struct Checkpoint {
     pub path: PathBuf,
+    /// Parts of the keyed state, 1 to 32, each with a base of its own. May change from one driver to the next.
+    pub shards: usize,
 }
 
 impl Checkpoint {

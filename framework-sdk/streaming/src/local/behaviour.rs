@@ -13,6 +13,7 @@ use crate::driver::{EngineError, Point, Probe, Stopped};
 use crate::files::Disk;
 use crate::job::{Job, edit};
 use crate::register::{Register, RegisterStore};
+use crate::testing::{EACH_ONCE, recount_lines};
 
 /// Calls a function at every point; it may stop the engine.
 #[derive(Clone)]
@@ -246,16 +247,29 @@ async fn state_is_compacted_and_survives_a_restart() {
     let world = World::new();
     // One window that stays open over 30 batches.
     write(&world.input("a.csv"), &records(0..300, |n| n));
-    let long = [("window.size", text("1h"))];
+    let long = [("window.size", text("1h")), ("checkpoint.shards", Value::Integer(1))];
     world.run(&long, Watch::new(|point, batch| point == Point::Published && batch == 27)).await.unwrap_err();
     let stored = world.stored().await;
     let state = &stored["committed"]["state"];
-    let (base, deltas) = (state["base_batch"].as_u64().unwrap(), state["deltas"].as_array().unwrap().len());
+    let (base, deltas) =
+        (state["shards"][0]["batch"].as_u64().unwrap(), state["deltas"].as_array().unwrap().len());
     assert!((20..=21).contains(&base), "a base after twenty batches: {base}");
     assert_eq!(deltas as u64, (27 - base) * 3);
     let files = fs::read_dir(world.folder.path().join("state/state")).unwrap().count();
     assert!(files <= 1 + deltas + 2 * 3, "{files} files are left");
-    world.peace(&long).await.unwrap();
+    // As a driver that knew no shards would have left it; the next two have eight.
+    let mut old = stored.clone();
+    old["format"] = 1.into();
+    old["committed"]["state"] = serde_json::json!({ "base": state["shards"][0]["base"], "base_batch": base, "deltas": state["deltas"] });
+    world.register.replace(&old);
+    world
+        .run(&long[..1], Watch::new(|point, batch| point == Point::Published && batch == 29))
+        .await
+        .unwrap_err();
+    let stored = world.stored().await;
+    assert_eq!(stored["format"], 2);
+    assert_eq!(stored["committed"]["state"]["shards"].as_array().unwrap().len(), 8);
+    world.peace(&long[..1]).await.unwrap();
     let sum = |parity: i64| (0..300).filter(|n| n % 2 == parity).sum::<i64>();
     assert_eq!(world.sums(), BTreeMap::from([("k0".into(), (150, sum(0))), ("k1".into(), (150, sum(1)))]));
 }
@@ -302,20 +316,34 @@ async fn a_driver_that_stops_anywhere_changes_nothing_of_the_output() {
 /// What is planned anew after a death has other records under the same number.
 #[tokio::test]
 async fn without_the_durable_plan_a_dead_letter_is_there_twice() {
-    for (plan_is_kept, copies) in [(true, 1), (false, 2)] {
+    for plan_is_kept in [true, false] {
         let world = World::new();
-        write(&world.input("a.csv"), &records(0..40, |n| n).replace("17,k1,", "17,k1,x"));
+        // No time can be read, so every record is a dead letter.
+        write(
+            &world.input("a.csv"),
+            &records(1..41, |n| n).replace(",k0,", ",k0,x").replace(",k1,", ",k1,x"),
+        );
         let mut changes = vec![("source.on_bad_record", text("dead_letter"))];
         let dies = Watch::new(|point, batch| point == Point::BeforeCommit && batch == 2);
         world.run(&changes, dies).await.unwrap_err();
         if !plan_is_kept {
-            world.register.forget_plan();
+            let mut stored = world.stored().await;
+            stored["plan"] = serde_json::Value::Null;
+            world.register.replace(&stored);
         }
         changes.push(("batch.max_records", Value::Integer(7)));
         world.peace(&changes).await.unwrap();
-        let letters: Vec<String> =
+        let letters: String =
             world.dead_letters().iter().map(|file| fs::read_to_string(file).unwrap()).collect();
-        assert_eq!(letters.concat().matches("17,k1,x17").count(), copies, "{letters:?}");
+        let number = |letter: &str| {
+            let letter: serde_json::Value = serde_json::from_str(letter).unwrap();
+            format!("0,{}", letter["record"].as_str().unwrap().split(',').next().unwrap())
+        };
+        let numbers: Vec<String> = letters.lines().map(number).collect();
+        assert_eq!(numbers.len() > 40, !plan_is_kept, "{letters}");
+        if let Some(said) = recount_lines("records", &numbers, 40) {
+            assert!(if plan_is_kept { said == EACH_ONCE } else { said.contains("twice") }, "{said}");
+        }
     }
 }
 

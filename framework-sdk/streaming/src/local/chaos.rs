@@ -403,17 +403,21 @@ fn judge(reports: Vec<(u64, Report)>) -> (u32, u64) {
     (slept, refused)
 }
 
-/// Fails unless both recounts find something, and say `word` of it.
-fn convict(reports: &[(u64, Report)], word: &str) {
-    let reports = reports.iter().map(|(_, report)| report);
-    let wrong: Vec<_> =
-        reports.filter(|report| report.recount.as_ref().is_some_and(|found| found.contains(word))).collect();
-    let passed: Vec<_> = wrong.iter().filter_map(|report| report.passed.as_ref()).collect();
-    println!("{} seeds are wrong, {} of them pass records on", wrong.len(), passed.len());
-    assert!(!passed.is_empty(), "the recount cannot fail");
-    for said in passed.into_iter().filter_map(|(lines, last)| recount_lines("records", lines, *last)) {
-        assert!(said != EACH_ONCE && said.contains(word), "{said}");
+/// Fails unless both recounts find something, and say `word` of it. Who wins a race a seed does not decide, so seeds are run until then.
+async fn convict(world: World, word: &str) {
+    for first in (0..400).step_by(10) {
+        let reports = run_seeds(first..first + 10, world.clone()).await.into_iter().map(|(_, report)| report);
+        let wrong =
+            reports.filter(|report| report.recount.as_ref().is_some_and(|found| found.contains(word)));
+        let passed: Vec<_> = wrong.filter_map(|report| report.passed).collect();
+        for said in passed.iter().filter_map(|(lines, last)| recount_lines("records", lines, *last)) {
+            assert!(said != EACH_ONCE && said.contains(word), "{said}");
+        }
+        if !passed.is_empty() {
+            return;
+        }
     }
+    panic!("the recount cannot fail");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -437,7 +441,7 @@ async fn nothing_is_lost_or_doubled_whatever_dies_or_wakes_up() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_the_fence_the_recount_finds_it() {
     let world = World { place: Place::Files, fenced: false, disk: Disk::CARELESS };
-    convict(&run_seeds(0..60, world).await, "");
+    convict(world, "").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -454,7 +458,7 @@ async fn a_table_has_each_row_once_whatever_dies_or_wakes_up() {
 async fn without_the_marker_the_recount_finds_it() {
     let Some(server) = Server::start().await else { return };
     let world = World { place: Place::Postgres(server.url()), fenced: true, disk: Disk::CARELESS };
-    convict(&run_seeds(0..20, world).await, "twice");
+    convict(world, "twice").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -474,18 +478,18 @@ async fn a_left_over_does_not_take_published_messages_for_lost() {
     judge(run_seeds(38..39, World { place: Place::Kafka(broker), fenced: true, disk: Disk::VOLATILE }).await);
 }
 
-/// Two seeds unless `TEPUI_STREAM_SEEDS` says otherwise.
+/// Four seeds unless `TEPUI_STREAM_SEEDS` says otherwise: nobody dies in the first two.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn apache_kafka_has_each_message_once_as_well() {
     let Some(server) = Apache::start() else { return };
     let world =
         World { place: Place::Kafka(Arc::new(Broker::Apache(server))), fenced: true, disk: Disk::VOLATILE };
-    judge(run_seeds(seeds(2), world).await);
+    judge(run_seeds(seeds(4), world).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_the_marker_the_recount_finds_messages_twice() {
     let broker = Arc::new(Broker::fake().await);
     let world = World { place: Place::Kafka(broker), fenced: true, disk: Disk::CARELESS };
-    convict(&run_seeds(0..10, world).await, "twice");
+    convict(world, "twice").await;
 }

@@ -58,12 +58,9 @@ impl MemoryRegister {
         register
     }
 
-    /// Loses what was planned: another negative control.
-    pub(crate) fn forget_plan(&self) {
-        let mut inner = self.lock();
-        let mut register: serde_json::Value = serde_json::from_slice(&inner.value).unwrap();
-        register["plan"] = serde_json::Value::Null;
-        inner.value = serde_json::to_vec(&register).unwrap();
+    /// Changes it behind the back of all drivers.
+    pub(crate) fn replace(&self, register: &serde_json::Value) {
+        self.lock().value = register.to_string().into_bytes();
     }
 
     pub(crate) fn refused(&self) -> u64 {

@@ -294,7 +294,7 @@ async fn what_is_damaged_or_no_savepoint_is_refused() {
     let whole = fs::read_to_string(&file).unwrap();
     for (text, expected) in [
         (whole.replacen("\"batch\":7", "\"batch\":8", 1), "SHA-256"),
-        (whole.replacen("\"format\":1", "\"format\":9", 1), "format 9"),
+        (whole.replacen("\"format\":2", "\"format\":9", 1), "format 9"),
         ("{}".to_owned(), "is no savepoint"),
     ] {
         assert_ne!(text, whole);

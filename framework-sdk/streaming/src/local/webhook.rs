@@ -136,3 +136,13 @@ async fn an_address_that_refuses_stops_the_job() {
         assert!(matches!(error, EngineError::Sink(_)) && error.to_string().ends_with(&expected), "{error}");
     }
 }
+
+/// The environment says where certificates are, so these run again in a process of their own.
+#[test]
+fn webhooks_and_receivers_need_no_certificates() {
+    let mut tests = std::process::Command::new(std::env::current_exe().unwrap());
+    tests.args(["an_address_that_refuses_stops_the_job", "what_is_not_on_two_disks_is_not_acknowledged"]);
+    let output = tests.env("SSL_CERT_FILE", "/dev/null").env("SSL_CERT_DIR", "/dev/null").output().unwrap();
+    let said = String::from_utf8_lossy(&output.stdout);
+    assert!(said.contains("ok. 2 passed"), "{said}");
+}

@@ -140,8 +140,17 @@ impl Aggregator {
         Ok(observed)
     }
 
+    /// Returns the values that a group is grouped by, without what tells its window or session.
+    pub(crate) fn keys_of<'a>(&self, group: &'a GroupKey) -> &'a [Value] {
+        group.keys.get(..self.keys.len()).unwrap_or(&group.keys)
+    }
+
     /// Adds `delta` to `groups`.
-    pub(crate) fn merge(&self, groups: &mut Groups, delta: Groups) -> Result<(), Overflow> {
+    pub(crate) fn merge(
+        &self,
+        groups: &mut Groups,
+        delta: impl IntoIterator<Item = (GroupKey, Vec<Accumulator>)>,
+    ) -> Result<(), Overflow> {
         for (key, results) in delta {
             match self.windows {
                 Windows::Sessions(sessions) => sessions.join(groups, key, results)?,
@@ -196,7 +205,7 @@ impl Aggregator {
             Windows::Sessions(sessions) => sessions.span(key, results),
         };
         let mut row = vec![Value::Time(start), Value::Time(end)];
-        row.extend(key.keys.iter().take(self.keys.len()).cloned());
+        row.extend_from_slice(self.keys_of(key));
         row.extend(results.iter().zip(&self.spec.values).map(|(a, spec)| a.result(spec)));
         row
     }

@@ -82,7 +82,7 @@ fn run(job: &Job, batches: &[Batch]) -> Answer {
             |groups: &mut Groups| watermark.map(|at| aggregator.close(groups, at)).unwrap_or_default();
         collect(&aggregator, &close(&mut groups), &mut seen);
         if *replaced {
-            // As `state::load` does: everything since the last base, closed windows included.
+            // As `Shards::load` does: everything since the last base, closed windows included.
             let mut loaded = Groups::new();
             deltas.iter().for_each(|delta| aggregator.merge(&mut loaded, delta.clone()).unwrap());
             close(&mut loaded);

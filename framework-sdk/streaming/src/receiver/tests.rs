@@ -12,6 +12,7 @@ use tokio::net::TcpStream;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
 use super::{Depots, receive};
 use crate::driver::{Engine, NoProbe, Setup};
@@ -48,7 +49,12 @@ impl World {
         let job = Job::from_toml_str(&text).unwrap();
         JobKey::load_or_create(&job.checkpoint.path).unwrap();
         tepui_sdk::transport::install_crypto();
-        let http = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(5)).build().unwrap();
+        let http = reqwest::Client::builder()
+            .tls_certs_only([])
+            .no_proxy()
+            .timeout(Duration::from_secs(5))
+            .build()
+            .unwrap();
         Self { folder, job, register: MemoryRegister::default(), http, agents: BTreeMap::new() }
     }
 
@@ -87,11 +93,11 @@ impl World {
         });
         engine.claim().await.unwrap();
         let processed = async {
-            while self.committed().await.totals.records < records {
+            // A batch may be committed and not be published yet.
+            let is_through = |register: Register| register.totals.records >= records && register.published;
+            while !is_through(self.committed().await) {
                 sleep(Duration::from_millis(20)).await;
             }
-            // The batch may be committed and not be published yet.
-            sleep(Duration::from_millis(200)).await;
         };
         tokio::select! {
             end = engine.run() => panic!("{end:?}"),
@@ -143,11 +149,11 @@ async fn door(job: &Job) -> String {
     }
 }
 
-/// Sends requests one after the other, each until somebody has taken it; returns how many records that were.
-async fn send(job: Job, http: reqwest::Client, name: String, requests: u64, seed: u64) -> u64 {
+/// Sends requests one after the other, each until somebody has taken it: a hundred, and more until it is `enough`. Returns how many records that were.
+async fn send(job: Job, http: reqwest::Client, name: String, enough: CancellationToken, seed: u64) -> u64 {
     let mut random = StdRng::seed_from_u64(seed);
     let mut sent = 0;
-    for number in 1..=requests {
+    for number in (1u64..).take_while(|number| *number <= 100 || !enough.is_cancelled()) {
         let count = random.random_range(0..6);
         let body: String =
             (0..count).map(|i| format!("{{\"sender\":\"{name}\",\"n\":{}}}\n", sent + i)).collect();
@@ -179,9 +185,9 @@ async fn every_record_counts_once_whoever_dies() {
     for agent in AGENTS {
         world.start(agent);
     }
-    let mut senders = JoinSet::new();
+    let (mut senders, enough) = (JoinSet::new(), CancellationToken::new());
     for seed in 0..4 {
-        senders.spawn(send(world.job.clone(), world.http.clone(), format!("s{seed}"), 100, seed));
+        senders.spawn(send(world.job.clone(), world.http.clone(), format!("s{seed}"), enough.clone(), seed));
     }
     let mut random = StdRng::seed_from_u64(7);
     let mut kills = 0;
@@ -194,6 +200,10 @@ async fn every_record_counts_once_whoever_dies() {
         let agent = AGENTS[random.random_range(0..3)];
         world.kill(agent);
         kills += 1;
+        // However fast the machine is, so many meet senders at work.
+        if kills == 5 {
+            enough.cancel();
+        }
         sleep(Duration::from_millis(random.random_range(0..100))).await;
         if agent == "a3" {
             // What it had is on another one as well; only nobody else may lose a disk before it was processed.

@@ -8,8 +8,8 @@ use serde_json::Value;
 use super::document::Register;
 use crate::files::{Disk, FileFault, FileRef, read_verified};
 
-/// Version of the document.
-pub const FORMAT: u32 = 1;
+/// Version of the document; older ones are read as well. 2 has state in shards.
+pub const FORMAT: u32 = 2;
 /// The masters' limit for a register's value.
 pub const MAX_REGISTER_BYTES: usize = 64 * 1024;
 /// Above this size, parts go to files.
@@ -62,7 +62,7 @@ pub(crate) fn encode(
 pub(crate) fn decode(bytes: &[u8], folder: &Path) -> Result<Register, CodecError> {
     let mut value: Value = serde_json::from_slice(bytes)?;
     let found = value.get("format").and_then(Value::as_u64).unwrap_or(0);
-    if found != u64::from(FORMAT) {
+    if !(1..=u64::from(FORMAT)).contains(&found) {
         return Err(CodecError::UnknownFormat { found });
     }
     for pointer in SPILLABLE {
@@ -71,7 +71,7 @@ pub(crate) fn decode(bytes: &[u8], folder: &Path) -> Result<Register, CodecError
         let reference: FileRef = serde_json::from_value(reference.clone())?;
         *part = serde_json::from_slice(&read_verified(folder, &reference)?)?;
     }
-    Ok(serde_json::from_value(value)?)
+    Ok(Register { format: FORMAT, ..serde_json::from_value(value)? })
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use super::codec::FORMAT;
 use crate::files::{FileRef, hex_sha256};
 use crate::job::{Job, SinkTarget};
 use crate::source::{FORGOTTEN, FilePosition, Position, Range};
+use crate::state::StateRefs;
 
 /// Batches whose figures are kept.
 pub(crate) const MAX_STATS: usize = 60;
@@ -80,25 +81,6 @@ pub struct Committed {
     pub state: StateRefs,
     /// Files of this batch, published right after it was committed. Those of older batches are published for certain.
     pub outputs: Vec<OutputFile>,
-}
-
-/// Files whose merger is the keyed state. Groups whose window has ended at the watermark are no longer part of it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StateRefs {
-    pub base: Option<FileRef>,
-    /// Batch after which the base was written.
-    pub base_batch: u64,
-    pub deltas: Vec<FileRef>,
-}
-
-impl StateRefs {
-    pub(crate) fn files(&self) -> impl Iterator<Item = &FileRef> {
-        self.base.iter().chain(&self.deltas)
-    }
-
-    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
-        self.files().map(|reference| reference.name.as_str())
-    }
 }
 
 /// A batch that is allowed to run: exactly what is read, and by which slot.

@@ -10,12 +10,11 @@ mod codec;
 mod document;
 mod store;
 
+pub use crate::state::{Shard, StateRefs};
 pub use codec::{CodecError, FORMAT, MAX_REGISTER_BYTES};
 pub(crate) use codec::{decode, encode};
 pub(crate) use document::MAX_STATS;
-pub use document::{
-    BatchStats, Committed, DriverAddress, OutputFile, Plan, Register, SlotRanges, StateRefs, Totals,
-};
+pub use document::{BatchStats, Committed, DriverAddress, OutputFile, Plan, Register, SlotRanges, Totals};
 pub use store::{CasOutcome, RegisterStore, StoreError, Versioned};
 
 /// Key of the register within the scope of the job's name.

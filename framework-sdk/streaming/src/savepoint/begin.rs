@@ -9,7 +9,7 @@ use super::{STATE, SavepointError};
 use crate::files::{Disk, FileFault, FileRef, read_verified};
 use crate::job::{Input, Job};
 use crate::names;
-use crate::register::{Committed, Register, StateRefs};
+use crate::register::{Committed, Register};
 use crate::sink::files::FileSink;
 
 /// A savepoint in which nothing is missing or damaged.
@@ -67,11 +67,11 @@ impl Savepoint {
             disk.write_new(&to, &names::unique(0, generation, "savepoint"), &content)
         };
         let was = &self.document.register;
-        let state = StateRefs {
-            base: was.committed.state.base.as_ref().map(copy).transpose()?,
-            base_batch: 0,
-            deltas: was.committed.state.deltas.iter().map(copy).collect::<Result<_, _>>()?,
-        };
+        let mut state = was.committed.state.clone();
+        for shard in &mut state.shards {
+            (shard.base, shard.batch) = (shard.base.as_ref().map(copy).transpose()?, 0);
+        }
+        state.deltas = state.deltas.iter().map(copy).collect::<Result<_, _>>()?;
         Ok(Register {
             source: was.source.clone(),
             from: Some(self.folder.clone()),

@@ -11,7 +11,7 @@ use crate::files::{Disk, FileFault, hex_sha256};
 use crate::register::Register;
 
 /// Version of the file. Raised with that of the register, which is a part of it.
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 const FILE: &str = "savepoint.json";
 
 /// The file as it is written. The checksum is over the text of `savepoint`, so that nothing in it changes unnoticed.
@@ -50,7 +50,7 @@ impl Document {
         };
         let text = fs::read(&path).map_err(FileFault::io("read", &path))?;
         let sealed: Sealed = serde_json::from_slice(&text).map_err(foreign)?;
-        if sealed.format != FORMAT {
+        if !(1..=FORMAT).contains(&sealed.format) {
             return Err(SavepointError::UnknownFormat { path, found: sealed.format });
         }
         if hex_sha256(sealed.savepoint.get().as_bytes()) != sealed.sha256 {

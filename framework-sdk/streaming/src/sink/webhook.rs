@@ -77,11 +77,15 @@ impl WebhookPublisher {
             None => {
                 install_crypto();
                 // Where a redirection leads, nobody has agreed to; it is refused with its status.
-                let builder = reqwest::Client::builder()
-                    .redirect(reqwest::redirect::Policy::none())
-                    .retry(reqwest::retry::never())
-                    .connect_timeout(CONNECT_TIMEOUT);
-                builder.build().map_err(|error| Trouble::refused("sink.url", chain(&error)))?
+                let builder = || {
+                    reqwest::Client::builder()
+                        .redirect(reqwest::redirect::Policy::none())
+                        .retry(reqwest::retry::never())
+                        .connect_timeout(CONNECT_TIMEOUT)
+                };
+                // A host without certificates trusts nobody, and can still speak plain HTTP.
+                let client = builder().build().or_else(|_| builder().tls_certs_only([]).build());
+                client.map_err(|error| Trouble::refused("sink.url", chain(&error)))?
             }
         };
         Ok(self.client.insert(client))

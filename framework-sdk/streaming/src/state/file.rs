@@ -1,21 +1,14 @@
-//! Keyed state on the shared checkpoint folder: delta files of slots, base files of the driver.
+//! One file of keyed state, delta or base.
 //!
 //! File: `TPSD`, format version (u32, little endian), postcard of the groups in key order. References carry the SHA-256.
 
 use std::path::Path;
 
 use crate::files::{Disk, FileFault, FileRef, read_verified};
-use crate::ops::{Accumulator, Aggregator, GroupKey, Groups, Overflow};
-use crate::register::StateRefs;
+use crate::ops::{Accumulator, GroupKey, Groups, Overflow};
 
 const MAGIC: &[u8; 4] = b"TPSD";
 const FORMAT: u32 = 1;
-/// References in the register.
-const MAX_DELTAS: usize = 64;
-/// A base is written at least this often.
-const MAX_BATCHES_SINCE_BASE: u64 = 20;
-/// Below this size of all deltas together no base is written for their size's sake.
-const COMPACT_ABOVE_BYTES: u64 = 256 << 10;
 
 /// State that cannot be read or merged.
 #[derive(Debug, thiserror::Error)]
@@ -41,7 +34,7 @@ pub(crate) fn write(disk: Disk, folder: &Path, name: &str, groups: &Groups) -> R
 }
 
 /// Reads and verifies a state file.
-pub(crate) fn read(folder: &Path, reference: &FileRef) -> Result<Groups, StateError> {
+pub(super) fn read(folder: &Path, reference: &FileRef) -> Result<Groups, StateError> {
     let content = read_verified(folder, reference)?;
     let unreadable =
         |detail: &str| StateError::Unreadable { name: reference.name.clone(), detail: detail.to_owned() };
@@ -55,33 +48,6 @@ pub(crate) fn read(folder: &Path, reference: &FileRef) -> Result<Groups, StateEr
     let items: Vec<(GroupKey, Vec<Accumulator>)> =
         postcard::from_bytes(body).map_err(|error| unreadable(&error.to_string()))?;
     Ok(items.into_iter().collect())
-}
-
-/// Reads the state that `refs` stand for, without the groups that had ended at `watermark_ms`.
-pub(crate) fn load(
-    folder: &Path,
-    refs: &StateRefs,
-    aggregator: &Aggregator,
-    watermark_ms: Option<i64>,
-) -> Result<Groups, StateError> {
-    let mut groups = Groups::new();
-    for reference in refs.base.iter().chain(&refs.deltas) {
-        aggregator.merge(&mut groups, read(folder, reference)?)?;
-    }
-    if let Some(watermark_ms) = watermark_ms {
-        drop(aggregator.close(&mut groups, watermark_ms));
-    }
-    Ok(groups)
-}
-
-/// Returns whether a base should take the place of `refs` after `batch`.
-pub(crate) fn wants_base(refs: &StateRefs, batch: u64) -> bool {
-    let delta_bytes: u64 = refs.deltas.iter().map(|d| d.bytes).sum();
-    let base_bytes = refs.base.as_ref().map_or(0, |b| b.bytes);
-    !refs.deltas.is_empty()
-        && (refs.deltas.len() > MAX_DELTAS
-            || batch.saturating_sub(refs.base_batch) >= MAX_BATCHES_SINCE_BASE
-            || delta_bytes > base_bytes.max(COMPACT_ABOVE_BYTES))
 }
 
 #[cfg(test)]

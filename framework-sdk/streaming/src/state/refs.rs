@@ -1,0 +1,148 @@
+//! Which files the keyed state is made of, and whose turn it is to get a new base. Touches no file.
+
+use serde::{Deserialize, Serialize};
+
+use crate::files::FileRef;
+
+/// Deltas that a base may be behind: each is a reference in the register.
+const MAX_DELTAS: u64 = 64;
+/// Batches that a base may be behind.
+const MAX_BATCHES: u64 = 20;
+/// Below this size of deltas no base is written for their size's sake.
+const COMPACT_ABOVE_BYTES: u64 = 256 << 10;
+
+/// Files whose merger is the keyed state. Groups whose window has ended at the watermark are no longer part of it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "AnyFormat")]
+pub struct StateRefs {
+    /// A key belongs to the one at its hash modulo their number. None while there is no state.
+    pub shards: Vec<Shard>,
+    /// Oldest first.
+    pub deltas: Vec<FileRef>,
+}
+
+/// The groups of some of the keys, as they once were.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Shard {
+    /// Absent if there were none.
+    pub base: Option<FileRef>,
+    /// The batch after which that was.
+    pub batch: u64,
+    /// How many of the deltas, from the first on, are in the base already.
+    pub covers: usize,
+}
+
+/// Registers and savepoints of format 1 have one base for all keys.
+#[derive(Deserialize)]
+struct AnyFormat {
+    shards: Option<Vec<Shard>>,
+    base: Option<FileRef>,
+    #[serde(default)]
+    base_batch: u64,
+    deltas: Vec<FileRef>,
+}
+
+impl From<AnyFormat> for StateRefs {
+    fn from(AnyFormat { shards, base, base_batch, deltas }: AnyFormat) -> Self {
+        Self { shards: shards.unwrap_or_else(|| vec![Shard { base, batch: base_batch, covers: 0 }]), deltas }
+    }
+}
+
+impl StateRefs {
+    /// Returns all files: the bases, then the deltas.
+    pub fn files(&self) -> impl Iterator<Item = &FileRef> {
+        self.bases().chain(&self.deltas)
+    }
+
+    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
+        self.files().map(|reference| reference.name.as_str())
+    }
+
+    /// Returns the shards that get a new base after `batch`. They take turns, the oldest first, so that no batch has to write all: with
+    /// an eighth of the way to a limit gone since the newest base, one of eight is due.
+    pub(super) fn due(&self, batch: u64) -> Vec<usize> {
+        let count = self.shards.len() as u64;
+        let most_bytes = self.bases().map(|file| file.bytes).sum::<u64>().max(COMPACT_ABOVE_BYTES);
+        // How far a base is behind: `count` at the nearest limit.
+        let turns = |shard: &Shard| {
+            let lacks = self.deltas.get(shard.covers..).unwrap_or_default();
+            let by_number = count * lacks.len() as u64 / MAX_DELTAS;
+            let by_age = count * batch.saturating_sub(shard.batch) / MAX_BATCHES;
+            let by_size = count * lacks.iter().map(|file| file.bytes).sum::<u64>() / most_bytes;
+            by_number.max(by_age).max(by_size)
+        };
+        let mut behind: Vec<_> =
+            self.shards.iter().enumerate().filter(|(_, shard)| shard.covers < self.deltas.len()).collect();
+        behind.sort_by_key(|(_, shard)| (shard.covers, shard.batch));
+        let passed = self.shards.iter().map(turns).min().unwrap_or_default();
+        let due = (0..).zip(behind).filter(|(place, (_, shard))| *place < passed || turns(shard) >= count);
+        due.map(|(_, (index, _))| index).collect()
+    }
+
+    /// Forgets the deltas that are in every base.
+    pub(super) fn trim(&mut self) {
+        let covered = self.shards.iter().map(|shard| shard.covers).min().unwrap_or_default();
+        self.deltas.drain(..covered.min(self.deltas.len()));
+        self.shards.iter_mut().for_each(|shard| shard.covers -= covered);
+    }
+
+    fn bases(&self) -> impl Iterator<Item = &FileRef> {
+        self.shards.iter().filter_map(|shard| shard.base.as_ref())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn file(bytes: u64) -> FileRef {
+        FileRef { name: "f".into(), bytes, sha256: "0".into() }
+    }
+
+    /// Commits a batch; returns how many bases it has written.
+    fn commit(refs: &mut StateRefs, batch: u64, deltas: usize, bytes: u64) -> usize {
+        refs.deltas.extend(vec![file(bytes); deltas]);
+        let due = refs.due(batch);
+        for index in &due {
+            refs.shards[*index] = Shard { base: Some(file(1 << 20)), batch, covers: refs.deltas.len() };
+        }
+        refs.trim();
+        due.len()
+    }
+
+    #[test]
+    fn shards_take_turns() {
+        for slots in 1..=8 {
+            let mut refs = StateRefs { shards: vec![Shard::default(); 8], deltas: Vec::new() };
+            let written: Vec<usize> = (1..=400).map(|batch| commit(&mut refs, batch, slots, 100)).collect();
+            assert!(written.iter().all(|bases| *bases <= 4), "{slots}: {written:?}");
+            assert!(written.iter().sum::<usize>() <= 400, "{slots}: {written:?}");
+        }
+    }
+
+    #[test]
+    fn the_one_base_of_format_1_is_one_shard() {
+        let old = serde_json::json!({ "base": file(5), "base_batch": 7, "deltas": [file(6)] });
+        let shards = vec![Shard { base: Some(file(5)), batch: 7, covers: 0 }];
+        assert_eq!(StateRefs::deserialize(old).unwrap(), StateRefs { shards, deltas: vec![file(6)] });
+    }
+
+    proptest! {
+        #[test]
+        fn no_base_falls_behind_its_limits(
+            count in 1usize..=32,
+            batches in prop::collection::vec((prop_oneof![9 => 0usize..6, 1 => 0usize..100], 0u64..50_000), 1..100),
+        ) {
+            let mut refs = StateRefs { shards: vec![Shard::default(); count], deltas: Vec::new() };
+            for (batch, (deltas, bytes)) in (1..).zip(batches) {
+                commit(&mut refs, batch, deltas, bytes);
+                prop_assert!((refs.deltas.len() as u64) < MAX_DELTAS);
+                for shard in &refs.shards {
+                    prop_assert!(shard.covers == refs.deltas.len() || batch - shard.batch < MAX_BATCHES);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! The open groups of a job, by shard, together with the files from which another driver gets the same.
+
+use std::path::{Path, PathBuf};
+
+use super::file::{self, StateError};
+use super::refs::{Shard, StateRefs};
+use crate::files::{Disk, FileRef};
+use crate::job::Checkpoint;
+use crate::names;
+use crate::ops::{Aggregator, Groups};
+use crate::register::Committed;
+use crate::value::Value;
+
+/// The keyed state that a driver holds. After an error it is of no use, and has to be loaded again.
+pub(crate) struct Shards {
+    aggregator: Aggregator,
+    folder: PathBuf,
+    /// As many as the job asks for. If `refs` has another number, the job has been changed and no batch committed since.
+    groups: Vec<Groups>,
+    refs: StateRefs,
+}
+
+impl Shards {
+    /// Reads the state that was committed.
+    pub(crate) fn load(
+        aggregator: Aggregator,
+        checkpoint: &Checkpoint,
+        committed: &Committed,
+    ) -> Result<Self, StateError> {
+        let (folder, refs) = (checkpoint.state_folder(), &committed.state);
+        let groups = read_bases(&folder, refs)?;
+        let mut shards = Self { aggregator, folder, groups, refs: refs.clone() };
+        for (place, reference) in refs.deltas.iter().enumerate() {
+            let delta = file::read(&shards.folder, reference)?;
+            shards.spread(delta, |index| refs.shards.get(index).is_none_or(|shard| shard.covers <= place))?;
+        }
+        drop(shards.close(committed.watermark_ms));
+        if shards.groups.len() != checkpoint.shards {
+            for groups in std::mem::replace(&mut shards.groups, vec![Groups::new(); checkpoint.shards]) {
+                shards.spread(groups, |_| true)?;
+            }
+        }
+        Ok(shards)
+    }
+
+    pub(crate) fn aggregator(&self) -> &Aggregator {
+        &self.aggregator
+    }
+
+    /// Adds the delta of a slot.
+    pub(crate) fn add(&mut self, reference: &FileRef) -> Result<(), StateError> {
+        self.spread(file::read(&self.folder, reference)?, |_| true)?;
+        self.refs.deltas.push(reference.clone());
+        Ok(())
+    }
+
+    /// Takes out the groups that have ended at the watermark.
+    pub(crate) fn close(&mut self, watermark_ms: Option<i64>) -> Groups {
+        let Some(watermark_ms) = watermark_ms else { return Groups::new() };
+        self.groups.iter_mut().flat_map(|groups| self.aggregator.close(groups, watermark_ms)).collect()
+    }
+
+    /// Writes the bases that are due, and returns what the commit of `batch` has to name.
+    pub(crate) fn save(&mut self, disk: Disk, batch: u64, generation: u64) -> Result<StateRefs, StateError> {
+        let (refs, count) = (&mut self.refs, self.groups.len());
+        if self.groups.iter().all(Groups::is_empty) {
+            *refs = StateRefs::default();
+            return Ok(StateRefs::default());
+        }
+        let cut_anew = !refs.shards.is_empty() && refs.shards.len() != count;
+        refs.shards.resize(count, Shard { base: None, batch: batch.saturating_sub(1), covers: 0 });
+        for index in if cut_anew { (0..count).collect() } else { refs.due(batch) } {
+            let (groups, name) = (&self.groups[index], names::unique(batch, generation, "base"));
+            let base = (!groups.is_empty()).then(|| file::write(disk, &self.folder, &name, groups));
+            refs.shards[index] = Shard { base: base.transpose()?, batch, covers: refs.deltas.len() };
+        }
+        refs.trim();
+        Ok(refs.clone())
+    }
+
+    /// Merges each group into its shard, if that `lacks` it.
+    fn spread(&mut self, groups: Groups, lacks: impl Fn(usize) -> bool) -> Result<(), StateError> {
+        for (key, results) in groups {
+            let index = hash(self.aggregator.keys_of(&key)) as usize % self.groups.len();
+            if lacks(index) {
+                self.aggregator.merge(&mut self.groups[index], [(key, results)])?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the groups in each shard's base; of one shard at least.
+fn read_bases(folder: &Path, refs: &StateRefs) -> Result<Vec<Groups>, StateError> {
+    let base = |index: usize| refs.shards.get(index)?.base.as_ref();
+    let read = |index| base(index).map_or(Ok(Groups::new()), |base| file::read(folder, base));
+    (0..refs.shards.len().max(1)).map(read).collect()
+}
+
+/// Part of the format: CRC-32 of the keys as they stand in a file.
+fn hash(keys: &[Value]) -> u32 {
+    let mut crc = flate2::Crc::new();
+    crc.update(&postcard::to_extend(keys, Vec::with_capacity(64)).expect("values always have this form"));
+    crc.sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::job::Job;
+    use crate::ops::Tally;
+
+    #[test]
+    fn keys_of_jobs_in_service_stay_in_their_shards() {
+        assert_eq!(hash(&[Value::Text("JFK".into()), Value::Int(7)]), 4_141_281_200);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(40))]
+        #[test]
+        fn whenever_it_is_loaded_and_however_it_is_cut_the_same_groups_close(
+            window in prop::sample::select(vec!["size = '300ms'", "size = '200ms', every = '70ms'", "session_gap = '40ms'"]),
+            batches in prop::collection::vec(
+                (prop::collection::vec((0i64..12, 0i64..60), 0..8), prop::option::weighted(0.2, prop_oneof![3 => Just(8usize), 1 => 1usize..=32])),
+                1..60,
+            ),
+        ) {
+            let folder = tempfile::tempdir().unwrap();
+            let mut job = Job::from_toml_str(&format!(
+                "name = 't'\nwindow = {{ {window} }}\naggregate = {{ keys = ['k'], values = [{{ function = 'count', as = 'n' }}] }}\n\
+                 [source]\nkind = 'files'\npath = '/in'\ncolumns = [{{ name = 'k', type = 'int' }}, {{ name = 't', type = 'int' }}]\n\
+                 event_time = {{ column = 't', format = 'unix_ms', watermark_delay = '10ms' }}\n\
+                 [sink]\nkind = 'files'\npath = '/out'\n[checkpoint]\npath = '{}'",
+                folder.path().display(),
+            )).unwrap();
+            let (aggregator, files) = (Aggregator::new(&job).unwrap(), job.checkpoint.state_folder());
+            Disk::VOLATILE.make_folder(&files).unwrap();
+            let (mut committed, mut whole) = (Committed::default(), Groups::new());
+            let mut shards = Shards::load(aggregator.clone(), &job.checkpoint, &committed).unwrap();
+            for (batch, (records, restart)) in (1..).zip(batches) {
+                let (now, mut tally) = (10 * i64::try_from(batch).unwrap(), Tally::default());
+                for (key, ahead) in records {
+                    aggregator.observe(&mut tally, &[Value::Int(key), Value::Null], now + ahead, committed.watermark_ms).unwrap();
+                }
+                let delta = tally.into_groups();
+                shards.add(&file::write(Disk::VOLATILE, &files, &batch.to_string(), &delta).unwrap()).unwrap();
+                aggregator.merge(&mut whole, delta).unwrap();
+                prop_assert_eq!(shards.close(Some(now)), aggregator.close(&mut whole, now));
+                (committed.state, committed.watermark_ms) = (shards.save(Disk::VOLATILE, batch, 1).unwrap(), Some(now));
+                if let Some(count) = restart {
+                    job.checkpoint.shards = count;
+                    shards = Shards::load(aggregator.clone(), &job.checkpoint, &committed).unwrap();
+                }
+            }
+            prop_assert_eq!(shards.close(Some(i64::MAX)), whole);
+        }
+    }
+}
