@@ -16,7 +16,8 @@ use prost_types::field_descriptor_proto::Label;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
 
 /// Large and seldom there, in messages of which there are very many: a resource would have 1,208 bytes with its disk in place.
-const BOXED: [&str; 2] = [".mesos.v1.Resource.disk", ".mesos.v1.TaskStatus.container_status"];
+const BOXED: [&str; 3] =
+    [".tepui.agent_link.Event.run_task", ".mesos.v1.Resource.disk", ".mesos.v1.TaskStatus.container_status"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     writeln!(stdout(), "cargo:rerun-if-changed=build\ncargo:rerun-if-changed=protos")?;

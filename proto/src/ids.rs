@@ -62,6 +62,7 @@ macro_rules! id {
 
         /// By the text. Keys of large tables share the names that they have in common, and those need not be read.
         impl Ord for $name {
+            #[inline]
             fn cmp(&self, other: &Self) -> Ordering {
                 if Arc::ptr_eq(&self.0, &other.0) { Ordering::Equal } else { self.0.cmp(&other.0) }
             }

@@ -87,7 +87,7 @@ struct Master {
     sender: Option<SendRequest<Full<Bytes>>>,
     news: Option<News>,
     /// Of the conversation that a lost connection carried: it ends with what is left of that.
-    _left: Option<mpsc::UnboundedSender<Call>>,
+    _left: Option<mpsc::UnboundedSender<Box<Call>>>,
 }
 
 struct Simulated {
@@ -99,7 +99,7 @@ struct Simulated {
     /// Where it is registered, or tries to be.
     link: Option<(usize, u64)>,
     streams: u64,
-    calls: Option<mpsc::UnboundedSender<Call>>,
+    calls: Option<mpsc::UnboundedSender<Box<Call>>>,
     begun: Instant,
     wake_at: Option<Instant>,
     seek_at: Option<Instant>,
@@ -113,7 +113,7 @@ pub fn simulated_agents(mut arguments: impl Iterator<Item = String>) -> ExitCode
         let (first, count): (usize, usize) = (next("first")?.parse()?, next("count")?.parse()?);
         let secret: Arc<str> = std::fs::read_to_string(next("secret file")?)?.trim().into();
         let masters: Vec<String> = next("masters")?.split(',').map(str::to_owned).collect();
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async move {
             let total = Arc::new(Count { total: count, ..Count::default() });
             let doors: Doors = masters.iter().map(|_| Mutex::default()).collect();
@@ -376,7 +376,7 @@ impl Simulated {
                 match effect {
                     // There is no disk: what is written is durable.
                     Effect::Checkpoint { id, .. } => follow.push(Input::Checkpointed { id }),
-                    Effect::Send(call) => self.send(*call),
+                    Effect::Send(call) => self.send(call),
                     Effect::Reconnect { .. } => {
                         self.leave();
                         self.seek_after(RETRY);
@@ -398,7 +398,7 @@ impl Simulated {
         }
     }
 
-    fn send(&mut self, call: Call) {
+    fn send(&mut self, call: Box<Call>) {
         let Some((index, stream)) = self.link else { return };
         let opens = matches!(call.r#type(), Type::Register | Type::Attach);
         if !opens {
@@ -445,8 +445,8 @@ impl Talk {
 
     async fn carry(
         mut self,
-        first: Call,
-        mut queue: mpsc::UnboundedReceiver<Call>,
+        first: Box<Call>,
+        mut queue: mpsc::UnboundedReceiver<Box<Call>>,
         stream: u64,
         heard: &mpsc::UnboundedSender<Heard>,
     ) -> anyhow::Result<()> {
@@ -472,10 +472,10 @@ impl Talk {
                     && call.r#type() != Type::Tell
                     && let Ok(next) = queue.try_recv()
                 {
-                    call.more.push(next);
+                    call.more.push(*next);
                 }
                 self.post(&call, Some(&id)).await?;
-                heard.send(Heard::Taken(stream, Box::new(call)))?;
+                heard.send(Heard::Taken(stream, call))?;
             }
             anyhow::Ok(())
         };

@@ -132,7 +132,7 @@ impl Agent {
         use event::Type;
         match kind {
             Type::Ping => self.send(turn, self.call(call::Type::Pong)),
-            Type::RunTask => self.on_run_task(turn, event.run_task.unwrap_or_default()),
+            Type::RunTask => self.on_run_task(turn, *event.run_task.unwrap_or_default()),
             Type::KillTask => self.on_kill_task(turn, event.kill_task.unwrap_or_default()),
             Type::Acknowledge => self.on_acknowledge(turn, event.acknowledge.unwrap_or_default()),
             Type::ShutdownFramework => {

@@ -122,13 +122,14 @@ async fn messages_kills_and_shutdown_reach_an_executor() {
     master.update("t1", State::TaskKilled).await;
 
     // Without a task it goes on, until it is told to end; one that does not listen is forced.
-    let mut wanted = task("t2", "quick", "trap '' TERM; while :; do sleep 0.1; done");
+    let mut wanted = task("t2", "quick", "trap '' TERM; echo > deaf; while :; do sleep 0.1; done");
     let period = v1::DurationInfo { nanoseconds: Some(50_000_000) };
     wanted.executor.as_mut().unwrap().shutdown_grace_period = Some(period);
     master.run(wanted, 2).await;
     let mut quick = Executor::new(&rig.address, "quick");
     quick.subscribe(call::Subscribe::default()).await;
     quick.next(event::Type::Launch).await;
+    lines(&rig.sandbox("quick").join("deaf")).await;
     let shutdown =
         link_event::ShutdownExecutor { framework_id: framework().id, executor_id: executor_id("quick") };
     master.send(link_event::Type::ShutdownExecutor, |event| event.shutdown_executor = Some(shutdown)).await;
@@ -320,7 +321,7 @@ async fn without_checkpointing_it_ends_with_its_agent() {
         launch_seq: Some(1),
         task_group: None,
     };
-    master.send(link_event::Type::RunTask, |event| event.run_task = Some(run)).await;
+    master.send(link_event::Type::RunTask, |event| event.run_task = Some(Box::new(run))).await;
     let mut executor = Executor::new(&rig.address, "e");
     executor.subscribe(call::Subscribe::default()).await;
     executor.next(event::Type::Launch).await;

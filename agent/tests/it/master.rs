@@ -196,7 +196,7 @@ impl Master {
             launch_seq: Some(launch_seq),
             task_group: None,
         };
-        self.send(event::Type::RunTask, |event| event.run_task = Some(run)).await;
+        self.send(event::Type::RunTask, |event| event.run_task = Some(Box::new(run))).await;
     }
 
     pub(crate) async fn kill(&self, task: &str, grace_ms: i64) {

@@ -291,14 +291,14 @@ async fn a_group_waits_for_the_volumes_of_all_its_tasks() {
         task_group: Some(v1::TaskGroupInfo { tasks }),
     };
     let good = run(vec![task("t1", "e", LINGER), with_volume("t2", "e", "v", "data")], 1);
-    master.send(link_event::Type::RunTask, |event| event.run_task = Some(good)).await;
+    master.send(link_event::Type::RunTask, |event| event.run_task = Some(Box::new(good))).await;
     let mut executor = executor(&rig).await;
     executor.subscribe(call::Subscribe::default()).await;
     let group = executor.next(event::Type::LaunchGroup).await.launch_group.unwrap().task_group.unwrap();
     assert_eq!(group.tasks.len(), 2);
     assert!(rig.sandbox("e").join("data").is_dir());
     let bad = run(vec![task("t3", "e", LINGER), with_volume("t4", "e", "v", "/etc")], 3);
-    master.send(link_event::Type::RunTask, |event| event.run_task = Some(bad)).await;
+    master.send(link_event::Type::RunTask, |event| event.run_task = Some(Box::new(bad))).await;
     for id in ["t3", "t4"] {
         assert_eq!(master.update(id, State::TaskFailed).await.reason(), Reason::ContainerUpdateFailed);
     }

@@ -17,7 +17,7 @@ async fn run(rig: &Rig, master: &Master, task: v1::TaskInfo, launch_seq: u64) ->
         launch_seq: Some(launch_seq),
         task_group: None,
     };
-    master.send(event::Type::RunTask, |event| event.run_task = Some(run)).await;
+    master.send(event::Type::RunTask, |event| event.run_task = Some(Box::new(run))).await;
     let running = master.update(&id, State::TaskRunning).await;
     lines(&rig.sandbox(&id).join("stdout")).await;
     running.container_status.unwrap().executor_pid.unwrap().cast_signed()
@@ -76,7 +76,7 @@ async fn a_starting_agent_ends_what_is_left() {
             launch_seq: Some(1),
             task_group: None,
         };
-        master.send(event::Type::RunTask, |event| event.run_task = Some(run)).await;
+        master.send(event::Type::RunTask, |event| event.run_task = Some(Box::new(run))).await;
         master.run(shell("u", "true"), 2).await;
         master.update("u", State::TaskFinished).await;
         assert!(rig.processes().is_empty());

@@ -37,16 +37,17 @@ async fn dispatch(State(app): State<Arc<App>>, request: Request) -> Response {
 async fn handle(app: &Arc<App>, route: Route, request: Request) -> Result<Response, Refusal> {
     let registry = || app.read_view().registry;
     let principal = auth::admit(&app.authentication, registry, route.realm(), request.headers())?;
+    // Large handlers are boxed, or each request would be moved about with room for the largest.
     match route {
-        Route::Scheduler => scheduler_api::handle(app, request, principal).await,
-        Route::Calls => together::handle(app, request, principal).await,
-        Route::Operator => operator_api::handle(app, request, principal).await,
-        Route::AgentLink => agent_link::handle(app, request).await,
-        Route::TepuiOperator => tepui_api::handle(app, request, principal).await,
+        Route::Scheduler => Box::pin(scheduler_api::handle(app, request, principal)).await,
+        Route::Calls => Box::pin(together::handle(app, request, principal)).await,
+        Route::Operator => Box::pin(operator_api::handle(app, request, principal)).await,
+        Route::AgentLink => Box::pin(agent_link::handle(app, request)).await,
+        Route::TepuiOperator => Box::pin(tepui_api::handle(app, request, principal)).await,
         Route::Backup => backup::handle(app, request.method()).await,
-        Route::Sandbox => sandbox::handle(app, request.method(), request.uri().query()).await,
-        Route::Teardown => teardown::handle(app, request, principal).await,
-        Route::Resources(endpoint) => resources::handle(app, endpoint, request, principal).await,
+        Route::Sandbox => Box::pin(sandbox::handle(app, request.method(), request.uri().query())).await,
+        Route::Teardown => Box::pin(teardown::handle(app, request, principal)).await,
+        Route::Resources(endpoint) => Box::pin(resources::handle(app, endpoint, request, principal)).await,
         Route::Events => events::handle(app, &request),
         Route::Masters => masters::handle(app, &request),
         Route::Health => Ok(empty(StatusCode::OK)),
@@ -60,11 +61,11 @@ async fn handle(app: &Arc<App>, route: Route, request: Request) -> Result<Respon
         Route::Machines(Plain::Schedule) if request.method() == Method::GET => {
             legacy::handle(app, Legacy::MaintenanceSchedule, request).await
         }
-        Route::Machines(endpoint) => fleet::handle(app, endpoint, request, principal).await,
+        Route::Machines(endpoint) => Box::pin(fleet::handle(app, endpoint, request, principal)).await,
         Route::Process(endpoint) => process::handle(app, endpoint, request).await,
         Route::Files(files) => files::handle(app, files, request).await,
         Route::Legacy(endpoint) => legacy::handle(app, endpoint, request).await,
-        Route::Setting(setting) => legacy::settings::handle(app, setting, request, principal).await,
+        Route::Setting(setting) => Box::pin(legacy::settings::handle(app, setting, request, principal)).await,
         Route::Asset(asset) => Ok(dashboard::asset(asset)),
     }
 }

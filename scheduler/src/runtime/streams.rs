@@ -20,6 +20,9 @@ use bytes::Bytes;
 use tepui_proto::MediaType;
 use tokio::sync::mpsc;
 
+/// The first records of a stream are joined until they are this long.
+const TOGETHER_BYTES: usize = 4096;
+
 /// Number of a connection, unique in this process.
 pub(crate) type ConnectionId = u64;
 
@@ -135,11 +138,19 @@ impl Inlet {
         })
     }
 
-    /// Waits until there is a record to be read, or the end, but no longer than this.
+    /// Waits until there is a record to be read, or the end, but no longer than this. What waits behind it by then is read with it.
     pub(crate) async fn ready(&mut self, longest: Duration) {
         let next = poll_fn(|context| self.poll_record(context));
         let first = tokio::time::timeout(longest, next).await;
-        self.first = first.ok().flatten();
+        let Ok(Some(first)) = first else { return };
+        let mut all = Vec::from(first);
+        while all.len() < TOGETHER_BYTES
+            && let Ok((bytes, counted)) = self.records.try_recv()
+        {
+            self.queued_bytes.fetch_sub(counted, Ordering::Relaxed);
+            all.extend_from_slice(&bytes);
+        }
+        self.first = Some(all.into());
     }
 }
 
@@ -182,8 +193,8 @@ mod tests {
         for _ in 0..2 {
             inlet.ready(Duration::from_secs(1)).await;
         }
-        assert_eq!(poll_fn(|cx| inlet.poll_record(cx)).await.unwrap(), "one");
-        assert_eq!(poll_fn(|cx| inlet.poll_record(cx)).await.unwrap(), "two");
+        assert_eq!(poll_fn(|cx| inlet.poll_record(cx)).await.unwrap(), "onetwo");
+        assert_eq!(inlet.queued_bytes.load(Ordering::Relaxed), 0);
         streams.close(id);
         inlet.ready(Duration::from_secs(1)).await;
         assert_eq!(poll_fn(|cx| inlet.poll_record(cx)).await, None);

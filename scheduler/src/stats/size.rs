@@ -8,10 +8,13 @@ use tepui_scheduler_core::Registry;
 use tokio::time::Instant;
 
 use crate::priority;
+use crate::runtime::timers::wall_ms;
 
 /// A Registry with more rows than this is not counted anew within [`REST`].
 const SMALL: usize = 1000;
 const REST: Duration = Duration::from_secs(60);
+/// For so long after an election a large Registry is not counted: all its agents are coming back.
+const NEW_LEADER_MS: u64 = 10_000;
 
 /// The last count.
 #[derive(Clone, Default)]
@@ -48,7 +51,11 @@ impl Size {
             known.last = count(registry, applied_index, Instant::now());
             return known.last.map(|last| last.bytes);
         }
-        if !std::mem::replace(&mut known.counting, true) {
+        let is_new = registry
+            .leader
+            .as_ref()
+            .is_some_and(|leader| wall_ms().abs_diff(leader.elected_wall_ms) < NEW_LEADER_MS);
+        if !is_new && !std::mem::replace(&mut known.counting, true) {
             let (size, registry, at) = (self.clone(), registry.clone(), Instant::now());
             let thread = std::thread::Builder::new().name("size".to_owned()).spawn(move || {
                 priority::lower();
@@ -91,7 +98,7 @@ impl Write for Counter {
 
 #[cfg(test)]
 mod tests {
-    use tepui_scheduler_core::registry::AgentRecord;
+    use tepui_scheduler_core::registry::{AgentRecord, LeaderRecord};
 
     use super::*;
 
@@ -113,6 +120,9 @@ mod tests {
         }
         assert_eq!(size.of(&registry, 3), Some(more));
         tokio::time::advance(REST).await;
+        let leader = LeaderRecord { elected_wall_ms: wall_ms(), ..Default::default() };
+        size.of(&Registry { leader: Some(Arc::new(leader)), ..registry.clone() }, 3);
+        assert!(!size.known().counting, "a new leader has better things to do");
         // Nobody waits for the count.
         assert_eq!(size.of(&registry, 3), Some(more));
         while size.of(&registry, 3) == Some(more) {

@@ -1,9 +1,11 @@
 //! How many there are of everything: one walk over the Registry for metrics and summaries.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use tepui_proto::v1::TaskState;
 use tepui_scheduler_core::Registry;
+use tepui_scheduler_core::registry::TaskRow;
 
 use crate::view::agents::{Standing, standing};
 use crate::view::amounts::{Scalars, round, split};
@@ -63,13 +65,23 @@ pub(crate) fn count(registry: &Registry) -> Counts {
             counts.frameworks_disconnected += 1;
         }
     }
-    for record in tasks::visible(registry).chain(registry.history.values().flatten()) {
-        *counts.tasks.entry(state_name(record.state())).or_default() += 1;
-    }
+    let states = by_state(tasks::visible(registry).chain(registry.history.values().flatten()));
+    counts.tasks = states.into_iter().map(|(state, number)| (state_name(state), number)).collect();
     for driver in registry.drivers.values() {
         *counts.drivers.entry(driver.state().as_str_name()).or_default() += 1;
     }
     counts
+}
+
+/// How many of these tasks are in each state.
+pub(crate) fn by_state<'a>(rows: impl Iterator<Item = &'a Arc<TaskRow>>) -> BTreeMap<TaskState, usize> {
+    // Hardly any row is in the processor's cache. In a loop that does nothing else it waits for many at once.
+    let rows: Vec<&TaskRow> = rows.map(Arc::as_ref).collect();
+    let mut numbers = BTreeMap::new();
+    for state in rows.iter().map(|row| row.state()).collect::<Vec<_>>() {
+        *numbers.entry(state).or_default() += 1;
+    }
+    numbers
 }
 
 /// The state's name on the wire.

@@ -149,7 +149,7 @@ impl Rig {
             task_group: None,
         };
         change(&mut run);
-        self.event(event::Type::RunTask, |event| event.run_task = Some(run));
+        self.event(event::Type::RunTask, |event| event.run_task = Some(Box::new(run)));
     }
 
     pub(crate) fn run(&mut self, task: &str, seq: u64) {

@@ -8,16 +8,13 @@ use crate::ids::{AgentId, FrameworkId};
 use crate::registry::Envelope;
 
 /// To be performed in order.
-#[expect(
-    clippy::large_enum_variant,
-    reason = "moved a few times and never kept in bulk: a box would only cost an allocation"
-)]
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
     /// Commit this, after all that was proposed before.
     Propose {
         proposal: ProposalId,
-        envelope: Envelope,
+        /// Boxed, or every effect would be as large as the largest operation.
+        envelope: Box<Envelope>,
     },
     ToFramework {
         connection: ConnectionId,

@@ -66,8 +66,8 @@ impl Master {
     /// An agent is back, perhaps with tasks that were taken for lost while it was away. To the Registry they are new: that their frameworks
     /// were promised their end stands only in the history. It is read each time, since a leader may die before the promise is written anew.
     pub(super) fn kill_what_was_lost(&mut self, id: &AgentId) {
-        let keys = self.registry.tasks_by_agent.get(id).into_iter().flatten();
-        let mut frameworks: Vec<&FrameworkId> = keys.map(|key| &key.framework).collect();
+        let mut frameworks: Vec<&FrameworkId> =
+            self.registry.rows_on(id).map(|row| &row.key.framework).collect();
         // The keys are in order.
         frameworks.dedup();
         let histories = frameworks.into_iter().filter_map(|framework| self.registry.history.get(framework));

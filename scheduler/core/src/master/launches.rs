@@ -85,7 +85,11 @@ impl Master {
         let run = event::RunTask { framework, task, launch_seq, task_group: None };
         self.send_to_agent(
             agent,
-            Event { r#type: Some(event::Type::RunTask as i32), run_task: Some(run), ..Default::default() },
+            Event {
+                r#type: Some(event::Type::RunTask as i32),
+                run_task: Some(Box::new(run)),
+                ..Default::default()
+            },
         );
     }
 
@@ -110,7 +114,11 @@ impl Master {
         };
         self.send_to_agent(
             agent,
-            Event { r#type: Some(event::Type::RunTask as i32), run_task: Some(run), ..Default::default() },
+            Event {
+                r#type: Some(event::Type::RunTask as i32),
+                run_task: Some(Box::new(run)),
+                ..Default::default()
+            },
         );
     }
 

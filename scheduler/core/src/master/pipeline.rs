@@ -244,6 +244,6 @@ impl Master {
             node_id: self.identity.node_id,
             operation: Some(operation),
         };
-        self.out.push(Effect::Propose { proposal, envelope });
+        self.out.push(Effect::Propose { proposal, envelope: Box::new(envelope) });
     }
 }

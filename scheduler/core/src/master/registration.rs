@@ -288,8 +288,8 @@ impl Master {
 
     /// A framework that only this agent remembered, or that has not come back yet, does not stay for ever.
     fn time_frameworks_on(&mut self, id: &AgentId) {
-        let keys = self.registry.tasks_by_agent.get(id).into_iter().flatten();
-        let mut frameworks: Vec<FrameworkId> = keys.map(|key| key.framework.clone()).collect();
+        let mut frameworks: Vec<FrameworkId> =
+            self.registry.rows_on(id).map(|row| row.key.framework.clone()).collect();
         // The keys are in order.
         frameworks.dedup();
         for framework in frameworks {
@@ -333,8 +333,7 @@ impl Master {
         }
         let mut gone = std::collections::BTreeSet::<FrameworkId>::new();
         let mut to_kill = Vec::new();
-        let keys = self.registry.tasks_by_agent.get(id).into_iter().flatten();
-        for row in keys.filter_map(|key| self.registry.tasks.get(key)) {
+        for row in self.registry.rows_on(id) {
             if self.registry.is_orphan(&row.key) {
                 gone.insert(row.key.framework.clone());
             } else if !row.undelivered && !row.state().is_terminal() && row.kill_asked {

@@ -12,13 +12,14 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
 
 use super::core::Master;
 use super::input::{OperatorCall, RequestId};
 use super::leadership::Phase;
 use super::timers::Timer;
 use crate::ids::{AgentId, FrameworkId};
-use crate::registry::{Registry, changed};
+use crate::registry::{AgentRecord, Registry, changed};
 
 /// Work of one slice, in holders of something: each agent counts as a few. About four milliseconds.
 const SLICE: usize = 600;
@@ -116,6 +117,11 @@ impl Warm {
     }
 }
 
+/// Whether two records of an agent are the same to an allocator that offers nothing.
+fn only_came_or_went(old: &AgentRecord, new: &AgentRecord) -> bool {
+    old.unreachable_ms == new.unreachable_ms && old.info == new.info && old.total() == new.total()
+}
+
 impl Master {
     /// A standby sees a newer Registry.
     pub(super) fn on_follow(&mut self, registry: Registry) {
@@ -137,8 +143,14 @@ impl Master {
         if self.warm.is_cold() {
             return;
         }
-        for key in changed(&before.agents, &self.registry.agents) {
-            self.warm.agents.add(key);
+        for item in before.agents.diff(&self.registry.agents) {
+            match item {
+                // As all do after a change of leader.
+                DiffItem::Update { old: (_, old), new: (_, new) } if only_came_or_went(old, new) => {}
+                DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. } => {
+                    self.warm.agents.add(key)
+                }
+            }
         }
         for key in changed(&before.charges, &self.registry.charges) {
             self.warm.agents.add(key);

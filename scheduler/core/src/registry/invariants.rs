@@ -83,8 +83,7 @@ impl Checked {
     }
 
     fn charged_on(&self, agent: &AgentId) -> impl Iterator<Item = &Charged> {
-        let keys = self.of.tasks_by_agent.get(agent).into_iter().flatten();
-        keys.filter_map(|key| self.charged.get(key))
+        self.of.rows_on(agent).filter_map(|row| self.charged.get(&row.key))
     }
 
     /// Panics if an agent is charged for more than it has, by the Registry's sums or counted anew by nothing but the CPUs of its tasks.
@@ -121,18 +120,20 @@ impl Registry {
 
     /// What can be told without reading tasks.
     fn check_tables(&self) {
-        let mut by_agent: BTreeMap<AgentId, BTreeSet<TaskKey>> = BTreeMap::new();
+        let mut by_agent: BTreeMap<AgentId, Vec<(&TaskKey, *const TaskRow)>> = BTreeMap::new();
         let mut waiting = BTreeSet::new();
         let mut unreachable = BTreeSet::new();
         for (key, row) in &self.tasks {
-            by_agent.entry(row.agent_id()).or_default().insert(key.clone());
+            by_agent.entry(row.agent_id()).or_default().push((key, Arc::as_ptr(row)));
             waiting.extend(untaken(row));
             unreachable.extend(missed(row));
         }
-        let indexed: BTreeMap<AgentId, BTreeSet<TaskKey>> = self
+        let indexed: BTreeMap<AgentId, Vec<(&TaskKey, *const TaskRow)>> = self
             .tasks_by_agent
             .iter()
-            .map(|(agent, keys)| (agent.clone(), keys.iter().cloned().collect()))
+            .map(|(agent, rows)| {
+                (agent.clone(), rows.iter().map(|(key, row)| (key, Arc::as_ptr(row))).collect())
+            })
             .collect();
         for (key, record) in &self.executors {
             assert_eq!(*key, record.key(), "key of an executor");

@@ -21,8 +21,8 @@ impl Registry {
             info: agent.info.as_ref()?,
             resources_version: agent.resources_version,
         });
-        for key in self.tasks_by_agent.get(id).into_iter().flatten() {
-            let row = self.tasks.get(key)?;
+        for row in self.rows_on(id) {
+            let key = &row.key;
             if row.unreachable_wall_ms.is_some() || self.is_orphan(key) {
                 return None;
             }

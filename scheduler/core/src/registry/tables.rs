@@ -88,8 +88,8 @@ pub struct Registry {
     pub weights: OrdMap<Arc<str>, f64>,
     /// Quotas of top-level roles. Bounded.
     pub quotas: OrdMap<Arc<str>, Arc<QuotaRecord>>,
-    /// Derived: the keys of `tasks` by agent.
-    pub tasks_by_agent: OrdMap<AgentId, OrdSet<TaskKey>>,
+    /// Derived: the rows of `tasks` by agent. To look each of them up was most of what an agent costs that comes back.
+    pub tasks_by_agent: OrdMap<AgentId, OrdMap<TaskKey, Arc<TaskRow>>>,
     /// Derived: launches whose agent has not said that it has them, by agent and number.
     pub untaken: OrdSet<(AgentId, u64, TaskKey)>,
     /// Derived: what the live tasks of each agent hold.
@@ -173,7 +173,12 @@ impl Registry {
 
     /// Returns the keys of an agent's tasks, in order.
     pub fn tasks_on(&self, agent: &AgentId) -> Vec<TaskKey> {
-        self.tasks_by_agent.get(agent).map(|keys| keys.iter().cloned().collect()).unwrap_or_default()
+        self.rows_on(agent).map(|row| row.key()).collect()
+    }
+
+    /// An agent's tasks, in order.
+    pub fn rows_on(&self, agent: &AgentId) -> impl Iterator<Item = &Arc<TaskRow>> + use<'_> {
+        self.tasks_by_agent.get(agent).into_iter().flat_map(OrdMap::values)
     }
 
     /// A framework's tasks on one agent, in order.
@@ -183,9 +188,9 @@ impl Registry {
         agent: &AgentId,
     ) -> impl Iterator<Item = &'a Arc<TaskRow>> {
         let first = TaskKey { framework: framework.clone(), task: TaskId::from("") };
-        let keys =
-            self.tasks_by_agent.get(agent).into_iter().flat_map(move |keys| keys.range(first.clone()..));
-        keys.take_while(|key| key.framework == *framework).filter_map(|key| self.tasks.get(key))
+        let rows =
+            self.tasks_by_agent.get(agent).into_iter().flat_map(move |rows| rows.range(first.clone()..));
+        rows.take_while(|(key, _)| key.framework == *framework).map(|(_, row)| row)
     }
 
     /// The operations of a framework that wait to be acknowledged, in order.

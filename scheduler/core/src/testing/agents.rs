@@ -216,7 +216,7 @@ impl Harness {
     pub fn take_launch(&mut self, peer: &mut AgentPeer) -> event::RunTask {
         let order = self.order(peer);
         assert_eq!(order.r#type(), event::Type::RunTask, "{order:?}");
-        let run = order.run_task.unwrap();
+        let run = *order.run_task.unwrap();
         let framework = run.framework.clone().unwrap();
         assert!(run.launch_seq() > peer.accepted_launch_seq, "launches arrive in order");
         let group = run.task_group.clone().unwrap_or_default().tasks;

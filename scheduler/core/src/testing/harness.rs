@@ -169,7 +169,7 @@ impl Harness {
                 assert!(known, "not every master of level {level} can apply {envelope:?}");
                 match envelope.encoded_len() {
                     bytes if bytes > LONGEST_COMMAND => self.too_long.push((proposal, bytes)),
-                    _ => self.queue.push_back((proposal, envelope)),
+                    _ => self.queue.push_back((proposal, *envelope)),
                 }
             }
             Effect::ToFramework { connection, event } => {

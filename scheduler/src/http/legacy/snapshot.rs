@@ -194,15 +194,10 @@ fn framework(registry: &Registry, record: &FrameworkRecord, put: &mut impl FnMut
         put(&format!("{prefix}/roles/{role}/suppressed"), if suppressed { 1.0 } else { 0.0 });
     }
     let id = record.id();
-    let mut states: BTreeMap<String, usize> = BTreeMap::new();
     let live = tasks::of_framework(registry, &id);
-    for task in live.chain(registry.history.get(&id).into_iter().flatten()) {
-        let state = task.state();
+    for (state, number) in counts::by_state(live.chain(registry.history.get(&id).into_iter().flatten())) {
         let part = if state.is_terminal() { "terminal" } else { "active" };
-        *states.entry(format!("{part}/{}", state.as_str_name().to_lowercase())).or_default() += 1;
-    }
-    for (state, number) in states {
-        put(&format!("{prefix}/tasks/{state}"), number as f64);
+        put(&format!("{prefix}/tasks/{part}/{}", state.as_str_name().to_lowercase()), number as f64);
     }
 }
 

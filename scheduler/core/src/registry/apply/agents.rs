@@ -117,7 +117,7 @@ impl Step<'_> {
             named.extend(of.names.iter().map(|name| TaskKey::new(of.framework_id.as_str(), name.as_str())));
         }
         self.take_words(id, &word.tasks, &mut result);
-        let held = self.tables.tasks_by_agent.get(id).cloned().unwrap_or_default();
+        let held = self.tables.tasks_on(id);
         for key in held.iter().filter(|key| !named.contains(*key)) {
             let Some(record) = self.tables.task(key) else { continue };
             let told_of_its_end = record.task.as_ref().is_some_and(|task| {

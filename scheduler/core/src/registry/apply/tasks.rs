@@ -222,7 +222,7 @@ impl Registry {
             None => self.tasks.remove(key),
         };
         self.move_charge(old.as_deref(), new.as_deref());
-        self.move_places(old.as_deref(), new.as_deref());
+        self.move_places(old.as_deref(), new.as_ref());
         old
     }
 
@@ -233,22 +233,23 @@ impl Registry {
         self.tasks.insert(row.key(), row);
     }
 
-    fn move_places(&mut self, old: Option<&TaskRow>, new: Option<&TaskRow>) {
-        move_place(&mut self.untaken, old.and_then(untaken), new.and_then(untaken));
-        move_place(&mut self.unreachable, old.and_then(missed), new.and_then(missed));
-        if old.map(|row| &row.agent) == new.map(|row| &row.agent) {
-            return;
-        }
-        if let Some(row) = old
-            && let Some(keys) = self.tasks_by_agent.get_mut(&row.agent)
+    fn move_places(&mut self, old: Option<&TaskRow>, new: Option<&Arc<TaskRow>>) {
+        move_place(&mut self.untaken, old.and_then(untaken), new.and_then(|row| untaken(row)));
+        move_place(&mut self.unreachable, old.and_then(missed), new.and_then(|row| missed(row)));
+        if let Some(row) = old.filter(|old| new.is_none_or(|new| new.agent != old.agent))
+            && let Some(rows) = self.tasks_by_agent.get_mut(&row.agent)
         {
-            keys.remove(&row.key);
-            if keys.is_empty() {
+            rows.remove(&row.key);
+            if rows.is_empty() {
                 self.tasks_by_agent.remove(&row.agent);
             }
         }
-        if let Some(row) = new {
-            self.tasks_by_agent.entry(row.agent_id()).or_default().insert(row.key());
+        let Some(row) = new else { return };
+        match self.tasks_by_agent.get_mut(&row.agent) {
+            Some(rows) => drop(rows.insert(row.key(), row.clone())),
+            None => {
+                drop(self.tasks_by_agent.insert(row.agent_id(), imbl::OrdMap::unit(row.key(), row.clone())))
+            }
         }
     }
 
@@ -304,8 +305,7 @@ impl Registry {
     /// What is held on an agent but by tasks that have ended, counted anew.
     fn count_charges(&self, agent: &AgentId, ended: impl Fn(&TaskKey) -> bool) -> AgentCharges {
         let mut charges = AgentCharges::default();
-        let keys = self.tasks_by_agent.get(agent).into_iter().flatten().filter(|key| !ended(key));
-        for row in keys.filter_map(|key| self.tasks.get(key)).filter(|row| row.is_charged()) {
+        for row in self.rows_on(agent).filter(|row| row.is_charged() && !ended(&row.key)) {
             charges.charge(row);
         }
         for (_, record) in self.executors_on(agent) {

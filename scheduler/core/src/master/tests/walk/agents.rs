@@ -245,7 +245,7 @@ impl World {
                     self.send(who, &key, status);
                 }
             }
-            Order::RunTask => self.run(who, order.run_task.unwrap()),
+            Order::RunTask => self.run(who, *order.run_task.unwrap()),
             Order::KillTask => {
                 let kill = order.kill_task.unwrap();
                 let framework = kill.framework_id.unwrap().value().to_owned();

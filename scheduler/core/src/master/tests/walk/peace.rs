@@ -242,7 +242,7 @@ impl World {
                     self.send(agent, &key, status);
                 }
             }
-            Order::RunTask => self.run(agent, order.run_task.unwrap()),
+            Order::RunTask => self.run(agent, *order.run_task.unwrap()),
             Order::KillTask => {
                 let kill = order.kill_task.unwrap();
                 let key =
