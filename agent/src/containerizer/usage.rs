@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
+use super::Traffic;
 use crate::supervise::processes::{self, Stat};
 
 /// A look at all processes of the host serves everybody who asks within this time: looks are not cheap, and anybody may ask.
@@ -96,6 +97,11 @@ impl Sample {
     pub(crate) fn of_all(&self, supervisors: &[i32]) -> Option<Usage> {
         let (own, inner) = supervisors.split_first()?;
         Some(inner.iter().filter_map(|one| self.of(*one)).fold(self.of(*own)?, Usage::and))
+    }
+
+    /// Returns what has gone through the networks that processes of these containers have apart from the agent's, until now. Blocking.
+    pub(crate) fn traffic(&self, supervisors: &[i32]) -> Option<Traffic> {
+        Traffic::of(supervisors.iter().filter_map(|one| self.members(*one)).flatten().map(|stat| stat.pid))
     }
 
     /// The processes of a container are those of its supervisor's session and those below any of them: whatever a command

@@ -19,7 +19,7 @@ use super::files::blocking;
 use super::known::{self, Executor, Framework, Known};
 use super::query::Query;
 use super::{Inner, empty, json};
-use crate::containerizer::{Lineage, NestedContainers, Sample, signal_container};
+use crate::containerizer::{Lineage, NestedContainers, Sample, Traffic, signal_container};
 use crate::supervise::records::{self, ExitRecord};
 
 const MEGABYTE: f64 = 1024.0 * 1024.0;
@@ -62,6 +62,8 @@ struct Looked {
     sample: Arc<Sample>,
     /// Its own supervising process, and those of the containers inside it, which use what it may: by its id.
     supervisors: BTreeMap<String, Vec<i32>>,
+    /// Of those that have a network of their own.
+    traffic: BTreeMap<String, Traffic>,
 }
 
 async fn sample(app: &Arc<Inner>, known: &Known) -> Result<Looked, Refusal> {
@@ -77,7 +79,9 @@ async fn sample(app: &Arc<Inner>, known: &Known) -> Result<Looked, Refusal> {
         };
         let supervisors: BTreeMap<String, Vec<i32>> = live.into_iter().map(with_inner).collect();
         let sample = app.sampler.sample(supervisors.values().flatten().copied().collect());
-        Ok(Looked { sample, supervisors })
+        let traffic =
+            supervisors.iter().filter_map(|(id, all)| Some((id.clone(), sample.traffic(all)?))).collect();
+        Ok(Looked { sample, supervisors, traffic })
     };
     blocking(look).await
 }
@@ -102,6 +106,7 @@ fn container(framework: &Framework, executor: &Executor, looked: &Looked) -> get
 /// Returns what a container uses and may use; nothing if it has no process.
 fn statistics(executor: &Executor, looked: &Looked) -> Option<v1::ResourceStatistics> {
     let usage = looked.sample.of_all(looked.supervisors.get(&executor.container_id)?)?;
+    let traffic = looked.traffic.get(&executor.container_id);
     let mem_mb = executor.limit("mem");
     Some(v1::ResourceStatistics {
         timestamp: Some(looked.sample.taken.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64()),
@@ -113,6 +118,14 @@ fn statistics(executor: &Executor, looked: &Looked) -> Option<v1::ResourceStatis
         mem_rss_bytes: Some(usage.rss_bytes),
         processes: Some(usage.processes),
         threads: Some(usage.threads),
+        net_rx_bytes: traffic.map(|all| all.received.bytes),
+        net_rx_packets: traffic.map(|all| all.received.packets),
+        net_rx_errors: traffic.map(|all| all.received.errors),
+        net_rx_dropped: traffic.map(|all| all.received.dropped),
+        net_tx_bytes: traffic.map(|all| all.sent.bytes),
+        net_tx_packets: traffic.map(|all| all.sent.packets),
+        net_tx_errors: traffic.map(|all| all.sent.errors),
+        net_tx_dropped: traffic.map(|all| all.sent.dropped),
         ..Default::default()
     })
 }

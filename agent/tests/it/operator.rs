@@ -103,6 +103,28 @@ async fn every_read_answers_in_both_encodings() {
 }
 
 #[tokio::test]
+async fn a_container_with_a_network_of_its_own_shows_what_went_through_it() {
+    if !crate::views::is_root() {
+        return;
+    }
+    let master = Master::start().await;
+    let rig = Rig::start(&master).await;
+    master.registration(1).await;
+    let mut task = shell("t", "unshare --net sh -c 'echo > apart; sleep 1000'");
+    task.command.as_mut().unwrap().user = Some("root".to_owned());
+    master.run(task, 1).await;
+    lines(&rig.sandbox("t").join("apart")).await;
+    master.update("t", State::TaskRunning).await;
+    let shown = rig.get_json("/monitor/statistics").await;
+    for way in ["rx", "tx"] {
+        for what in ["bytes", "packets", "errors", "dropped"] {
+            // Nothing leads into it.
+            assert_eq!(shown[0]["statistics"][format!("net_{way}_{what}")], 0, "{shown}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn containers_show_what_they_use() {
     let (_master, rig) = with_task().await;
     let found = ask(&rig, json!({"type": "GET_CONTAINERS", "get_containers": {"show_nested": true}})).await;
@@ -128,6 +150,7 @@ async fn containers_show_what_they_use() {
         assert!(plain[0]["statistics"][member].is_number(), "{member}: {plain}");
     }
     assert!(plain[0].get("container_id").is_none());
+    assert!(statistics.get("net_rx_bytes").is_none(), "what the host counts is not the container's");
     let full = rig.get_json("/containers").await;
     assert_eq!(full[0]["container_id"], container["container_id"]["value"]);
     assert_eq!(full[0]["status"]["executor_pid"], status["executor_pid"]);

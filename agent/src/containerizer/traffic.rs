@@ -1,0 +1,80 @@
+//! What went through the networks that processes have for themselves. Owns which interfaces count: those of the agent's own network belong to
+//! no container, and what goes over loopback never leaves one.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+/// One direction.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Counts {
+    pub(crate) bytes: u64,
+    pub(crate) packets: u64,
+    pub(crate) errors: u64,
+    pub(crate) dropped: u64,
+}
+
+impl Counts {
+    fn add(&mut self, [bytes, packets, errors, dropped, ..]: [u64; 8]) {
+        self.bytes = self.bytes.saturating_add(bytes);
+        self.packets = self.packets.saturating_add(packets);
+        self.errors = self.errors.saturating_add(errors);
+        self.dropped = self.dropped.saturating_add(dropped);
+    }
+}
+
+/// Since the interfaces were made.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Traffic {
+    pub(crate) received: Counts,
+    pub(crate) sent: Counts,
+}
+
+impl Traffic {
+    /// Returns the sum over the network namespaces of these processes, each once; nothing if all are in that of the agent. Blocking.
+    pub(super) fn of(pids: impl Iterator<Item = i32>) -> Option<Self> {
+        let own = fs::read_link("/proc/self/ns/net").ok()?;
+        let mut tables = BTreeMap::new();
+        for pid in pids {
+            let network = || fs::read_link(format!("/proc/{pid}/ns/net")).ok();
+            if let Some(found) = network().filter(|found| *found != own && !tables.contains_key(found))
+                && let Ok(table) = fs::read(format!("/proc/{pid}/net/dev"))
+                // It may have gone elsewhere meanwhile, or left its id to another process.
+                && network().as_ref() == Some(&found)
+            {
+                tables.insert(found, String::from_utf8_lossy(&table).into_owned());
+            }
+        }
+        (!tables.is_empty()).then(|| Self::sum(tables.values().flat_map(|table| table.lines())))
+    }
+
+    fn sum<'a>(lines: impl Iterator<Item = &'a str>) -> Self {
+        let mut sum = Self::default();
+        let interfaces = lines.filter_map(|line| line.rsplit_once(':'));
+        for (_, numbers) in interfaces.filter(|(name, _)| name.trim() != "lo") {
+            let numbers: Vec<u64> = numbers.split_whitespace().map_while(|word| word.parse().ok()).collect();
+            if let [received, sent] = numbers.as_chunks().0 {
+                sum.received.add(*received);
+                sum.sent.add(*sent);
+            }
+        }
+        sum
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_interfaces_count_but_loopback() {
+        let table = "\
+Inter-|   Receive                                                |  Transmit
+ face |bytes    packets errs drop fifo frame compressed multicast|bytes    packets errs drop fifo colls carrier compressed
+    lo:    9999      99    9    9    0     0          0         0     9999      99    9    9    0     0       0          0
+  eth0:    1000      10    1    2    7     7          7         7     2000      20    3    4    7     7       7          7
+  tap0:     500       5    0    0    0     0          0         0      600       6    0    0    0     0       0          0";
+        let received = Counts { bytes: 1500, packets: 15, errors: 1, dropped: 2 };
+        let sent = Counts { bytes: 2600, packets: 26, errors: 3, dropped: 4 };
+        assert_eq!(Traffic::sum(table.lines()), Traffic { received, sent });
+    }
+}
