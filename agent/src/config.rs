@@ -83,7 +83,7 @@ pub struct Timers {
     pub output_watch: Duration,
     /// How long the source of a file that is fetched may say nothing.
     pub fetcher_stall: Duration,
-    /// How long a supervising process may take to start a command.
+    /// How long a supervising process may take to start a command. The process that forks them is replaced if it hangs for half of that.
     pub launch_timeout: Duration,
     /// How long the process of an executor may take to subscribe, counted from its start.
     pub executor_registration_timeout: Duration,

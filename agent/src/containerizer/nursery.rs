@@ -1,20 +1,23 @@
-//! The agent's side of the process that forks supervising processes. Owns that process, and starts another one should it ever end: what it
-//! had forked goes on, and is watched by its locks from then on.
+//! The agent's side of the process that forks supervising processes. Owns that process, and starts another one should it ever end or hang:
+//! what it had forked goes on, and is watched by its locks from then on.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, PipeReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use rustix::fs::{OFlags, fcntl_setfl};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::process::{Child, ChildStdin, Command};
+use tokio::net::unix::pipe;
+use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use super::Settings;
 use super::launcher;
-use crate::supervise::nursery::{NAME, Request};
+use crate::supervise::nursery::{NAME, PRESENT, ROLL_CALL, Request};
 use crate::supervise::processes;
 use crate::supervise::records::Started;
 
@@ -22,6 +25,10 @@ const QUEUE: usize = 64;
 const LOST: &str = "the supervising process ended before it started the command";
 /// Between two attempts to have such a process.
 const PAUSE: Duration = Duration::from_millis(200);
+/// How often it is asked for a sign of life in the time that a start may take, and how many of these it may miss: the next one has half of that
+/// time left. Counted and not timed, so that an agent that stood still itself does not blame it.
+const ROLL_CALLS: u32 = 10;
+const MISSED_MAX: u32 = 4;
 
 /// A supervising process that runs its command.
 #[derive(Debug)]
@@ -97,20 +104,31 @@ impl Nursery {
 async fn serve(settings: Settings, mut wishes: mpsc::Receiver<Wish>, stop: CancellationToken) {
     // Containers that are to end with the agent see that by the input of the process that forked them, not by its end.
     let mut inputs = Vec::new();
+    let mut asked = Asked::default();
+    let between_calls = (settings.timers.launch_timeout / ROLL_CALLS).max(PAUSE);
     loop {
         match spawn(&settings) {
-            Ok(mut child) => {
-                let (mut input, mut asked) = (child.stdin.take(), 0);
-                tokio::select! {
-                    error = talk(&mut child, input.as_mut(), &mut asked, &mut wishes) => {
-                        if let Err(error) = error {
-                            tracing::warn!(%error, "the process that starts commands is gone; there will be another");
-                        }
-                    }
+            Ok(mut process) => {
+                let talked = tokio::select! {
+                    talked = talk(&mut process, &mut asked, &mut wishes, between_calls) => talked,
                     // It sees that its input ends.
                     () = stop.cancelled() => return,
+                };
+                let before = asked.open.len();
+                if let Err(error) = talked {
+                    tracing::warn!(%error, "the process that starts commands is lost; there will be another");
+                    // Not waited for: it may hang where no signal reaches it.
+                    let _gone = process.child.start_kill();
+                    if error.kind() == io::ErrorKind::TimedOut {
+                        asked.keep_unread(take_back(&process.unread));
+                    } else {
+                        // It may be a program that cannot run at all: nobody is to wait for that.
+                        asked = Asked::default();
+                    }
                 }
-                inputs.extend(input.filter(|_| asked > 0));
+                if asked.open.len() < before {
+                    inputs.push(process.input);
+                }
             }
             Err(error) => tracing::error!(%error, "no process that starts commands"),
         }
@@ -124,39 +142,101 @@ async fn serve(settings: Settings, mut wishes: mpsc::Receiver<Wish>, stop: Cance
     }
 }
 
-fn spawn(settings: &Settings) -> io::Result<Child> {
-    let mut command: Command = launcher::program(settings, NAME);
-    command.arg(NAME).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(false);
-    command.spawn()
+/// The process that forks, and both ends of its input.
+struct Process {
+    child: Child,
+    input: pipe::Sender,
+    unread: PipeReader,
 }
 
-/// Passes wishes on and answers back, until the process ends or nobody wishes any more.
+fn spawn(settings: &Settings) -> io::Result<Process> {
+    let (unread, input) = io::pipe()?;
+    let input = pipe::Sender::from_owned_fd(input.into())?;
+    let mut command: Command = launcher::program(settings, NAME);
+    command.arg(NAME).stdin(unread.try_clone()?).stdout(Stdio::piped()).stderr(Stdio::null());
+    Ok(Process { child: command.kill_on_drop(false).spawn()?, input, unread })
+}
+
+/// Empties a pipe. It gives each byte to one reader, so nobody else has acted on these or ever will.
+fn take_back(mut pipe: &PipeReader) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    if fcntl_setfl(pipe, OFlags::NONBLOCK).is_ok() {
+        let _would_wait = pipe.read_to_end(&mut bytes);
+    }
+    bytes
+}
+
+/// Passes wishes on and answers back, until the process ends or hangs (`TimedOut`), or nobody wishes any more.
 async fn talk(
-    child: &mut Child,
-    input: Option<&mut ChildStdin>,
-    asked: &mut u64,
+    process: &mut Process,
+    asked: &mut Asked,
     wishes: &mut mpsc::Receiver<Wish>,
+    between_calls: Duration,
 ) -> io::Result<()> {
-    let missing = || io::Error::other("it has no streams");
-    let input = input.ok_or_else(missing)?;
-    let mut lines = BufReader::new(child.stdout.take().ok_or_else(missing)?).lines();
-    let mut open: BTreeMap<u64, Open> = BTreeMap::new();
+    let Process { child, input, .. } = process;
+    let output = child.stdout.take().ok_or_else(|| io::Error::other("it has no streams"))?;
+    let mut lines = BufReader::new(output).lines();
+    // Also while nothing is to start: it tells of ends, too.
+    let mut roll_calls = tokio::time::interval(between_calls);
+    roll_calls.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    roll_calls.reset();
+    let mut missed = 0;
     loop {
         tokio::select! {
             // Its children have its output too, so only its end tells that it is gone.
             status = child.wait() => return Err(io::Error::other(status?.to_string())),
-            line = lines.next_line() => {
-                let Some(line) = line? else { return Err(io::Error::other("it says nothing any more")) };
-                hear(&mut open, &line);
+            line = lines.next_line() => match line? {
+                None => return Err(io::Error::other("it says nothing any more")),
+                Some(line) if line == PRESENT => missed = 0,
+                Some(line) => hear(&mut asked.open, &line),
+            },
+            // Beside the others, since the pipe to one that hangs gets full.
+            written = input.write(&asked.unsent), if !asked.unsent.is_empty() => {
+                asked.unsent.drain(..written?);
             }
-            wish = wishes.recv() => {
-                let Some(wish) = wish else { return Ok(()) };
-                *asked += 1;
-                let id = *asked;
-                let mut request = serde_json::to_vec(&Request { id, folder: wish.folder })?;
-                request.push(b'\n');
-                open.insert(id, Open { forked: Some(wish.forked), started: Some(wish.started), ended: wish.ended });
-                input.write_all(&request).await?;
+            wish = wishes.recv() => match wish {
+                Some(wish) => asked.add(wish)?,
+                None => return Ok(()),
+            },
+            _ = roll_calls.tick() => {
+                if missed == MISSED_MAX {
+                    return Err(io::Error::new(io::ErrorKind::TimedOut, "it does not answer"));
+                }
+                missed += 1;
+                asked.unsent.extend(ROLL_CALL);
+            }
+        }
+    }
+}
+
+/// What the process that forks still has to hear or to answer.
+#[derive(Default)]
+struct Asked {
+    last_id: u64,
+    open: BTreeMap<u64, Open>,
+    unsent: Vec<u8>,
+}
+
+impl Asked {
+    fn add(&mut self, Wish { folder, forked, started, ended }: Wish) -> io::Result<()> {
+        self.last_id += 1;
+        self.unsent.extend(serde_json::to_vec(&Request { id: self.last_id, folder })?);
+        self.unsent.push(b'\n');
+        self.open.insert(self.last_id, Open { forked: Some(forked), started: Some(started), ended });
+        Ok(())
+    }
+
+    /// Keeps for the next process the wishes that somebody still waits for and of which this one has read nothing. Any other may have been
+    /// forked without a word, and is not asked for twice.
+    fn keep_unread(&mut self, mut unread: Vec<u8>) {
+        unread.append(&mut self.unsent);
+        let mut all = std::mem::take(&mut self.open);
+        for line in unread.split_inclusive(|byte| *byte == b'\n') {
+            if let Ok(Request { id, .. }) = serde_json::from_slice(line)
+                && let Some(one) = all.remove(&id).filter(|one| !one.ended.is_closed())
+            {
+                self.open.insert(id, one);
+                self.unsent.extend(line);
             }
         }
     }
@@ -196,5 +276,29 @@ fn hear(open: &mut BTreeMap<u64, Open>, line: &str) {
             }
         }
         _ => tracing::debug!(line, "an odd word of the process that starts commands"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_nobody_has_read_is_asked_for_again() {
+        let mut asked = Asked::default();
+        let mut waiting = Vec::new();
+        for _ in 0..5 {
+            let (forked, started, (ended, end)) =
+                (oneshot::channel().0, oneshot::channel().0, oneshot::channel());
+            asked.add(Wish { folder: "/c".into(), forked, started, ended }).unwrap();
+            waiting.push(end);
+        }
+        let (all, each) = (asked.unsent.clone(), asked.unsent.len() / 5);
+        // The first was read and the second begun; the fourth is sent in part, and the fifth given up.
+        let unread = asked.unsent.drain(..3 * each + 4).skip(each + 1).collect();
+        waiting.pop();
+        asked.keep_unread(unread);
+        assert_eq!(asked.open.into_keys().collect::<Vec<_>>(), [3, 4]);
+        assert_eq!(asked.unsent, all[2 * each..4 * each]);
     }
 }

@@ -33,6 +33,10 @@ pub(crate) struct Request {
 /// What it is called among the processes of a host.
 pub(crate) const NAME: &str = "nursery";
 
+/// The line by which its agent asks whether it still works, and the answer.
+pub(crate) const ROLL_CALL: &[u8] = b"\n";
+pub(crate) const PRESENT: &str = "present";
+
 /// Forks until the agent is gone. Returns the exit code of whichever process comes back.
 pub(super) fn run() -> i32 {
     match serve() {
@@ -84,6 +88,10 @@ fn serve() -> io::Result<Option<Request>> {
         heard.extend_from_slice(&piece[..count]);
         while let Some(end) = heard.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = heard.drain(..=end).collect();
+            if line == ROLL_CALL {
+                say(PRESENT)?;
+                continue;
+            }
             let request: Request = serde_json::from_slice(&line)?;
             let id = request.id;
             match begin() {

@@ -154,6 +154,8 @@ impl Rig {
 
 impl Drop for Rig {
     fn drop(&mut self) {
+        // One that a test has stopped would not see that its agent is gone.
+        let _gone = self.nursery().map(|pid| kill(Pid::from_raw(pid), Signal::SIGCONT));
         // Until nothing is left: what is killed may just have started something that was not there when it was looked for.
         for _ in 0..100 {
             let left = self.processes();

@@ -115,6 +115,44 @@ async fn a_start_that_hangs_fails_at_its_deadline_and_is_not_made_up_for() {
     assert_eq!(["late", "next"].map(|id| rig.sandbox(id).join("ran").exists()), [false, true]);
 }
 
+/// Returns an agent with a task `old` that waits for a file `go`, and the id of the stopped process that forked its supervising one.
+async fn with_stopped_nursery(master: &Master) -> (Rig, i32) {
+    let patient = |config: &mut tepui_agent::Config| config.timers.launch_timeout = PATIENCE / 2;
+    let rig = Rig::start_with(vec![master.address.clone()], patient).await;
+    master.registration(1).await;
+    master.run(shell("old", "echo >> ran; while [ ! -e go ]; do sleep 0.02; done; exit 5"), 1).await;
+    master.update("old", State::TaskRunning).await;
+    let nursery = rig.nursery().unwrap();
+    kill(Pid::from_raw(nursery), Signal::SIGSTOP).unwrap();
+    let stat = || fs::read_to_string(format!("/proc/{nursery}/stat"));
+    wait_for("its stop", || stat().map_or(true, |stat| stat.contains(") T ")).then_some(())).await;
+    (rig, nursery)
+}
+
+#[tokio::test]
+async fn an_end_is_told_although_the_process_that_forks_hangs() {
+    let master = Master::start().await;
+    let (rig, _) = with_stopped_nursery(&master).await;
+    fs::write(rig.sandbox("old").join("go"), "").unwrap();
+    let ended = master.update("old", State::TaskFailed).await;
+    assert!(ended.message().contains("status 5"), "{ended:?}");
+}
+
+#[tokio::test]
+async fn a_task_starts_once_although_the_process_that_forks_hangs() {
+    let master = Master::start().await;
+    let (rig, stopped) = with_stopped_nursery(&master).await;
+    master.run(shell("new", "echo >> ran"), 2).await;
+    master.update("new", State::TaskFinished).await;
+    wait_for("its end", || kill(Pid::from_raw(stopped), None).err()).await;
+    fs::write(rig.sandbox("old").join("go"), "").unwrap();
+    let ended = master.update("old", State::TaskFailed).await;
+    assert!(ended.message().contains("status 5"), "{ended:?}");
+    for task in ["old", "new"] {
+        assert_eq!(lines(&rig.sandbox(task).join("ran")).await, "\n", "{task}");
+    }
+}
+
 #[tokio::test]
 async fn a_request_that_never_ends_does_not_keep_the_port_of_a_stopped_agent() {
     let master = Master::start().await;
