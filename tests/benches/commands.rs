@@ -12,7 +12,7 @@ use tepui_proto::v1;
 use tepui_proto::v1::TaskState::{TaskFinished, TaskRunning};
 use tepui_sdk::scheduler::Event;
 
-use super::{Figure, Settings};
+use super::{Figure, Settings, plot};
 use crate::harness::{ClusterLock, PATIENCE, TestFramework, lock, pss, slow_timers, task};
 
 /// Tasks that were launched and have not ended.
@@ -267,6 +267,10 @@ pub(super) async fn soak(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
         tokio::time::sleep(Duration::from_secs(2)).await;
         for (what, value) in look(agent, &work_dir)? {
             curves.entry(what).or_default().push(value);
+        }
+        // After each step: a wrong path shows early, and a run that fails leaves what it saw.
+        if let Some(path) = &settings.plot {
+            fs::write(path, plot::svg(&curves, each)).with_context(|| format!("write {}", path.display()))?;
         }
     }
     let mut figures = Vec::new();

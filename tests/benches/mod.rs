@@ -9,6 +9,7 @@ mod launches;
 mod machine;
 mod memory;
 mod nexmark;
+mod plot;
 mod processor;
 mod raft;
 mod reads;
@@ -33,6 +34,8 @@ pub struct Settings {
     pub profile: Option<String>,
     /// The executable that acts as `tepui`.
     pub executable: std::path::PathBuf,
+    /// Where `soak` draws its curves, as SVG.
+    pub plot: Option<std::path::PathBuf>,
 }
 
 /// One measured figure.

@@ -31,6 +31,9 @@ struct Arguments {
     /// The `tepui` that is measured; this program contains one of its own.
     #[arg(long, value_name = "FILE")]
     tepui: Option<std::path::PathBuf>,
+    /// Where `soak` draws its curves, as SVG.
+    #[arg(long, value_name = "FILE")]
+    plot: Option<std::path::PathBuf>,
     /// One line of JSON a figure.
     #[arg(long)]
     json: bool,
@@ -102,8 +105,13 @@ async fn measure_all(arguments: &Arguments) -> ExitCode {
         }
     };
     let minutes = if arguments.short { arguments.minutes.min(0.2) } else { arguments.minutes };
-    let settings =
-        Settings { short: arguments.short, minutes, profile: arguments.profile.clone(), executable };
+    let settings = Settings {
+        short: arguments.short,
+        minutes,
+        profile: arguments.profile.clone(),
+        executable,
+        plot: arguments.plot.clone(),
+    };
     let mut good = true;
     for id in ids {
         match benches::measure(&id, &settings).await {
