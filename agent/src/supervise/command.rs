@@ -12,7 +12,6 @@ use nix::unistd::{Pid, chdir, setsid};
 use rustix::process::ioctl_tiocsctty;
 
 use super::confinement::Ready;
-use super::plain;
 use super::records::{self, Spec};
 use super::streams::Ends;
 use super::view::{self, Joined, Voice};
@@ -64,12 +63,6 @@ impl Way {
 /// # Errors
 /// There is no command.
 pub(super) fn start(spec: &Spec, ends: Ends) -> io::Result<(Pid, Option<Voice>)> {
-    let explain = |error: io::Error| {
-        io::Error::new(error.kind(), format!("start {} in {}: {error}", spec.program, spec.sandbox))
-    };
-    if plain::suits(spec) {
-        return Ok((plain::start(spec, [ends.input, ends.output, ends.errors]).map_err(explain)?, None));
-    }
     let way = Way::of(spec)?;
     let mut voice = if let Way::New(view) = &way { Some(view.voice()?) } else { None };
     let aside = way.set_out()?;
@@ -78,9 +71,12 @@ pub(super) fn start(spec: &Spec, ends: Ends) -> io::Result<(Pid, Option<Voice>)>
     view::back(aside)?;
     // Nobody but the child has the other end of the voice from here on.
     drop(command);
-    let child = started.map_err(|error| match voice.as_mut().and_then(Voice::failure) {
-        Some(step) => io::Error::new(error.kind(), format!("{step}: {error}")),
-        None => explain(error),
+    let child = started.map_err(|error| {
+        let reason = match voice.as_mut().and_then(Voice::failure) {
+            Some(step) => format!("{step}: {error}"),
+            None => format!("start {} in {}: {error}", spec.program, spec.sandbox),
+        };
+        io::Error::new(error.kind(), reason)
     })?;
     Ok((Pid::from_raw(child.id().cast_signed()), voice))
 }
@@ -105,19 +101,17 @@ fn command(spec: &Spec, ends: Ends, way: Way) -> io::Result<Command> {
     Ok(command)
 }
 
-/// For a child, which inherits which signals are blocked or ignored: without this a SIGTERM would wait for ever.
-#[expect(unsafe_code, reason = "what signals do belongs to the whole process")]
-pub(super) fn reset_signals() -> io::Result<()> {
-    sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::empty()), None)?;
-    // SAFETY: no handler is set that could run.
-    unsafe { signal(Signal::SIGPIPE, SigHandler::SigDfl) }?;
-    Ok(())
-}
-
-#[expect(unsafe_code, reason = "only the child, between fork and exec, can confine itself")]
+/// Besides, a child inherits which signals are blocked: without this a SIGTERM would wait for ever.
+#[expect(
+    unsafe_code,
+    reason = "only the child, between fork and exec, can confine itself and change what signals do to it"
+)]
 fn confine(command: &mut Command, confinement: Ready, terminal: Option<File>, way: Way, folder: CString) {
+    let none = SigSet::empty();
     let take_on = move || {
-        reset_signals()?;
+        sigprocmask(SigmaskHow::SIG_SETMASK, Some(&none), None)?;
+        // SAFETY: no handler is set that could run.
+        unsafe { signal(Signal::SIGPIPE, SigHandler::SigDfl) }?;
         if let Some(terminal) = &terminal {
             setsid()?;
             ioctl_tiocsctty(terminal)?;

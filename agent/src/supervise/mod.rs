@@ -15,7 +15,6 @@ pub(crate) mod enter;
 pub(crate) mod fetch;
 mod memory;
 pub(crate) mod nursery;
-mod plain;
 pub(crate) mod processes;
 pub(crate) mod records;
 mod run;

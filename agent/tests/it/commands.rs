@@ -98,38 +98,6 @@ async fn the_arguments_are_the_whole_of_argv() {
     assert_eq!(fs::read_to_string(rig.sandbox("t1").join("stdout")).unwrap(), "$HOME second word\n");
 }
 
-/// Those of the agent's own user are started in another way than those of others.
-#[tokio::test]
-async fn a_command_begins_the_same_whoever_it_runs_as() {
-    let master = Master::start().await;
-    let rig = Rig::start(&master).await;
-    master.registration(1).await;
-    let mut seq = 0;
-    let mut run = async |user: &str, program: &str, arguments: &[&str], end: State| {
-        seq += 1;
-        let id = format!("t{seq}");
-        let mut task = shell(&id, program);
-        let command = task.command.as_mut().unwrap();
-        (command.shell, command.user) = (Some(false), Some(user.to_owned()));
-        command.arguments = arguments.iter().map(|word| (*word).to_owned()).collect();
-        master.run(task, seq).await;
-        let ended = master.update(&id, end).await;
-        (fs::read_to_string(rig.sandbox(&id).join("stdout")).unwrap(), ended.reason())
-    };
-    // Its name, files and input; whether it leads a group of processes, is in its sandbox, and in its control groups.
-    let line = "echo $0; ls /proc/$$/fd; readlink /proc/$$/fd/0; echo e >&2; cat stderr; \
-                echo $(($(cut -d' ' -f5 /proc/$$/stat) - $$)) ${PWD#$MESOS_SANDBOX}; \
-                grep -c $TEPUI_CONTAINER_ID /proc/$$/cgroup; true";
-    let cases: [(&str, &[&str], State); 3] = [
-        ("/bin/sh", &["name", "-c", line], State::TaskFinished),
-        ("/bin/grep", &["grep", "^Sig[BI]", "/proc/self/status"], State::TaskFinished),
-        ("/no/such/program", &[], State::TaskFailed),
-    ];
-    for (program, arguments, end) in cases {
-        assert_eq!(run("root", program, arguments, end).await, run("nobody", program, arguments, end).await);
-    }
-}
-
 #[tokio::test]
 async fn failures_are_told_with_their_reason() {
     let master = Master::start().await;
