@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use nix::fcntl::OFlag;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::layout::Layout;
@@ -28,10 +29,13 @@ pub(crate) struct Sweeper {
 impl Sweeper {
     /// Looks at all sandboxes again and again until `stop`.
     pub(crate) async fn run(self, handle: Handle, observed: Arc<Observed>, stop: CancellationToken) {
+        let mut began = Instant::now();
         loop {
+            // From one beginning to the next: with a whole pause after a long sweep, the next one would be longer still.
             tokio::select! {
-                () = tokio::time::sleep(self.interval) => {}
+                biased;
                 () = stop.cancelled() => return,
+                () = tokio::time::sleep_until(began + self.interval) => began = Instant::now(),
             }
             let known = handle.look(|agent| {
                 let tasks = agent.tasks().map(|task| task.container_id);
