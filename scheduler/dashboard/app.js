@@ -498,7 +498,7 @@ function renderStream(card, register) {
     ["Commit took", timed ? span(timed.commit_ms) : "–"],
     ["Began late", last ? span(finite(last.delay_ms) ?? 0) : "–"],
     ["Committed", finite(register.written_ms) ? `${span(live.now() - register.written_ms)} ago` : "–"],
-    ["Position", position(committed.position)],
+    ["Position", position(committed.position, value)],
     ["Not read yet", ahead(value, committed.position)],
     ["Watermark", watermark(committed.watermark_ms)],
     ["State", committed.state ? `${number(stateBytes(committed.state) / 1024)} KiB` : "–"],
@@ -571,6 +571,8 @@ function recentRate(stats) {
   const recent = stats.slice(-10).filter((one) => finite(one.at) !== undefined);
   if (recent.length < 2) return undefined;
   const time = recent.at(-1).at - recent[0].at;
+  // Without input there are no batches, and the last ones say nothing about now.
+  if (live.now() - recent.at(-1).at > Math.max(5000, (3 * time) / (recent.length - 1))) return 0;
   const records = recent.slice(1).reduce((sum, one) => sum + (finite(one.records) ?? 0), 0);
   return time > 0 ? (records * 1000) / time : undefined;
 }
@@ -599,12 +601,19 @@ function stateBytes(state) {
   return [state].concat(state.shards).map((shard) => shard?.base).concat(state.deltas).reduce((sum, file) => sum + (finite(file?.bytes) ?? 0), 0);
 }
 
-// A position is a map from file to how far it was read, or, if it grew large, a reference to a file.
-function position(value) {
+// A position is a map from file, partition or log to how far it was read, or, if it grew large, a reference to a file.
+function position(value, register) {
   if (!value || typeof value !== "object") return "–";
   if (value.$file) return "kept in a file";
   const files = Object.entries(value);
   if (files.length === 0) return "at the start";
+  const kind = register.source_kind ?? "files";
+  if (kind !== "files") {
+    const unit = { kafka: "offset", generator: "record", receivers: "byte" }[kind] ?? "";
+    // Beside their logs, receivers keep senders and logs that have ended.
+    const parts = files.filter(([name]) => !name.includes("/")).map(([name, at]) => `${name} at ${unit} ${number(at?.offset)}`);
+    return parts.length > 4 ? `${parts.slice(0, 4).join("; ")}; ${number(parts.length - 4)} more` : parts.join("; ") || "–";
+  }
   const open = files.filter(([, at]) => at && typeof at === "object" && !at.done);
   const done = `${number(files.length - open.length)} files done`;
   const [name, at] = open.at(-1) ?? [];

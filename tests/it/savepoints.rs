@@ -52,6 +52,13 @@ async fn a_stream_stops_and_goes_on_under_another_name() -> anyhow::Result<()> {
     tepui(&masters, &["submit", &job]).await?;
     beyond(&operator, "flights", 2).await?;
 
+    let other = files.job.with_file_name("other.toml");
+    std::fs::write(&other, tepui_streaming::job::edit(&text, &[("window.size", "77d".into())])?)?;
+    let refused = tepui(&masters, &["submit", "--replace", &other.display().to_string()]).await.unwrap_err();
+    assert!(refused.to_string().contains("differs in `window`"), "{refused}");
+    tepui(&masters, &["stream", "stop", "flights", "--savepoint", "/proc/x/y"]).await.unwrap_err();
+    assert_eq!(operator.get_drivers(Some("flights")).await?[0].generation(), 1, "it was left alone");
+
     // The job runs on, and gets the same description again.
     tepui(&masters, &["submit", "--replace", "--savepoint", &live, &job]).await?;
     let before = batch(&operator, "flights").await;

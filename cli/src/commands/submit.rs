@@ -11,7 +11,7 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::response::SubmitDriver;
 use tepui_sdk::tepui::operator::{DriverSpec, Supervise, supervise};
 use tepui_streaming::Job;
-use tepui_streaming::submit::{begin_as_before, begin_from, driver_spec, has_no_position};
+use tepui_streaming::submit::{begin_as_before, begin_from, can_go_on, driver_spec, has_no_position};
 
 use super::stream::savepoint;
 use super::{drivers, run};
@@ -129,6 +129,7 @@ pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
     };
     args.adjust(&mut spec)?;
     let client = args.client.client()?;
+    can_go_on(&client, &spec).await?;
     if args.job.is_some()
         && args.from.is_none()
         && let Some(folder) = begin_as_before(&client, &mut spec).await?

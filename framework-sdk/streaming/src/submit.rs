@@ -102,6 +102,30 @@ pub async fn begin_as_before(client: &Client, spec: &mut DriverSpec) -> anyhow::
     Ok(Some(folder.to_owned()))
 }
 
+/// Sees to it that the job which `spec` describes can go on from its position, if it has one. Its driver would refuse as well, but only
+/// after it has taken the place of one that works.
+///
+/// # Errors
+/// If its state would mean something else, or no leading master answers.
+pub async fn can_go_on(client: &Client, spec: &DriverSpec) -> anyhow::Result<()> {
+    let Some(job) = job_of(spec)? else { return Ok(()) };
+    let name = &job.name;
+    let position = client.state_get(name, REGISTER_KEY).await.context("look for the job's position")?;
+    let register: serde_json::Value = serde_json::from_slice(position.value()).unwrap_or_default();
+    let Some(hash) = register["topology_hash"].as_str().filter(|hash| !job.continues(hash)) else {
+        return Ok(());
+    };
+    let drivers = client.get_drivers(Some(name)).await.context("look for the driver")?;
+    let before = drivers.first().and_then(|driver| job_of(driver.spec.as_ref()?).ok()?);
+    let keys = before
+        .filter(|before| before.continues(hash))
+        .map(|before| format!(" in `{}`", before.differences(&job).join("`, `")));
+    anyhow::bail!(
+        "{name} is left as it is: its state comes from a description that differs{}; to begin afresh, give the job another `name`, and folders of its own",
+        keys.unwrap_or_default()
+    )
+}
+
 async fn has_position(client: &Client, name: &str) -> anyhow::Result<bool> {
     let position = client.state_get(name, REGISTER_KEY).await.context("look for the job's position")?;
     Ok(position.version() > 0)

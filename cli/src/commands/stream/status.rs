@@ -193,7 +193,7 @@ fn behind(lag_ms: Option<u64>) -> String {
 fn batches(stream: &Stream, count: usize) -> String {
     let headings =
         ["BATCH", "RECORDS", "BEGAN LATE", "TOOK", "COMMIT", "AHEAD", "WATERMARK", "STATE", "GENERATION"];
-    let mut table = Table::new(headings, "no batch has been committed");
+    let mut table = Table::new(headings, "no batches to show");
     let all = &stream.summary.batches;
     for batch in &all[all.len().saturating_sub(count)..] {
         table.row([
@@ -201,7 +201,7 @@ fn batches(stream: &Stream, count: usize) -> String {
             batch.records.to_string(),
             milliseconds(batch.delay_ms),
             milliseconds(batch.ms),
-            milliseconds(batch.commit_ms),
+            Some(batch.commit_ms).filter(|ms| *ms > 0).map(milliseconds).unwrap_or_default(),
             ahead(batch.ahead, batch.ahead_bytes),
             behind(batch.watermark_lag_ms),
             size(batch.state_bytes),

@@ -40,6 +40,10 @@ pub(super) async fn run(args: StopArgs) -> anyhow::Result<ExitCode> {
     let (driver, _) = savepoint::find(&client, name).await?;
     if let Some(folder) = &args.savepoint {
         anyhow::ensure!(!folder.exists(), "{} is there already; nothing was stopped", folder.display());
+        if let Some(parent) = folder.parent() {
+            std::fs::create_dir_all(parent)
+                .with_context(|| format!("make {}; nothing was stopped", parent.display()))?;
+        }
     }
     let mut spec = driver.spec.clone().unwrap_or_default();
     rest(&mut spec);

@@ -26,7 +26,7 @@ pub(super) struct Summary {
     /// What somebody should mend although the stream goes on.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) warning: Option<String>,
-    /// Over the batches that the register remembers.
+    /// Over the batches that the register remembers; 0 once the next one is long overdue.
     pub(super) records_per_second: Option<f64>,
     pub(super) processing_ms: Option<u64>,
     pub(super) commit_ms: Option<u64>,
@@ -90,9 +90,14 @@ impl Summary {
         let batches: Vec<Batch> = list(register, "stats").iter().map(batch).collect();
         let (first, last) = (batches.first(), batches.last());
         let rate = first.zip(last).and_then(|(first, last)| {
-            let seconds = last.at.checked_sub(first.at).filter(|ms| *ms > 0)? as f64 / 1000.0;
+            let span_ms = last.at.checked_sub(first.at).filter(|ms| *ms > 0)?;
+            // Without input there are no batches, and the last ones say nothing about now.
+            let overdue_ms = (span_ms / (batches.len() as u64 - 1)).saturating_mul(3).max(5000);
+            if now_ms.saturating_sub(last.at) > overdue_ms {
+                return Some(0.0);
+            }
             let records: u64 = batches.iter().skip(1).map(|batch| batch.records).sum();
-            Some(records as f64 / seconds)
+            Some(records as f64 * 1000.0 / span_ms as f64)
         });
         let median = |of: fn(&Batch) -> u64| {
             // Zero is what is not known yet.
@@ -187,6 +192,7 @@ mod tests {
         assert_eq!((summary.records_per_second, summary.processing_ms), (Some(500.0), Some(10)));
         assert_eq!((summary.idle_ms, summary.watermark_lag_ms), (Some(500), Some(7500)));
         assert_eq!((summary.state_bytes, summary.ahead_bytes), (Some(81), Some(7)));
+        assert_eq!(Summary::read(&register, 17_000).records_per_second, Some(0.0));
         let mut summary = summary;
         summary.add_history(
             &json!({"format": 1, "batches": [[7, 1, 2, 3, 4, 5], [8, 1, 2, 3, 4, 5, 6], [9, 0, 0, 0, 0, 0, 0]]}),

@@ -80,10 +80,8 @@ impl SlotRunner {
             while at < range.end {
                 let piece = self.reader.read(range, &mut at).map_err(source_failure)?;
                 records += match &piece {
-                    Piece::Lines(content) => self.lines(range, content, task.watermark_ms, &mut progress)?,
-                    Piece::Messages(messages) => {
-                        self.messages(range, messages, task.watermark_ms, &mut progress)?
-                    }
+                    Piece::Lines(content) => self.lines(range, content, task, &mut progress)?,
+                    Piece::Messages(messages) => self.messages(range, messages, task, &mut progress)?,
                 };
             }
             progress.records += records;
@@ -128,7 +126,7 @@ impl SlotRunner {
         &self,
         range: &Range,
         messages: &[Message],
-        watermark_ms: Option<i64>,
+        task: &SlotTask,
         progress: &mut Progress,
     ) -> Result<u64, SlotFailure> {
         let (format, taken) = match &self.job.source.input {
@@ -142,7 +140,7 @@ impl SlotRunner {
             progress.bytes += message.bytes();
             let decoded = decoder.decode(message).and_then(|row| {
                 let event_ms = row.event_ms;
-                self.row(row, watermark_ms, progress)?;
+                self.row(row, task, progress)?;
                 newest_ms = newest_ms.max(event_ms);
                 Ok(())
             });
@@ -166,7 +164,7 @@ impl SlotRunner {
         &self,
         range: &Range,
         content: &RangeData,
-        watermark_ms: Option<i64>,
+        task: &SlotTask,
         progress: &mut Progress,
     ) -> Result<u64, SlotFailure> {
         let decoder = Decoder::new(&self.job.source, &range.file, &content.header).map_err(source_failure)?;
@@ -184,7 +182,7 @@ impl SlotRunner {
                     return Err(SlotFailure::fatal(format!("{}, byte {offset}: {error}", range.file)));
                 }
             }
-            let decoded = decoder.decode(&record).and_then(|row| self.row(row, watermark_ms, progress));
+            let decoded = decoder.decode(&record).and_then(|row| self.row(row, task, progress));
             match decoded {
                 Ok(()) => {}
                 Err(detail) => {
@@ -240,14 +238,29 @@ impl SlotRunner {
         }
     }
 
-    fn row(&self, row: Row, watermark_ms: Option<i64>, progress: &mut Progress) -> Result<(), String> {
+    fn row(&self, row: Row, task: &SlotTask, progress: &mut Progress) -> Result<(), String> {
         let Row { values, event_ms } = row;
         let mut made = std::mem::take(&mut progress.made);
         made.clear();
         let applied = self.pipeline.apply(values, &mut made);
-        let taken = applied.and_then(|()| self.take(&made, event_ms, watermark_ms, progress));
+        let taken = applied.and_then(|()| self.take(&made, event_ms, task, progress));
         progress.made = made;
         taken
+    }
+
+    /// The watermark never goes back, so one time in the far future would close every window for good.
+    fn is_not_ahead(&self, event_ms: Option<i64>, task: &SlotTask) -> Result<(), String> {
+        if let (Some(event_ms), Some(now_ms)) = (event_ms, task.batch_time_ms)
+            && event_ms > now_ms
+            && let (Some(_), Some(time)) = (&self.aggregator, &self.job.source.event_time)
+            && u128::from(event_ms.abs_diff(now_ms)) > time.max_ahead.as_millis()
+        {
+            return Err(format!(
+                "column `{}` is further in the future than `source.event_time.max_ahead` allows",
+                time.column
+            ));
+        }
+        Ok(())
     }
 
     /// Counts all that a record has become, or nothing of it.
@@ -255,7 +268,7 @@ impl SlotRunner {
         &self,
         made: &[Vec<Value>],
         event_ms: Option<i64>,
-        watermark_ms: Option<i64>,
+        task: &SlotTask,
         progress: &mut Progress,
     ) -> Result<(), String> {
         let own_time = event_ms.filter(|_| self.aggregator.is_some()).map(Value::Time);
@@ -271,6 +284,8 @@ impl SlotRunner {
                 return Err(reason.to_owned());
             }
         }
+        // Also if it was filtered: its time would move the watermark all the same.
+        self.is_not_ahead(event_ms, task)?;
         progress.filtered += u64::from(made.is_empty());
         match (&self.aggregator, event_ms) {
             (Some(aggregator), Some(event_ms)) => {
@@ -278,7 +293,7 @@ impl SlotRunner {
                 let mut observed = Observed::Added;
                 for values in made {
                     observed = aggregator
-                        .observe(&mut progress.groups, values, event_ms, watermark_ms)
+                        .observe(&mut progress.groups, values, event_ms, task.watermark_ms)
                         .map_err(|overflow| overflow.to_string())?;
                 }
                 progress.late += u64::from(observed == Observed::Late);
@@ -325,6 +340,7 @@ mod tests {
                 attempt: String::new(),
                 ranges: vec![range],
                 watermark_ms: None,
+                batch_time_ms: None,
             })
         };
         assert_eq!(run(10).unwrap().output.unwrap().rows, 20_000);

@@ -19,6 +19,8 @@ pub(crate) struct SlotTask {
     pub(crate) ranges: SlotRanges,
     /// Watermark of the whole batch.
     pub(crate) watermark_ms: Option<i64>,
+    /// When the batch was planned: the only clock that a slot may look at. Absent if the driver is of an older build.
+    pub(crate) batch_time_ms: Option<i64>,
 }
 
 /// The answer of a successful attempt. Only the answers that a commit names ever count.

@@ -144,6 +144,13 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
             register.generation = mine;
             (register.trouble, register.warning) = (None, None);
             register.guarantee = Some(self.setup.job.guarantee().to_string());
+            let kind = match self.setup.job.source.input {
+                Input::Files(_) => "files",
+                Input::Kafka(_) => "kafka",
+                Input::Generator(_) => "generator",
+                Input::Received(_) => "receivers",
+            };
+            register.source_kind = Some(kind.to_owned());
             register.driver = match self.setup.address.clone() {
                 Some(address) => {
                     let mark = self.leave_mark(&register).await?;
@@ -370,6 +377,7 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
             slot: u32::try_from(slot).unwrap_or(u32::MAX),
             attempt: String::new(),
             ranges: ranges.clone(),
+            batch_time_ms: Some(plan.batch_time_ms),
             watermark_ms: self.register.committed.watermark_ms,
         };
         BatchWork { batch: plan.batch, tasks: plan.slots.iter().enumerate().map(task).collect() }

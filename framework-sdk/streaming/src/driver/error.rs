@@ -19,7 +19,7 @@ pub enum EngineError {
     Superseded { version: u64 },
     #[error(
         "the register was written by another job description (topology {found}, this one is {mine}): \
-         its state cannot be continued; use another job name"
+         its state cannot be continued; submit the old description again, or use another job name"
     )]
     OtherTopology { found: String, mine: String },
     #[error("the register belongs to job `{0}`")]

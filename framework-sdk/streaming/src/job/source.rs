@@ -81,6 +81,8 @@ pub struct EventTime {
     pub format: TimeFormat,
     /// How far the watermark stays behind the highest event time seen.
     pub watermark_delay: Duration,
+    /// In a job with windows, a record whose time is further ahead of the clock is a bad one: it would make all others late.
+    pub max_ahead: Duration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -235,6 +237,7 @@ fn generated(section: &mut Section<'_>, nexmark: bool) -> Source {
             column: "time".to_owned(),
             format: TimeFormat::Rfc3339,
             watermark_delay: Duration::ZERO,
+            max_ahead: Duration::MAX,
         }),
         on_bad_record: OnBadRecord::Fail,
     }
@@ -270,5 +273,6 @@ fn event_time(section: &mut Section<'_>, columns: &[Column]) -> EventTime {
             }
         }
     }
-    EventTime { column, format, watermark_delay }
+    let max_ahead = section.duration("max_ahead", Duration::ZERO, DAY * 36_600).unwrap_or(DAY);
+    EventTime { column, format, watermark_delay, max_ahead }
 }

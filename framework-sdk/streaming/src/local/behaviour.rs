@@ -146,7 +146,7 @@ async fn bad_records_stop_the_job_or_are_counted() {
         )
     };
     let expected = letter(13, "column `n`: `x` is no int", "x,k0,6")
-        + &letter(20, "column `t`: `` is no time of format UnixMs", "3,k0,")
+        + &letter(20, "column `t`: `` is no time of format unix_ms", "3,k0,")
         + &letter(26, "it has 1 fields, column `k` is missing", "4");
     assert_eq!(letters.concat(), expected);
 }
@@ -311,6 +311,17 @@ async fn a_driver_that_stops_anywhere_changes_nothing_of_the_output() {
             assert_eq!(world.output(), expected, "{stop:?}, {changes:?}");
         }
     }
+}
+
+#[tokio::test]
+async fn a_time_in_the_far_future_is_bad_and_makes_nobody_late() {
+    let world = World::new();
+    // Microseconds in the place of milliseconds.
+    write(&world.input("a.csv"), &records(0..40, |n| if n == 3 { 1_734_701_000_000_000 } else { n }));
+    let error = world.peace(&[]).await.unwrap_err().to_string();
+    assert!(error.contains("column `t`") && error.contains("max_ahead"), "{error}");
+    let totals = world.peace(&[("source.on_bad_record", text("skip"))]).await.unwrap().totals;
+    assert_eq!((totals.records, totals.bad_records, totals.dropped_late), (40, 1, 0));
 }
 
 /// What is planned anew after a death has other records under the same number.

@@ -16,7 +16,7 @@ use super::{Program, binary};
 use crate::driver::driver_main;
 use crate::executor::executor_main;
 use crate::job::{Job, edit};
-use crate::submit::{begin_as_before, begin_from, driver_spec, has_no_position};
+use crate::submit::{begin_as_before, begin_from, can_go_on, driver_spec, has_no_position};
 
 /// How long a leading master is looked for.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -116,6 +116,7 @@ async fn submit(args: &SubmitArgs, program: &Program) -> anyhow::Result<()> {
         return Ok(());
     }
     let client = client()?;
+    can_go_on(&client, &spec).await?;
     if args.from.is_none()
         && let Some(folder) = begin_as_before(&client, &mut spec).await?
     {

@@ -25,6 +25,9 @@ pub struct Register {
     /// Tells the source from another one of its name, for sources that have something like that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<String>,
+    /// What positions are of, for whoever shows them: `files`, `kafka`, `generator` or `receivers`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_kind: Option<String>,
     /// How often a record counts in the output, whatever fails; in words.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guarantee: Option<String>,
@@ -181,6 +184,7 @@ impl Register {
             topology_hash: job.topology_hash(),
             run: None,
             source: None,
+            source_kind: None,
             guarantee: None,
             from: None,
             generation: 0,

@@ -51,7 +51,9 @@ impl<'a> Typing<'a> {
                 let mut text = String::new();
                 values[index].write_text(&mut text);
                 let column = &self.source.columns[index].name;
-                format!("column `{column}`: `{}` is no time of format {format:?}", shorten(&text))
+                let format = serde_json::json!(format);
+                let format = format.as_str().unwrap_or_default();
+                format!("column `{column}`: `{}` is no time of format {format}", shorten(&text))
             })?),
         };
         Ok(Row { values, event_ms })

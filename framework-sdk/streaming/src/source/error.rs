@@ -29,7 +29,7 @@ pub enum SourceError {
     )]
     Gap { partition: String, from: u64, to: u64 },
     #[error(
-        "requests {from} to {} of sender {sender} were acknowledged and are on no disk any more; \
+        "requests {from} to {} of sender {sender} were acknowledged and are on no disk any more, or it has left these numbers out; \
          with `source.on_gap = \"skip\"` the job goes on without them", to - 1
     )]
     LostRequests { sender: String, from: u64, to: u64 },

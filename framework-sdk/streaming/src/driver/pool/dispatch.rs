@@ -242,6 +242,7 @@ mod tests {
             attempt: String::new(),
             ranges: Vec::new(),
             watermark_ms: None,
+            batch_time_ms: None,
         }
     }
 
