@@ -8,7 +8,8 @@ use anyhow::Context;
 use nix::sys::signal::Signal::{SIGCONT, SIGKILL, SIGSTOP};
 use tepui_proto::tepui::operator::DriverState;
 use tepui_streaming::Job;
-use tepui_streaming::testing::{EACH_ONCE, recount};
+use tepui_streaming::job::edit;
+use tepui_streaming::testing::{EACH_ONCE, Minio, recount};
 use tepui_tests::harness::{TestCluster, eventually, was_logged};
 
 use crate::jobs::{self, EXECUTOR, Submitted, each_once, signal};
@@ -93,6 +94,36 @@ async fn damaged_state_stops_the_job_until_it_is_put_back(
     stream.submit().await?;
     assert_eq!(stream.goes_on().await?.trouble, None);
     stream.stop().await.map(drop)
+}
+
+async fn a_bucket_that_refuses_or_is_away_is_waited_for(
+    test: &TestCluster,
+    root: &Path,
+) -> anyhow::Result<()> {
+    let Some(mut server) = tokio::task::spawn_blocking(|| Minio::start(true)).await? else { return Ok(()) };
+    let summed = format!(
+        "records = 500\n{GENERATED}\n[window]\nsize = '1h'\n[aggregate]\nkeys = ['key']\n\
+         values = [{{ function = 'count', as = 'n' }}, {{ function = 'sum', column = 'amount', as = 'sum' }}]"
+    );
+    // However slow the machine is, input is left after the second batch.
+    let summed = edit(job(root, "bucket", &summed)?.as_toml(), &[("batch.max_records", 100.into())])?;
+    server.hand_out("wrong");
+    let stream =
+        Submitted::new(test, server.keep(&Job::from_toml_str(&summed)?), &["Published:2:pause"]).await?;
+    stream.waits_for(Some("its bucket: SignatureDoesNotMatch")).await?;
+    server.hand_out(Minio::SECRET);
+    let driver = stream.paused().await?;
+    server.stop();
+    signal(&[driver], SIGKILL);
+    stream.waits_for(Some("its bucket: Connection refused")).await?;
+    let _server = tokio::task::spawn_blocking(|| {
+        server.begin();
+        server
+    })
+    .await?;
+    stream.driver(|driver| driver.state() == DriverState::DriverFinished).await?;
+    assert_eq!(stream.register().await?.generation, 2, "waiting costs no restart");
+    each_once(recount("sums", &stream.job.sink.path, 1, 500))
 }
 
 async fn a_receiver_dies_between_disk_and_answer(
@@ -191,6 +222,7 @@ async fn each_failure_ends_as_the_table_says() -> anyhow::Result<()> {
         Box::pin(a_receiver_dies_between_disk_and_answer(test, root, false)),
         Box::pin(the_loss_of_both_disks_stops_the_job_and_is_named(test, root)),
         Box::pin(a_job_without_executors_says_so(test, root)),
+        Box::pin(a_bucket_that_refuses_or_is_away_is_waited_for(test, root)),
         Box::pin(logs_that_are_away_are_named(test, root)),
     )?;
     // Alone, because it holds up an agent.

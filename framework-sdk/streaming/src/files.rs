@@ -1,8 +1,8 @@
 //! Files that other processes rely on: written once, fsynced, named by length and SHA-256, verified when read.
 //!
-//! Refuses to overwrite: every name is unique, so a stale writer can only leave an orphan behind.
+//! Overwrites nothing: every name is unique, so a stale writer can only leave an orphan behind.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
@@ -10,6 +10,8 @@ use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
+
+use crate::place::{Opened, Place};
 
 /// A file below a known folder, and what must be in it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,13 +39,18 @@ pub enum FileFault {
 }
 
 impl FileFault {
-    pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self + use<> {
         let path = path.to_owned();
         move |source| Self::Io { action, path, source }
     }
 
     pub(crate) fn corrupt(path: &Path, detail: impl Into<String>) -> Self {
         Self::Corrupt { path: path.to_owned(), detail: detail.into() }
+    }
+
+    /// Whether the file or folder is not there.
+    pub(crate) fn is_absent(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
     }
 
     /// Whether another attempt would find the same.
@@ -80,18 +87,18 @@ impl Disk {
     pub(crate) const WITHOUT_EITHER: Self = Self { renames: false, ..Self::WITHOUT_LINKS };
 
     /// Writes a new file `name` below `folder`, and returns its reference. The folder's own entry is made durable too.
-    pub(crate) fn write_new(self, folder: &Path, name: &str, content: &[u8]) -> Result<FileRef, FileFault> {
-        let path = folder.join(name);
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .open(&path)
-            .map_err(FileFault::io("create", &path))?;
-        file.write_all(content).map_err(FileFault::io("write", &path))?;
-        if self.sync {
-            file.sync_all().map_err(FileFault::io("fsync", &path))?;
+    pub(crate) fn write_new(self, folder: &Place, name: &str, content: &[u8]) -> Result<FileRef, FileFault> {
+        let path = folder.path.join(name);
+        if let Some(bucket) = &folder.bucket {
+            bucket.put(&path, content).map_err(FileFault::io("write", &path))?;
+        } else {
+            let mut file = File::create_new(&path).map_err(FileFault::io("create", &path))?;
+            file.write_all(content).map_err(FileFault::io("write", &path))?;
+            if self.sync {
+                file.sync_all().map_err(FileFault::io("fsync", &path))?;
+            }
+            self.sync_folder(&folder.path)?;
         }
-        self.sync_folder(folder)?;
         Ok(FileRef { name: name.to_owned(), bytes: content.len() as u64, sha256: hex_sha256(content) })
     }
 
@@ -141,6 +148,11 @@ impl Disk {
         Ok(())
     }
 
+    /// Makes a place ready for files.
+    pub(crate) fn prepare(self, place: &Place) -> Result<(), FileFault> {
+        if place.bucket.is_some() { Ok(()) } else { self.make_folder(&place.path) }
+    }
+
     /// Makes `folder` and its parents, durably.
     pub(crate) fn make_folder(self, folder: &Path) -> Result<(), FileFault> {
         if folder.is_dir() {
@@ -160,20 +172,19 @@ fn may_lack_links(error: &io::Error) -> bool {
     matches!(error, Some(Errno::EPERM | Errno::EACCES | Errno::EMLINK | Errno::ENOSYS | Errno::EOPNOTSUPP))
 }
 
-/// Opens a referenced file. What is open can be read even if its name is removed.
-pub(crate) fn open(folder: &Path, reference: &FileRef) -> Result<File, FileFault> {
-    let path = folder.join(&reference.name);
-    File::open(&path).map_err(FileFault::io("open", &path))
+/// Reads a referenced file and verifies length and hash.
+pub(crate) fn read_verified(folder: &Place, reference: &FileRef) -> Result<Vec<u8>, FileFault> {
+    verified(folder.open(&reference.name)?, folder, reference)
 }
 
-/// Reads a referenced file and verifies length and hash.
-pub(crate) fn read_verified(folder: &Path, reference: &FileRef) -> Result<Vec<u8>, FileFault> {
-    verified(open(folder, reference)?, folder, reference)
+/// Does the same without blocking.
+pub(crate) async fn fetch_verified(folder: &Place, reference: FileRef) -> Result<Vec<u8>, FileFault> {
+    folder.apart(move |folder| read_verified(folder, &reference)).await
 }
 
 /// Does the same with a file that has been opened.
-pub(crate) fn verified(file: File, folder: &Path, reference: &FileRef) -> Result<Vec<u8>, FileFault> {
-    let path = folder.join(&reference.name);
+pub(crate) fn verified(file: Opened, folder: &Place, reference: &FileRef) -> Result<Vec<u8>, FileFault> {
+    let path = folder.path.join(&reference.name);
     let mut content = Vec::new();
     // One byte more than expected is enough to see that a file is too long.
     file.take(reference.bytes.saturating_add(1))
@@ -222,13 +233,19 @@ mod tests {
     #[test]
     fn what_was_written_is_verified() {
         let folder = tempfile::tempdir().unwrap();
-        let reference = Disk::DURABLE.write_new(folder.path(), "a", b"hello").unwrap();
-        assert_eq!(read_verified(folder.path(), &reference).unwrap(), b"hello");
+        let reference = Disk::DURABLE.write_new(&Place::local(folder.path()), "a", b"hello").unwrap();
+        assert_eq!(read_verified(&Place::local(folder.path()), &reference).unwrap(), b"hello");
         assert_eq!(reference.sha256, "2cf24dba5fb0a30e26e83b2ac5b9e29e1b161e5c1fa7425e73043362938b9824");
-        assert!(Disk::DURABLE.write_new(folder.path(), "a", b"other").is_err(), "names are never reused");
+        assert!(
+            Disk::DURABLE.write_new(&Place::local(folder.path()), "a", b"other").is_err(),
+            "names are never reused"
+        );
         for changed in [&b"hellO"[..], b"hell", b"hello!"] {
             fs::write(folder.path().join("a"), changed).unwrap();
-            assert!(matches!(read_verified(folder.path(), &reference), Err(FileFault::Corrupt { .. })));
+            assert!(matches!(
+                read_verified(&Place::local(folder.path()), &reference),
+                Err(FileFault::Corrupt { .. })
+            ));
         }
     }
 

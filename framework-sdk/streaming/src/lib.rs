@@ -11,12 +11,14 @@
 //! sink      exactly-once outputs        local     the same engine in one process, and its tests
 //! submit    job → driver specification        kafka     connections, for source and sink
 //! savepoint a job's last committed point as a folder, from which another one begins
+//! place     a folder or a bucket, for state and staged output
 //! shared    whether executors see their driver's folders
 //! waits     what a stream that stands still is waiting for
 //! program   functions of an author, in an executable of their own
 //! ```
 
 mod batch;
+mod bucket;
 mod digits;
 pub mod driver;
 mod environment;
@@ -27,6 +29,7 @@ mod kafka;
 pub mod local;
 mod names;
 mod ops;
+mod place;
 mod program;
 pub mod receiver;
 pub mod register;

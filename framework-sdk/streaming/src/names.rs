@@ -2,10 +2,9 @@
 //! so that what nobody refers to can be recognised as left over.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::path::Path;
 
-use crate::files::{FileFault, remove_if_present};
+use crate::files::FileFault;
+use crate::place::Place;
 
 /// Left-overs that one sweep removes at most.
 const MAX_REMOVED: usize = 1000;
@@ -18,24 +17,18 @@ pub(crate) fn unique(batch: u64, generation: u64, what: &str) -> String {
 /// Removes the files of `folder` that belong to `batch` or an older one and are not in `keep`. Returns how many. Those of newer drivers
 /// than `generation` stay: one that wakes up late knows nothing of what they need.
 pub(crate) fn sweep(
-    folder: &Path,
+    folder: &Place,
     batch: u64,
     generation: u64,
     keep: &BTreeSet<String>,
 ) -> Result<usize, FileFault> {
-    let mut removed = 0;
-    for item in fs::read_dir(folder).map_err(FileFault::io("read folder", folder))? {
-        let item = item.map_err(FileFault::io("read folder", folder))?;
-        let Ok(name) = item.file_name().into_string() else { continue };
-        if origin(&name).is_some_and(|(b, g)| b <= batch && g <= generation) && !keep.contains(&name) {
-            remove_if_present(&item.path())?;
-            removed += 1;
-            if removed == MAX_REMOVED {
-                break;
-            }
-        }
-    }
-    Ok(removed)
+    let mut names = folder.names()?;
+    names.retain(|name| {
+        origin(name).is_some_and(|(b, g)| b <= batch && g <= generation) && !keep.contains(name)
+    });
+    names.truncate(MAX_REMOVED);
+    folder.remove(&names)?;
+    Ok(names.len())
 }
 
 /// Returns the batch that a file was written for; `None` if its name is not one of these.
@@ -52,6 +45,8 @@ fn origin(name: &str) -> Option<(u64, u64)> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]
@@ -64,7 +59,7 @@ mod tests {
         for name in &names {
             fs::write(folder.path().join(name), "").unwrap();
         }
-        assert_eq!(sweep(folder.path(), 3, 1, &BTreeSet::from([kept])).unwrap(), 1);
+        assert_eq!(sweep(&Place::local(folder.path()), 3, 1, &BTreeSet::from([kept])).unwrap(), 1);
         let left: Vec<bool> = names.iter().map(|n| folder.path().join(n).exists()).collect();
         assert_eq!(left, [false, true, true, true, true, true]);
     }

@@ -6,14 +6,13 @@
 //! Each driver leaves marks of a new name. So a copy of a folder is not taken for the folder, and no network file system remembers from before
 //! that there is no such file. Old marks are swept with what their batch has left.
 
-use std::path::{Path, PathBuf};
-
 use tepui_proto::final_exit;
 use tracing::debug;
 
 use crate::files::{Disk, FileFault};
 use crate::job::Job;
 use crate::names;
+use crate::place::Place;
 use crate::sink::files::FileSink;
 
 /// A folder that driver and executors have to share.
@@ -51,7 +50,7 @@ impl Shared {
         Self::ALL.into_iter().find(|folder| folder.exit_code() == code)
     }
 
-    fn place(self, job: &Job) -> PathBuf {
+    fn place(self, job: &Job) -> Place {
         match self {
             Self::Checkpoint => job.checkpoint.state_folder(),
             Self::Sink => FileSink::new(job, Disk::DURABLE).staging().to_owned(),
@@ -73,13 +72,12 @@ pub(crate) fn leave_mark(job: &Job, disk: Disk, batch: u64, generation: u64) -> 
 
 /// Returns the first folder that lacks this mark. Without one nothing is known, and a folder that cannot be looked into may only be away.
 pub(crate) async fn lacking(job: &Job, mark: Option<&str>) -> Option<Shared> {
-    let mark = Path::new(mark?);
     for folder in Shared::ALL {
-        let path = folder.place(job).join(mark);
-        match tokio::fs::try_exists(&path).await {
-            Ok(true) => {}
-            Ok(false) => return Some(folder),
-            Err(error) => debug!(path = %path.display(), %error, "cannot look for the driver's mark"),
+        let mark = mark?.to_owned();
+        match folder.place(job).apart(move |place| place.length(&mark)).await {
+            Ok(_) => {}
+            Err(fault) if fault.is_absent() => return Some(folder),
+            Err(fault) => debug!(%fault, "cannot look for the driver's mark"),
         }
     }
     None
@@ -87,6 +85,8 @@ pub(crate) async fn lacking(job: &Job, mark: Option<&str>) -> Option<Shared> {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
 
     fn job(folder: &Path) -> Job {
@@ -100,13 +100,13 @@ mod tests {
         let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let (job, other) = (job(here.path()), job(there.path()));
         for folder in Shared::ALL {
-            std::fs::create_dir_all(folder.place(&job)).unwrap();
+            std::fs::create_dir_all(folder.place(&job).path).unwrap();
         }
         let mark = leave_mark(&job, Disk::VOLATILE, 3, 1).unwrap();
         assert_eq!(lacking(&job, Some(&mark)).await, None);
         assert_eq!(lacking(&other, Some(&mark)).await, Some(Shared::Checkpoint));
         assert_eq!(lacking(&other, None).await, None, "the driver is of another build");
-        std::fs::remove_file(Shared::Sink.place(&job).join(&mark)).unwrap();
+        std::fs::remove_file(Shared::Sink.place(&job).path.join(&mark)).unwrap();
         assert_eq!(lacking(&job, Some(&mark)).await, Some(Shared::Sink));
     }
 

@@ -24,6 +24,7 @@ pub(crate) enum Awaited {
     Source,
     Executors,
     Checkpoint,
+    Bucket,
     Sink,
 }
 
@@ -33,6 +34,7 @@ impl Awaited {
             Self::Source => "its source",
             Self::Executors => "its executors",
             Self::Checkpoint => "its state",
+            Self::Bucket => "its bucket",
             Self::Sink => "its sink",
         }
     }

@@ -56,19 +56,20 @@ impl DeadLetters {
             return Ok(());
         }
         let (folder, staging) = (job.checkpoint.dead_letter_folder(), job.checkpoint.state_folder());
-        disk.make_folder(&folder)?;
+        let target = folder.path.join(format!("{}-b{:010}-s{:05}.jsonl", job.name, task.batch, task.slot));
+        if let Some(bucket) = &folder.bucket {
+            return bucket.put_first(&target, &self.lines).map_err(FileFault::io("publish", &target));
+        }
+        disk.make_folder(&folder.path)?;
         // Left-overs below the state folder are swept.
         let name = names::unique(task.batch, task.generation, "letters");
         disk.write_new(&staging, &name, &self.lines)?;
-        let (staged, target) = (
-            staging.join(name),
-            folder.join(format!("{}-b{:010}-s{:05}.jsonl", job.name, task.batch, task.slot)),
-        );
+        let staged = staging.path.join(name);
         match disk.name_new(&staged, &target) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
                 return Err(FileFault::io("publish", &target)(error));
             }
-            _ => disk.sync_folder(&folder)?,
+            _ => disk.sync_folder(&folder.path)?,
         }
         remove_if_present(&staged)
     }

@@ -3,7 +3,6 @@
 //! Refuses to decide anything about the batch: a slot that ran twice has merely left a second set of staged files.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 
 use super::dead_letters::DeadLetters;
 use super::task::{SlotDone, SlotFailure, SlotTask};
@@ -11,6 +10,7 @@ use crate::files::Disk;
 use crate::job::{Input, Job, OnBadRecord, Operator};
 use crate::names;
 use crate::ops::{Aggregator, Observed, Pipeline, Tally};
+use crate::place::Place;
 use crate::sink::files::FileSink;
 use crate::sink::{Encoded, refusal};
 use crate::source::decode::{Decoder, Row};
@@ -29,7 +29,7 @@ pub(crate) struct SlotRunner {
     aggregator: Option<Aggregator>,
     reader: RangeReader,
     sink: FileSink,
-    state_folder: PathBuf,
+    state_folder: Place,
     disk: Disk,
 }
 

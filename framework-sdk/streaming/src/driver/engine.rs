@@ -129,7 +129,7 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
             (self.sink.clone(), self.setup.disk, self.setup.job.checkpoint.state_folder());
         blocking(move || {
             sink.prepare()?;
-            disk.make_folder(&folder)
+            disk.prepare(&folder)
         })
         .await??;
         for _ in 0..MAX_CLAIMS {

@@ -68,21 +68,12 @@ pub async fn driver_main(program: &Program) -> anyhow::Result<u8> {
 pub(super) async fn run(job: &Job, environment: &DriverEnvironment, orders: Orders) -> anyhow::Result<u8> {
     let probe = FailPoint::from_env(environment.generation)?;
     let rests = orders.rests;
-    let key = match JobKey::load_or_create(&job.checkpoint.path) {
-        Err(fault) if fault.is_final() => {
-            error!(%fault, "the job's key is needed before anything can begin");
-            return Ok(EXIT_DATA);
-        }
-        key => key?,
-    };
     let listener = TcpListener::bind(SocketAddr::new(environment::own_address().await, 0))
         .await
         .context("listen for executors")?;
     let address = listener.local_addr().context("read the own address")?.to_string();
     let (reports, inbox) = pool::events();
     let roster = Roster::default();
-    let gate = Gate::new(job, environment.generation, key);
-    let listener = Listener::new(listener, gate, roster.clone(), reports.clone());
     let store = || anyhow::Ok(MastersRegister::new(RegisterClient::from_environment(environment)?, probe));
     let mut engine = Engine::new(Setup {
         job: job.clone(),
@@ -103,6 +94,23 @@ pub(super) async fn run(job: &Job, environment: &DriverEnvironment, orders: Orde
         }
     };
     tokio::pin!(lease);
+    let checkpoint = job.checkpoint.place();
+    if let Some(bucket) = &checkpoint.bucket {
+        bucket.wait_and_tell(waits.clone());
+    }
+    let key = tokio::select! {
+        key = checkpoint.apart(JobKey::load_or_create) => key,
+        code = &mut lease => return Ok(code),
+    };
+    let key = match key {
+        Err(fault) if fault.is_final() => {
+            error!(%fault, "the job's key is needed before anything can begin");
+            return Ok(EXIT_DATA);
+        }
+        key => key?,
+    };
+    let gate = Gate::new(job, environment.generation, key);
+    let listener = Listener::new(listener, gate, roster.clone(), reports.clone());
     // The claim comes first: it fences older generations, and a finished job needs no framework any more.
     let claimed = tokio::select! {
         claimed = engine.claim() => claimed,

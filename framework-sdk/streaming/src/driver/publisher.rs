@@ -113,7 +113,7 @@ impl Publisher {
                 }
             }
             Self::Stdout(sink) => {
-                while let Err(trouble) = sink.print(register) {
+                while let Err(trouble) = sink.print(register).await {
                     patience.after(trouble).await?;
                 }
             }

@@ -286,7 +286,7 @@ async fn take_a_slot(job: &Job, name: &str, log: &Mutex<Log>) {
     };
     write_frame(&mut stream, &hello).await.unwrap();
     let Ok(ToExecutor::Welcome { nonce, .. }) = read_frame(&mut stream).await else { panic!("no welcome") };
-    let key = JobKey::load(&job.checkpoint.path).unwrap();
+    let key = JobKey::load(&job.checkpoint.place()).unwrap();
     let mac = key.mac(&auth::proof_parts(&job.name, name, &nonce, "mine"));
     write_frame(&mut stream, &FromExecutor::Proof { mac }).await.unwrap();
     while !matches!(read_frame(&mut stream).await.unwrap(), ToExecutor::Run { .. }) {}

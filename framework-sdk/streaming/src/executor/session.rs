@@ -78,7 +78,7 @@ impl Worker {
         highest: &mut HighestGeneration,
     ) -> Result<(TcpStream, u64), String> {
         let broken = |error: FrameError| error.to_string();
-        let key = JobKey::load(&self.job.checkpoint.path).map_err(|error| error.to_string())?;
+        let key = self.job.checkpoint.place().apart(JobKey::load).await.map_err(|error| error.to_string())?;
         let mine = auth::nonce();
         let hello = FromExecutor::Hello {
             job: self.job.name.clone(),

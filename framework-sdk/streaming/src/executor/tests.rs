@@ -115,7 +115,7 @@ impl World {
     /// Runs one driver generation to its end.
     async fn drive(&self, stop: impl Probe + Copy) -> (Result<(), EngineError>, Register) {
         let generation = self.register.next_generation();
-        let key = JobKey::load_or_create(&self.job.checkpoint.path).unwrap();
+        let key = JobKey::load_or_create(&self.job.checkpoint.place()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (events, inbox) = pool::events();
@@ -298,7 +298,7 @@ fn hello(job: &Job, highest_generation: u64, nonce: &str) -> FromExecutor {
 
 /// Greets a listener of generation 5, and returns what it says after the proof; none if it hangs up.
 async fn knock(job: &Job, greeting: FromExecutor, proof: impl Fn(&str) -> String) -> Option<ToExecutor> {
-    let key = JobKey::load_or_create(&job.checkpoint.path).unwrap();
+    let key = JobKey::load_or_create(&job.checkpoint.place()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (events, _inbox) = pool::events();
@@ -322,7 +322,7 @@ async fn knock(job: &Job, greeting: FromExecutor, proof: impl Fn(&str) -> String
 async fn strangers_and_newer_executors_are_refused() {
     let world = World::new();
     let job = &world.job;
-    let key = JobKey::load_or_create(&job.checkpoint.path).unwrap();
+    let key = JobKey::load_or_create(&job.checkpoint.place()).unwrap();
     let knows = |nonce: &str| key.mac(&crate::wire::auth::proof_parts("net", "x", nonce, "mine"));
     let guesses = |_: &str| "guess".to_owned();
     let replayed = |_: &str| knows("an older nonce");
@@ -359,7 +359,7 @@ async fn a_driver_of_a_lower_generation_is_refused() {
     let sandbox = tempfile::tempdir().unwrap();
     let mut highest = HighestGeneration::load(sandbox.path()).unwrap();
     highest.raise(7).unwrap();
-    let key = JobKey::load_or_create(&world.job.checkpoint.path).unwrap();
+    let key = JobKey::load_or_create(&world.job.checkpoint.place()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let driver = async {
@@ -393,7 +393,7 @@ impl Locate for Marked {
 async fn an_executor_that_has_other_folders_than_its_driver_refuses_to_work() {
     let (driver, here) = (World::new(), World::new());
     for world in [&driver, &here] {
-        std::fs::create_dir_all(world.job.checkpoint.state_folder()).unwrap();
+        std::fs::create_dir_all(world.job.checkpoint.state_folder().path).unwrap();
         std::fs::create_dir_all(world.job.sink.path.join(".staging")).unwrap();
     }
     let locate = Marked(shared::leave_mark(&driver.job, Disk::VOLATILE, 0, 1).unwrap());

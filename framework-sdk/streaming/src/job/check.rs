@@ -7,6 +7,7 @@ use std::time::Duration;
 use toml::Table;
 
 use super::call::{self, Call};
+use super::checkpoint::Checkpoint;
 use super::error::JobError;
 use super::expr::{self, Expr};
 use super::join::{self, LookupTable};
@@ -68,10 +69,7 @@ fn read(mut root: Section<'_>, text: &str) -> Job {
         Some(operator)
     });
     let aggregate = aggregate(&mut root, &columns, source.event_time.is_some());
-    let checkpoint = root.section("checkpoint", |s| Checkpoint {
-        path: path(s, "path"),
-        shards: to_u32(s.integer("shards", 8, 1, 32)) as usize,
-    });
+    let checkpoint = root.section("checkpoint", |s| Checkpoint::read(s, &source.input));
     let output = output_columns(columns, aggregate.as_ref());
     let sink = root.section("sink", |s| sink(s, &output, &checkpoint.path));
     let batch = root.section("batch", batch);
@@ -120,6 +118,11 @@ fn to_u32(value: u64) -> u32 {
 
 pub(super) fn path(section: &mut Section<'_>, key: &str) -> PathBuf {
     let text = section.text(key);
+    folder(section, key, &text, "folders and file:// URIs")
+}
+
+/// Returns the path that `text` names; `forms` are all that `key` can take.
+pub(super) fn folder(section: &mut Section<'_>, key: &str, text: &str, forms: &str) -> PathBuf {
     let plain = match text.strip_prefix("file://") {
         Some(rest) if !rest.starts_with('/') => {
             section.problem(key, "a file URI has the form file:///folder");
@@ -127,10 +130,10 @@ pub(super) fn path(section: &mut Section<'_>, key: &str) -> PathBuf {
         }
         Some(rest) => rest,
         None if text.contains("://") => {
-            section.problem(key, "only folders and file:// URIs are supported");
+            section.problem(key, format!("only {forms} are supported"));
             ""
         }
-        None => &text,
+        None => text,
     };
     PathBuf::from(plain)
 }

@@ -10,7 +10,7 @@
 //!                                                     ├─ call.rs: functions of the program that runs the job
 //!                                                     ├─ selection.rs: which groups of a window are written
 //!                                                     ├─ source.rs: where records come from
-//!                                                     ├─ sink.rs: where output goes
+//!                                                     ├─ sink.rs: where output goes; checkpoint.rs: where state lives
 //!                                                     ├─ kafka.rs: clusters and topics, for both
 //!                                                     ├─ receiver.rs: who listens for senders
 //!                                                     └─ units.rs: "500ms", "8MiB"
@@ -18,6 +18,7 @@
 
 mod call;
 mod check;
+mod checkpoint;
 mod edit;
 mod error;
 pub(crate) mod expr;
@@ -41,6 +42,7 @@ mod topology;
 mod units;
 
 pub use call::Call;
+pub use checkpoint::Checkpoint;
 pub use edit::edit;
 pub use error::{JobError, Problem};
 pub use expr::Expr;
@@ -53,8 +55,8 @@ pub use selection::{Selection, Top};
 pub use sink::{KafkaTarget, PostgresTable, Sink, SinkFormat, SinkTarget, Webhook};
 pub use source::{Compression, EventTime, Folder, Generator, Input, OnBadRecord, Source, TimeFormat};
 pub use spec::{
-    Aggregate, AggregateFunction, AggregateValue, BackPressure, Batch, Checkpoint, Executors, Job, Operator,
-    Projection, Window,
+    Aggregate, AggregateFunction, AggregateValue, BackPressure, Batch, Executors, Job, Operator, Projection,
+    Window,
 };
 pub use split::Split;
 pub use steps::Step;

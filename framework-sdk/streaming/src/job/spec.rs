@@ -1,13 +1,15 @@
 //! The checked form of a job description. Values of these types come only from `check.rs`, so their users rely on them.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use serde::Serialize;
 
 use super::expr::Expr;
 use super::term::Term;
-use super::{Call, Guarantee, JobError, Join, Selection, Sink, Source, Split, check, edit, topology};
+use super::{
+    Call, Checkpoint, Guarantee, JobError, Join, Selection, Sink, Source, Split, check, edit, topology,
+};
 use crate::files::hex_sha256;
 use crate::program::Program;
 use crate::receiver::RestartPolicy;
@@ -69,8 +71,7 @@ impl Job {
     }
 
     fn paths(&self) -> impl Iterator<Item = (String, &Path)> {
-        let checkpoint = ("checkpoint.path", self.checkpoint.path.as_path());
-        let fixed = self.source.paths().into_iter().chain(self.sink.paths()).chain([checkpoint]);
+        let fixed = self.source.paths().into_iter().chain(self.sink.paths()).chain(self.checkpoint.paths());
         let tables = self.operators.iter().filter_map(|operator| match operator {
             Operator::Join(join) => {
                 Some((format!("tables.{}.path", join.table.name), join.table.path.as_path()))
@@ -225,24 +226,6 @@ pub enum AggregateFunction {
     Min,
     Max,
     Avg,
-}
-
-/// Where state lives: a folder that every agent and driver of this job sees under the same path.
-#[derive(Clone, Debug)]
-pub struct Checkpoint {
-    pub path: PathBuf,
-    /// Parts of the keyed state, 1 to 32, each with a base of its own. May change from one driver to the next.
-    pub shards: usize,
-}
-
-impl Checkpoint {
-    pub(crate) fn state_folder(&self) -> PathBuf {
-        self.path.join("state")
-    }
-
-    pub(crate) fn dead_letter_folder(&self) -> PathBuf {
-        self.path.join("dead-letters")
-    }
 }
 
 #[derive(Clone, Debug)]

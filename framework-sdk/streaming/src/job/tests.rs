@@ -363,3 +363,26 @@ proptest! {
         let _ = Job::from_toml_str(&lines.join("\n"));
     }
 }
+
+#[test]
+fn a_bucket_is_no_folder_and_has_keys_of_its_own() {
+    let with = |job: &str, key: &str, value: &str| {
+        edit(job, &[("checkpoint.path", "s3://b/jobs/".into()), (key, value.into())]).unwrap()
+    };
+    let job = Job::from_toml_str(&with(GOOD, "checkpoint.credentials_file", "keys")).unwrap();
+    let job = job.with_base("/base".as_ref()).unwrap();
+    assert_eq!((job.checkpoint.path.to_str(), job.relative_path()), (Some("s3://b/jobs/"), None));
+    assert!(job.as_toml().contains("/base/keys"));
+    for (job, key, value) in [
+        (GOOD, "checkpoint.path", "s3://"),
+        (GOOD, "checkpoint.path", "s3://b/../c"),
+        (GOOD, "checkpoint.path", "gs://b"),
+        (GOOD, "checkpoint.endpoint", "host:9000"),
+        (GOOD, "checkpoint.endpoint", "https://user:secret@host"),
+        (GOOD, "checkpoint.region", "far away"),
+        (include_str!("../../../../examples/events.toml"), "checkpoint.path", "s3://b"),
+    ] {
+        let found = problems(&with(job, key, value));
+        assert!(matches!(&found[..], [one] if one.starts_with(key)), "{value}: {found:?}");
+    }
+}

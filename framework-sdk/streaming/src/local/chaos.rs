@@ -22,7 +22,7 @@ use crate::files::Disk;
 use crate::job::{Job, Window};
 use crate::ops::plain;
 use crate::register::{RegisterStore, TABLE_KEY};
-use crate::testing::{Apache, Broker, EACH_ONCE, Postgres as Server, recount_lines, seeds};
+use crate::testing::{Apache, Broker, EACH_ONCE, Minio, Postgres as Server, recount_lines, seeds};
 
 const MAX_GENERATIONS: u32 = 12;
 
@@ -74,6 +74,14 @@ struct World {
     place: Place,
     fenced: bool,
     disk: Disk,
+    /// Has the state, instead of a folder.
+    bucket: Option<Arc<Minio>>,
+}
+
+impl World {
+    fn of(place: Place) -> Self {
+        Self { place, fenced: true, disk: Disk::VOLATILE, bucket: None }
+    }
 }
 
 /// The input of one seed, and the answer.
@@ -162,7 +170,8 @@ impl Data {
             rng.random_range(4..25),
             root = root.display(),
         );
-        Job::from_toml_str(&text.replace("size = '100ms'", self.window().0)).unwrap()
+        let job = Job::from_toml_str(&text.replace("size = '100ms'", self.window().0)).unwrap();
+        world.bucket.as_ref().map(|server| server.keep(&job)).unwrap_or(job)
     }
 
     /// Reads the output alone.
@@ -422,7 +431,7 @@ async fn convict(world: World, word: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_register_has_each_row_whatever_dies_or_wakes_up() {
-    let world = World { place: Place::Register, fenced: true, disk: Disk::VOLATILE };
+    let world = World::of(Place::Register);
     let (slept, refused) = judge(run_seeds(seeds(60), world).await);
     if std::env::var_os("TEPUI_STREAM_SEED").is_none() {
         assert!(slept > 15 && refused > 5, "the seeds do not reach what they are for");
@@ -431,7 +440,7 @@ async fn a_register_has_each_row_whatever_dies_or_wakes_up() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_is_lost_or_doubled_whatever_dies_or_wakes_up() {
-    let world = World { place: Place::Files, fenced: true, disk: Disk::VOLATILE };
+    let world = World::of(Place::Files);
     let (slept, refused) = judge(run_seeds(seeds(220), world).await);
     if std::env::var_os("TEPUI_STREAM_SEED").is_none() {
         assert!(slept > 100 && refused > 50, "the seeds do not reach what they are for");
@@ -440,14 +449,14 @@ async fn nothing_is_lost_or_doubled_whatever_dies_or_wakes_up() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_the_fence_the_recount_finds_it() {
-    let world = World { place: Place::Files, fenced: false, disk: Disk::CARELESS };
+    let world = World { fenced: false, disk: Disk::CARELESS, ..World::of(Place::Files) };
     convict(world, "").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_table_has_each_row_once_whatever_dies_or_wakes_up() {
     let Some(server) = Server::start().await else { return };
-    let world = World { place: Place::Postgres(server.url()), fenced: true, disk: Disk::VOLATILE };
+    let world = World::of(Place::Postgres(server.url()));
     let (slept, refused) = judge(run_seeds(seeds(40), world).await);
     if std::env::var_os("TEPUI_STREAM_SEED").is_none() {
         assert!(slept > 20 && refused > 10, "the seeds do not reach what they are for");
@@ -457,14 +466,14 @@ async fn a_table_has_each_row_once_whatever_dies_or_wakes_up() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_the_marker_the_recount_finds_it() {
     let Some(server) = Server::start().await else { return };
-    let world = World { place: Place::Postgres(server.url()), fenced: true, disk: Disk::CARELESS };
+    let world = World { disk: Disk::CARELESS, ..World::of(Place::Postgres(server.url())) };
     convict(world, "twice").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_topic_has_each_message_once_whatever_dies_or_wakes_up() {
     let broker = Arc::new(Broker::fake().await);
-    let world = World { place: Place::Kafka(broker), fenced: true, disk: Disk::VOLATILE };
+    let world = World::of(Place::Kafka(broker));
     let (slept, refused) = judge(run_seeds(seeds(30), world).await);
     if std::env::var_os("TEPUI_STREAM_SEED").is_none() {
         assert!(slept > 15 && refused > 5, "the seeds do not reach what they are for");
@@ -475,21 +484,30 @@ async fn a_topic_has_each_message_once_whatever_dies_or_wakes_up() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_left_over_does_not_take_published_messages_for_lost() {
     let broker = Arc::new(Broker::fake().await);
-    judge(run_seeds(38..39, World { place: Place::Kafka(broker), fenced: true, disk: Disk::VOLATILE }).await);
+    judge(run_seeds(38..39, World::of(Place::Kafka(broker))).await);
 }
 
 /// Four seeds unless `TEPUI_STREAM_SEEDS` says otherwise: nobody dies in the first two.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn apache_kafka_has_each_message_once_as_well() {
     let Some(server) = Apache::start() else { return };
-    let world =
-        World { place: Place::Kafka(Arc::new(Broker::Apache(server))), fenced: true, disk: Disk::VOLATILE };
+    let world = World::of(Place::Kafka(Arc::new(Broker::Apache(server))));
     judge(run_seeds(seeds(4), world).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_the_marker_the_recount_finds_messages_twice() {
     let broker = Arc::new(Broker::fake().await);
-    let world = World { place: Place::Kafka(broker), fenced: true, disk: Disk::CARELESS };
+    let world = World { disk: Disk::CARELESS, ..World::of(Place::Kafka(broker)) };
     convict(world, "twice").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_sink_has_each_row_once_with_state_in_a_bucket() {
+    let database = Server::start().await;
+    let places = [Place::Files, Place::Register, Place::Kafka(Arc::new(Broker::fake().await))];
+    for place in places.into_iter().chain(database.as_ref().map(|server| Place::Postgres(server.url()))) {
+        let Some(server) = Minio::start(false) else { return };
+        judge(run_seeds(seeds(6), World { bucket: Some(Arc::new(server)), ..World::of(place) }).await);
+    }
 }

@@ -16,7 +16,7 @@ use crate::job::{Job, edit};
 use crate::register::{Register, RegisterStore, StoreError};
 use crate::savepoint::{Savepoint, SavepointError, take};
 use crate::submit::{begin_from, driver_spec};
-use crate::testing::Postgres as Server;
+use crate::testing::{Minio, Postgres as Server};
 use crate::time::format_rfc3339_ms;
 
 /// Three milliseconds apart, so ten batches see three windows end.
@@ -303,4 +303,35 @@ async fn what_is_damaged_or_no_savepoint_is_refused() {
     }
     fs::remove_file(&file).unwrap();
     assert!(refused().contains("savepoint.json: No such file"), "{}", refused());
+}
+
+#[tokio::test]
+async fn state_moves_from_a_bucket_to_a_bucket_which_keeps_dead_letters_and_is_swept() {
+    let Some(server) = Minio::start(false) else { return };
+    let (world, register) = (World::new(), MemoryRegister::default());
+    fs::write(world.folder.path().join("in/0.csv"), "n,k,t\nnone,k,0\n").unwrap();
+    let first = server.keep(&world.job(&[("source.on_bad_record", text("dead_letter"))]));
+    for stop in [StopAt(Point::BeforeCommit, 1), StopAt(Point::Published, 50)] {
+        assert!(matches!(
+            run(&first, &register, Orders::default(), stop).await,
+            Err(EngineError::Stopped(_))
+        ));
+    }
+    let letters = first.checkpoint.dead_letter_folder();
+    let [name] = &letters.names().unwrap()[..] else { panic!("one file, however often its slot has run") };
+    assert!(std::io::read_to_string(letters.open(name).unwrap()).unwrap().contains("none,k,0"));
+    run(&first, &register, rests(), NEVER).await.unwrap();
+    let taken = world.take(&first, &register, Duration::ZERO).await.unwrap();
+    assert_ne!(taken.committed.state.files().count(), 0);
+    let used = Savepoint::open(&world.savepoint()).unwrap().check(&first).unwrap_err();
+    assert!(used.to_string().starts_with("s3://streams/jobs/t/state has files"), "{used}");
+
+    let second = server.keep(&world.second());
+    run(&second, &MemoryRegister::default(), from(world.savepoint()), NEVER).await.unwrap();
+    let mut rows = Rows::new();
+    add_rows(&mut rows, &first, u64::MAX);
+    add_rows(&mut rows, &second, u64::MAX);
+    assert_eq!(rows, expected());
+    assert_eq!(second.checkpoint.state_folder().names().unwrap(), [""; 0]);
+    assert!(!second.checkpoint.path.exists(), "a bucket was taken for a folder");
 }

@@ -11,6 +11,7 @@ use super::{MemoryRegister, run_generation};
 use crate::driver::{EngineError, Point, Probe, Stopped};
 use crate::files::Disk;
 use crate::job::Job;
+use crate::testing::Minio;
 
 const JOB: &str = "name = 'hook'\nslots = 2\n[source]\nkind = 'files'\npath = '{root}/in'\nfinite = true\n\
     columns = [{ name = 'n', type = 'int' }]\n\
@@ -68,6 +69,7 @@ async fn request(stream: &mut BufReader<TcpStream>) -> Option<(String, String)> 
 
 /// Runs a job over 40 records; `answer` gives the status for the n-th request, or none. Returns what came, by key.
 async fn serve(
+    bucket: Option<&Minio>,
     answer: impl Fn(usize) -> Option<&'static str>,
 ) -> (Result<(), EngineError>, BTreeMap<String, Vec<String>>) {
     let folder = tempfile::tempdir().unwrap();
@@ -78,6 +80,7 @@ async fn serve(
     let url = format!("http://{}/in", listener.local_addr().unwrap());
     let text = JOB.replace("{root}", &folder.path().display().to_string()).replace("{url}", &url);
     let job = Job::from_toml_str(&text).unwrap();
+    let job = bucket.map(|server| server.keep(&job)).unwrap_or(job);
     let (mut came, mut count) = (BTreeMap::<String, Vec<String>>::new(), 0);
     let hook = async {
         loop {
@@ -100,7 +103,7 @@ async fn serve(
 
 #[tokio::test]
 async fn each_part_comes_under_its_key_until_it_is_taken() {
-    let (end, came) = serve(|count| match count {
+    let (end, came) = serve(None, |count| match count {
         2 => Some("503 Service Unavailable"),
         4 => Some("429 Too Many Requests"),
         // Taken, but nobody hears of it.
@@ -128,9 +131,17 @@ async fn each_part_comes_under_its_key_until_it_is_taken() {
 }
 
 #[tokio::test]
+async fn a_bucket_remembers_as_well_what_was_taken() {
+    let Some(server) = Minio::start(false) else { return };
+    let (end, came) = serve(Some(&server), |_| Some("204 No Content")).await;
+    end.unwrap();
+    assert_eq!(came.values().map(Vec::len).collect::<Vec<_>>(), [1; 8]);
+}
+
+#[tokio::test]
 async fn an_address_that_refuses_stops_the_job() {
     for status in ["400 Bad Request", "301 Moved Permanently"] {
-        let (end, _) = serve(|_| Some(status)).await;
+        let (end, _) = serve(None, |_| Some(status)).await;
         let error = end.unwrap_err();
         let expected = format!("/1/0 is answered with {status}");
         assert!(matches!(error, EngineError::Sink(_)) && error.to_string().ends_with(&expected), "{error}");

@@ -11,6 +11,7 @@ use tepui_sdk::transport::install_crypto;
 
 use crate::files::{FileFault, hex_sha256, remove_if_present};
 use crate::job::Job;
+use crate::place::Place;
 use crate::wire::auth::JobKey;
 
 /// The folder of the cards, below that of the checkpoint.
@@ -83,7 +84,7 @@ impl Depots {
     /// # Errors
     /// If the job's key cannot be read.
     pub(super) fn token(&self, id: &str, address: &str) -> Result<String, FileFault> {
-        Ok(JobKey::load(&self.checkpoint)?.mac(&["depot", &self.job, id, address]))
+        Ok(JobKey::load(&Place::local(&self.checkpoint))?.mac(&["depot", &self.job, id, address]))
     }
 
     /// Leaves a card, in the place of an older one of the same agent: it has another disk now, or another process serves it.

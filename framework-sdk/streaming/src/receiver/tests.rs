@@ -47,7 +47,7 @@ impl World {
              [batch]\ninterval_ms = 20\nmax_records = 50\n[backpressure]\nenabled = false\n"
         );
         let job = Job::from_toml_str(&text).unwrap();
-        JobKey::load_or_create(&job.checkpoint.path).unwrap();
+        JobKey::load_or_create(&job.checkpoint.place()).unwrap();
         tepui_sdk::transport::install_crypto();
         let http = reqwest::Client::builder()
             .tls_certs_only([])

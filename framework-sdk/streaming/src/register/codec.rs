@@ -1,12 +1,11 @@
 //! The register as JSON of at most 64 KiB. What grows with the number of files goes to a file of its own if it has to, and
 //! the register then holds its name, length and SHA-256.
 
-use std::path::Path;
-
 use serde_json::Value;
 
 use super::document::Register;
 use crate::files::{Disk, FileFault, FileRef, read_verified};
+use crate::place::Place;
 
 /// Version of the document; older ones are read as well. 2 has state in shards.
 pub const FORMAT: u32 = 2;
@@ -36,7 +35,7 @@ pub enum CodecError {
 pub(crate) fn encode(
     register: &Register,
     disk: Disk,
-    folder: &Path,
+    folder: &Place,
     mut spill_name: impl FnMut() -> String,
 ) -> Result<Vec<u8>, CodecError> {
     let mut bytes = serde_json::to_vec(register)?;
@@ -59,7 +58,7 @@ pub(crate) fn encode(
 }
 
 /// Decodes, and reads parts that went to files.
-pub(crate) fn decode(bytes: &[u8], folder: &Path) -> Result<Register, CodecError> {
+pub(crate) fn decode(bytes: &[u8], folder: &Place) -> Result<Register, CodecError> {
     let mut value: Value = serde_json::from_slice(bytes)?;
     let found = value.get("format").and_then(Value::as_u64).unwrap_or(0);
     if !(1..=u64::from(FORMAT)).contains(&found) {
@@ -109,17 +108,19 @@ mod tests {
         for (files, spilled) in [(3, 0), (5000, 1)] {
             let register = register(files);
             let mut count = 0;
-            let bytes = encode(&register, Disk::VOLATILE, folder.path(), || {
+            let bytes = encode(&register, Disk::VOLATILE, &Place::local(folder.path()), || {
                 count += 1;
                 format!("part-{files}-{count}")
             })
             .unwrap();
             assert!(bytes.len() <= SPILL_ABOVE_BYTES);
-            assert_eq!((decode(&bytes, folder.path()).unwrap(), count), (register, spilled));
+            assert_eq!((decode(&bytes, &Place::local(folder.path())).unwrap(), count), (register, spilled));
         }
-        let bytes = encode(&register(5000), Disk::VOLATILE, folder.path(), || "changed".into()).unwrap();
+        let bytes =
+            encode(&register(5000), Disk::VOLATILE, &Place::local(folder.path()), || "changed".into())
+                .unwrap();
         std::fs::write(folder.path().join("changed"), "{}").unwrap();
-        assert!(decode(&bytes, folder.path()).unwrap_err().to_string().contains("changed"));
+        assert!(decode(&bytes, &Place::local(folder.path())).unwrap_err().to_string().contains("changed"));
     }
 
     #[test]
@@ -137,8 +138,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let mut value = serde_json::to_value(register(1)).unwrap();
         value["format"] = 7.into();
-        let error = decode(&serde_json::to_vec(&value).unwrap(), folder.path()).unwrap_err();
+        let error = decode(&serde_json::to_vec(&value).unwrap(), &Place::local(folder.path())).unwrap_err();
         assert!(error.to_string().contains("format 7"), "{error}");
-        assert!(decode(b"nonsense", folder.path()).is_err());
+        assert!(decode(b"nonsense", &Place::local(folder.path())).is_err());
     }
 }

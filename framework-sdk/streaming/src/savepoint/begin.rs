@@ -1,14 +1,13 @@
 //! A savepoint as a job begins from it.
 
-use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use super::document::Document;
 use super::{STATE, SavepointError};
-use crate::files::{Disk, FileFault, FileRef, read_verified};
+use crate::files::{Disk, FileRef, read_verified};
 use crate::job::{Input, Job};
 use crate::names;
+use crate::place::Place;
 use crate::register::{Committed, Register};
 use crate::sink::files::FileSink;
 
@@ -27,7 +26,7 @@ impl Savepoint {
     pub fn open(folder: &Path) -> Result<Self, SavepointError> {
         let document = Document::read(folder)?;
         for reference in document.register.committed.state.files() {
-            read_verified(&folder.join(STATE), reference)?;
+            read_verified(&Place::local(folder).below(STATE), reference)?;
         }
         Ok(Self { folder: folder.to_owned(), document })
     }
@@ -61,7 +60,7 @@ impl Savepoint {
     /// register is written, the copies are orphans.
     pub(crate) fn begin(&self, job: &Job, generation: u64, disk: Disk) -> Result<Register, SavepointError> {
         self.check(job)?;
-        let (from, to) = (self.folder.join(STATE), job.checkpoint.state_folder());
+        let (from, to) = (Place::local(&self.folder).below(STATE), job.checkpoint.state_folder());
         let copy = |reference: &FileRef| {
             let content = read_verified(&from, reference)?;
             disk.write_new(&to, &names::unique(0, generation, "savepoint"), &content)
@@ -90,23 +89,20 @@ type IsUsed = fn(&str) -> bool;
 fn are_unused(job: &Job) -> Result<(), SavepointError> {
     // What an earlier attempt to begin has left belongs to batch 0.
     let of_a_batch: IsUsed = |name| names::batch_of(name).is_some_and(|batch| batch > 0);
-    let staging = FileSink::new(job, Disk::DURABLE).staging().to_owned();
-    let folders: [(PathBuf, IsUsed); 4] = [
+    let sink = FileSink::new(job, Disk::DURABLE);
+    let folders: [(Place, IsUsed); 4] = [
         (job.checkpoint.state_folder(), of_a_batch),
         (job.checkpoint.dead_letter_folder(), |_| true),
-        (staging, of_a_batch),
-        (job.sink.path.clone(), |name| name.starts_with("batch=")),
+        (sink.staging().clone(), of_a_batch),
+        (sink.root().clone(), |name| name.starts_with("batch=")),
     ];
     for (folder, is_used) in folders {
-        let entries = match fs::read_dir(&folder) {
-            Err(error) if error.kind() == ErrorKind::NotFound => continue,
-            entries => entries.map_err(FileFault::io("read folder", &folder))?,
+        let names = match folder.names() {
+            Err(fault) if fault.is_absent() => continue,
+            names => names?,
         };
-        for entry in entries {
-            let name = entry.map_err(FileFault::io("read folder", &folder))?.file_name();
-            if name.to_str().is_some_and(is_used) {
-                return Err(SavepointError::Used(folder));
-            }
+        if names.iter().any(|name| is_used(name)) {
+            return Err(SavepointError::Used(folder.path));
         }
     }
     Ok(())

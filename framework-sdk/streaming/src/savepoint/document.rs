@@ -8,6 +8,7 @@ use serde_json::value::{RawValue, to_raw_value};
 
 use super::SavepointError;
 use crate::files::{Disk, FileFault, hex_sha256};
+use crate::place::Place;
 use crate::register::Register;
 
 /// Version of the file. Raised with that of the register, which is a part of it.
@@ -39,7 +40,7 @@ impl Document {
         let sha256 = hex_sha256(savepoint.get().as_bytes());
         let text = serde_json::to_vec(&Sealed { format: FORMAT, sha256, savepoint })
             .expect("plain data with text keys always has a JSON form");
-        disk.write_new(folder, FILE, &text).map(drop)
+        disk.write_new(&Place::local(folder), FILE, &text).map(drop)
     }
 
     pub(super) fn read(folder: &Path) -> Result<Self, SavepointError> {

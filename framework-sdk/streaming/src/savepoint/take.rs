@@ -14,11 +14,14 @@ use super::document::Document;
 use super::{STATE, SavepointError};
 use crate::files::{self, Disk, FileFault};
 use crate::job::Job;
+use crate::place::Place;
 use crate::register::{self, Committed, Register, StoreError};
 
 const DISK: Disk = Disk::DURABLE;
 /// Registers that are read before it is given up to be faster than the job.
 const MAX_ATTEMPTS: u32 = 20;
+/// No attempt begins later: with a bucket that is away each is a long one.
+const MAX_TIME: Duration = Duration::from_secs(60);
 /// Between two looks at whether the output has arrived.
 const LOOK: Duration = Duration::from_millis(100);
 
@@ -35,13 +38,15 @@ pub async fn take(
     patience: Duration,
     read: impl AsyncFn() -> Result<Vec<u8>, StoreError>,
 ) -> Result<Register, SavepointError> {
-    let mut attempt = 1;
+    let (mut attempt, began) = (1, Instant::now());
     let (draft, document) = loop {
         let draft = Draft::begin(folder)?;
         let register = read().await?;
         match copy(job, &register, &draft.path) {
             Ok(document) => break (draft, document),
-            Err(error) if error.may_pass() && attempt < MAX_ATTEMPTS => attempt += 1,
+            Err(error) if error.may_pass() && attempt < MAX_ATTEMPTS && began.elapsed() < MAX_TIME => {
+                attempt += 1
+            }
             Err(error) => return Err(error),
         }
     };
@@ -53,7 +58,7 @@ pub async fn take(
         }
         sleep(LOOK).await;
     }
-    DISK.write_new(&draft.path, "job.toml", document.description.as_bytes())?;
+    DISK.write_new(&Place::local(&draft.path), "job.toml", document.description.as_bytes())?;
     document.write(DISK, &draft.path)?;
     draft.finish(folder)?;
     Ok(document.register)
@@ -74,12 +79,15 @@ fn copy(job: &Job, register: &[u8], draft: &Path) -> Result<Document, SavepointE
     if register.committed.batch == 0 {
         return Err(SavepointError::Nothing);
     }
-    let files = register.committed.state.files();
+    // The oldest go first, and in a bucket each takes its time.
+    let mut files: Vec<_> = register.committed.state.files().collect();
+    files.sort_by_key(|file| &file.name);
     let opened: Vec<_> = files
-        .map(|file| Ok::<_, FileFault>((file, files::open(&folder, file)?)))
+        .into_iter()
+        .map(|file| Ok::<_, FileFault>((file, folder.open(&file.name)?)))
         .collect::<Result<_, _>>()?;
-    let state = draft.join(STATE);
-    DISK.make_folder(&state)?;
+    let state = Place::local(draft).below(STATE);
+    DISK.prepare(&state)?;
     for (reference, file) in opened {
         DISK.write_new(&state, &reference.name, &files::verified(file, &folder, reference)?)?;
     }

@@ -12,12 +12,12 @@
 
 use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use crate::files::{Disk, FileFault, FileRef, is_plain_name, read_verified};
-use crate::job::Job;
+use crate::job::{Job, SinkTarget};
 use crate::names;
+use crate::place::Place;
 use crate::register::OutputFile;
 use crate::sink::Encoded;
 use crate::sink::format::Encoder;
@@ -31,24 +31,26 @@ static READING: Mutex<()> = Mutex::new(());
 /// Writes and publishes the output files of one job.
 #[derive(Clone, Debug)]
 pub struct FileSink {
-    root: PathBuf,
-    staging: PathBuf,
+    /// In a bucket only if output is staged for another sink: files are published in folders.
+    root: Place,
+    staging: Place,
     encoder: Encoder,
     disk: Disk,
 }
 
 impl FileSink {
     pub fn new(job: &Job, disk: Disk) -> Self {
-        let root = job.sink.path.clone();
-        let staging = root.join(STAGING);
+        let bucket = job.checkpoint.bucket.clone().filter(|_| !matches!(job.sink.target, SinkTarget::Files));
+        let root = Place { path: job.sink.path.clone(), bucket };
+        let staging = root.below(STAGING);
         let encoder = Encoder::new(job.sink.format, &job.output_columns());
         Self { root, staging, encoder, disk }
     }
 
     /// Makes the folders.
     pub fn prepare(&self) -> Result<(), FileFault> {
-        self.disk.make_folder(&self.root)?;
-        self.disk.make_folder(&self.staging)
+        self.disk.prepare(&self.root)?;
+        self.disk.prepare(&self.staging)
     }
 
     /// Adds a row to what [`FileSink::stage_encoded`] will write.
@@ -94,10 +96,10 @@ impl FileSink {
     pub(crate) fn try_out(&self, generation: u64) -> Result<(), FileFault> {
         let [staged, published] = ["staged", "published"].map(|what| names::unique(0, generation, what));
         self.disk.write_new(&self.staging, &staged, b"")?;
-        let [staged, published] = [staged, published].map(|name| self.staging.join(name));
+        let [staged, published] = [staged, published].map(|name| self.staging.path.join(name));
         let named = self.disk.name_new(&staged, &published);
         crate::files::remove_if_present(&staged)?;
-        named.map_err(FileFault::io("publish files in", &self.root))?;
+        named.map_err(FileFault::io("publish files in", &self.root.path))?;
         crate::files::remove_if_present(&published)
     }
 
@@ -106,8 +108,8 @@ impl FileSink {
     /// # Errors
     /// If the file is neither staged nor published, or something else stands under its name.
     pub(crate) fn publish(&self, file: &OutputFile) -> Result<(), FileFault> {
-        let staged = self.staging.join(&file.staged);
-        let target = self.root.join(&file.published);
+        let staged = self.staging.path.join(&file.staged);
+        let target = self.root.path.join(&file.published);
         let plain = file.published.split('/').all(is_plain_name) && is_plain_name(&file.staged);
         let Some(folder) = target.parent().filter(|_| plain) else {
             return Err(FileFault::corrupt(&target, "the register names a file outside of the sink"));
@@ -122,8 +124,8 @@ impl FileSink {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => self.verify(file)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound && target.exists() => self.verify(file)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound && self.staging.is_dir() => {
-                return Err(FileFault::Lost { path: target, root: self.root.clone() });
+            Err(error) if error.kind() == io::ErrorKind::NotFound && self.staging.path.is_dir() => {
+                return Err(FileFault::Lost { path: target, root: self.root.path.clone() });
             }
             Err(error) => return Err(FileFault::io("publish", &target)(error)),
         }
@@ -138,13 +140,19 @@ impl FileSink {
         read_verified(&self.root, &reference).map(drop)
     }
 
-    pub(crate) fn staging(&self) -> &Path {
+    pub(crate) fn root(&self) -> &Place {
+        &self.root
+    }
+
+    pub(crate) fn staging(&self) -> &Place {
         &self.staging
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
 
     fn sink(folder: &Path) -> FileSink {
@@ -178,7 +186,7 @@ mod tests {
             for _ in 0..2 {
                 sink.publish(&file).unwrap();
                 assert_eq!(fs::read(folder.path().join(&file.published)).unwrap(), b"x\na\n");
-                assert_eq!(fs::read_dir(sink.staging()).unwrap().count(), 0);
+                assert_eq!(fs::read_dir(&sink.staging().path).unwrap().count(), 0);
             }
         }
     }
@@ -200,7 +208,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let sink = sink(folder.path());
         let mut file = sink.stage(1, 1, 0, &rows("a")).unwrap().unwrap();
-        fs::remove_file(sink.staging().join(&file.staged)).unwrap();
+        fs::remove_file(sink.staging().path.join(&file.staged)).unwrap();
         assert!(matches!(sink.publish(&file), Err(FileFault::Lost { .. })));
         // Somebody emptied the output folder, and the job is submitted again.
         fs::remove_dir_all(folder.path()).unwrap();

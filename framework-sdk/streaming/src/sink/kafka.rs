@@ -5,7 +5,6 @@
 //! open, then reads the last marker, and knows whether the newest batch has arrived. One that comes back late takes the id
 //! away from its successor for a moment, reads the same marker, and has nothing to do; the successor takes it back.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -20,9 +19,10 @@ use serde_json::{Map, Value};
 use tokio::time::timeout;
 
 use super::Trouble;
-use crate::files::read_verified;
+use crate::files::fetch_verified;
 use crate::job::{Job, KafkaTarget};
 use crate::kafka::{KafkaFault, connect, describe, offsets};
+use crate::place::Place;
 use crate::register::{OutputFile, Register};
 
 /// Begins the name of the topic with a job's markers. Jobs do not share one: the open transaction of a job would hold back the markers of
@@ -42,7 +42,7 @@ pub(crate) struct KafkaPublisher {
     job: String,
     markers: String,
     target: KafkaTarget,
-    staging: PathBuf,
+    staging: Place,
     producer: Option<TransactionalProducer>,
     /// The newest batch that has arrived, as far as this driver knows.
     arrived: u64,
@@ -57,7 +57,7 @@ struct Marker {
 }
 
 impl KafkaPublisher {
-    pub(crate) fn new(job: &Job, target: &KafkaTarget, staging: PathBuf, heeds_marker: bool) -> Self {
+    pub(crate) fn new(job: &Job, target: &KafkaTarget, staging: Place, heeds_marker: bool) -> Self {
         Self {
             job: job.name.clone(),
             markers: format!("{MARKERS}{}", job.name),
@@ -115,10 +115,7 @@ impl KafkaPublisher {
     }
 
     async fn send_part(&self, producer: &TransactionalProducer, file: &OutputFile) -> Result<(), Trouble> {
-        let reference = file.reference();
-        let folder = self.staging.clone();
-        let content = tokio::task::spawn_blocking(move || read_verified(&folder, &reference)).await;
-        let content = bytes::Bytes::from(content.map_err(|error| Trouble::Passing(error.to_string()))??);
+        let content = bytes::Bytes::from(fetch_verified(&self.staging, file.reference()).await?);
         let mut under_way = FuturesOrdered::new();
         for line in content.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
             let mut record = Record::new(&self.target.topic, content.slice_ref(line));

@@ -1,31 +1,31 @@
 //! Reads staged output in pieces, and verifies it on the way: only after the last piece is it known to be what was committed.
 
-use std::path::{Path, PathBuf};
+use std::io::Read;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use ring::digest::{Context, SHA256};
-use tokio::fs::File;
-use tokio::io::AsyncReadExt;
 
 use crate::files::{FileFault, hex};
+use crate::place::{Opened, Place};
 use crate::register::OutputFile;
 
 const PIECE_BYTES: usize = 128 * 1024;
 
 /// A staged file being read.
 pub(super) struct Staged<'a> {
-    path: PathBuf,
+    folder: &'a Place,
     expected: &'a OutputFile,
-    file: File,
+    /// Away while it is read.
+    file: Option<Opened>,
     hash: Context,
     read: u64,
 }
 
 impl<'a> Staged<'a> {
-    pub(super) async fn open(folder: &Path, expected: &'a OutputFile) -> Result<Self, FileFault> {
-        let path = folder.join(&expected.staged);
-        let file = File::open(&path).await.map_err(FileFault::io("open", &path))?;
-        Ok(Self { path, expected, file, hash: Context::new(&SHA256), read: 0 })
+    pub(super) async fn open(folder: &'a Place, expected: &'a OutputFile) -> Result<Self, FileFault> {
+        let name = expected.staged.clone();
+        let file = Some(folder.apart(move |folder| folder.open(&name)).await?);
+        Ok(Self { folder, expected, file, hash: Context::new(&SHA256), read: 0 })
     }
 
     /// Returns the next piece, or `None` after the last.
@@ -33,16 +33,27 @@ impl<'a> Staged<'a> {
     /// # Errors
     /// If the file cannot be read, or is another one than was committed: then nothing of it may count.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, FileFault> {
-        let mut piece = BytesMut::with_capacity(PIECE_BYTES);
-        let read = self.file.read_buf(&mut piece).await.map_err(FileFault::io("read", &self.path))?;
-        if read > 0 {
-            self.read += read as u64;
+        let path = self.folder.path.join(&self.expected.staged);
+        let (mut file, failed) = (self.file.take(), FileFault::io("read", &path));
+        let piece;
+        (piece, self.file) = self
+            .folder
+            .apart(move |_| {
+                let mut piece = Vec::with_capacity(PIECE_BYTES);
+                if let Some(file) = &mut file {
+                    file.take(PIECE_BYTES as u64).read_to_end(&mut piece).map_err(failed)?;
+                }
+                Ok((piece, file))
+            })
+            .await?;
+        if !piece.is_empty() {
+            self.read += piece.len() as u64;
             self.hash.update(&piece);
-            return Ok(Some(piece.freeze()));
+            return Ok(Some(piece.into()));
         }
         let hash = std::mem::replace(&mut self.hash, Context::new(&SHA256)).finish();
         if self.read != self.expected.bytes || hex(hash.as_ref()) != self.expected.sha256 {
-            return Err(FileFault::corrupt(&self.path, "its length or SHA-256 differs"));
+            return Err(FileFault::corrupt(&path, "its length or SHA-256 differs"));
         }
         Ok(None)
     }

@@ -1,34 +1,29 @@
 //! Rows as lines on the driver's standard output, for trying things out: `tepui logs NAME -f` shows them. At least once: a driver that takes over
 //! prints the last batch again.
 
-use std::io::{ErrorKind, Write};
-use std::path::PathBuf;
+use std::io::Write;
 
 use super::Trouble;
-use crate::files::{FileFault, read_verified};
+use crate::files::fetch_verified;
+use crate::place::Place;
 use crate::register::Register;
 
 /// The way to whoever reads along.
 pub(crate) struct StdoutPublisher {
-    staging: PathBuf,
+    staging: Place,
 }
 
 impl StdoutPublisher {
-    pub(crate) fn new(staging: PathBuf) -> Self {
+    pub(crate) fn new(staging: Place) -> Self {
         Self { staging }
     }
 
-    /// Prints the last committed batch. Blocking, but short.
-    pub(crate) fn print(&self, register: &Register) -> Result<(), Trouble> {
+    /// Prints the last committed batch.
+    pub(crate) async fn print(&self, register: &Register) -> Result<(), Trouble> {
         for file in &register.committed.outputs {
-            let reference = file.reference();
-            let text = match read_verified(&self.staging, &reference) {
+            let text = match fetch_verified(&self.staging, file.reference()).await {
                 // All was printed and swept.
-                Err(FileFault::Io { source, .. })
-                    if register.finished && source.kind() == ErrorKind::NotFound =>
-                {
-                    return Ok(());
-                }
+                Err(fault) if register.finished && fault.is_absent() => return Ok(()),
                 text => text?,
             };
             let mut out = std::io::stdout().lock();

@@ -2,13 +2,13 @@
 //! number of the batch that it is from, and is written with it or not at all.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::Trouble;
-use crate::files::read_verified;
+use crate::files::fetch_verified;
+use crate::place::Place;
 use crate::register::{MAX_REGISTER_BYTES, OutputFile, Register, RegisterStore, TABLE_KEY};
 
 /// What the register holds. Its names are read by others.
@@ -25,11 +25,11 @@ struct Table {
 /// The way into the masters' registers.
 pub(crate) struct TablePublisher {
     key: Vec<String>,
-    staging: PathBuf,
+    staging: Place,
 }
 
 impl TablePublisher {
-    pub(crate) fn new(key: &[String], staging: PathBuf) -> Self {
+    pub(crate) fn new(key: &[String], staging: Place) -> Self {
         Self { key: key.to_vec(), staging }
     }
 
@@ -56,8 +56,8 @@ impl TablePublisher {
         }
         let mut table = known.unwrap_or_default();
         (table.format, table.run, table.batch) = (1, register.run().to_owned(), committed.batch);
-        for row in committed.outputs.iter().map(|file| rows(&self.staging, file)) {
-            for row in row? {
+        for file in &committed.outputs {
+            for row in rows(&self.staging, file).await? {
                 table.rows.insert(self.key_of(&row), row);
             }
         }
@@ -84,9 +84,8 @@ impl TablePublisher {
 }
 
 /// Reads a staged file of JSON lines.
-fn rows(staging: &Path, file: &OutputFile) -> Result<Vec<Box<RawValue>>, Trouble> {
-    let reference = file.reference();
-    let text = read_verified(staging, &reference)?;
+async fn rows(staging: &Place, file: &OutputFile) -> Result<Vec<Box<RawValue>>, Trouble> {
+    let text = fetch_verified(staging, file.reference()).await?;
     let rows = serde_json::Deserializer::from_slice(&text).into_iter().collect::<Result<_, _>>();
     rows.map_err(|error| {
         Trouble::refused("checkpoint.path", format!("{} is no output: {error}", file.staged))

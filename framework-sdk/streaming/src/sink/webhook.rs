@@ -4,16 +4,15 @@
 //! A staged file is emptied once its part was taken, so a driver that takes over sends only what is left. One that is not
 //! there at all is lost, unless the job has finished: then all were sent and swept.
 
-use std::io::ErrorKind;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use reqwest::StatusCode;
 use tepui_sdk::transport::install_crypto;
 
 use super::Trouble;
-use crate::files::read_verified;
+use crate::files::fetch_verified;
 use crate::job::Webhook;
+use crate::place::Place;
 use crate::register::Register;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,12 +23,12 @@ const SLOWEST_BYTES_PER_SECOND: u64 = 100_000;
 /// The way to one address.
 pub(crate) struct WebhookPublisher {
     url: reqwest::Url,
-    staging: PathBuf,
+    staging: Place,
     client: Option<reqwest::Client>,
 }
 
 impl WebhookPublisher {
-    pub(crate) fn new(target: &Webhook, staging: PathBuf) -> Self {
+    pub(crate) fn new(target: &Webhook, staging: Place) -> Self {
         Self { url: target.url.clone(), staging, client: None }
     }
 
@@ -37,19 +36,14 @@ impl WebhookPublisher {
     pub(crate) async fn send(&mut self, register: &Register, part: usize) -> Result<(), Trouble> {
         let file = &register.committed.outputs[part];
         let key = format!("{}/{}/{}/{part}", register.job, register.run(), register.committed.batch);
-        let path = self.staging.join(&file.staged);
-        match tokio::fs::metadata(&path).await {
-            Ok(found) if found.len() == 0 => return Ok(()),
-            Err(error) if register.finished && error.kind() == ErrorKind::NotFound => return Ok(()),
+        let name = file.staged.clone();
+        match self.staging.apart(move |staging| staging.length(&name)).await {
+            Ok(0) => return Ok(()),
+            Err(fault) if register.finished && fault.is_absent() => return Ok(()),
             // Whatever else is wrong with it is found out by reading it.
             _ => {}
         }
-        let reference = file.reference();
-        let folder = self.staging.clone();
-        let content = match tokio::task::spawn_blocking(move || read_verified(&folder, &reference)).await {
-            Ok(content) => content?,
-            Err(error) => return Err(Trouble::Passing(error.to_string())),
-        };
+        let content = fetch_verified(&self.staging, file.reference()).await?;
         let url = self.url.clone();
         let request = self
             .client()?
@@ -67,7 +61,8 @@ impl WebhookPublisher {
             _ => return Err(Trouble::refused("sink.url", format!("{key} is answered with {status}"))),
         }
         // A file that stays as it is will be sent once more by a driver that takes over, no worse.
-        drop(tokio::fs::File::create(&path).await);
+        let name = file.staged.clone();
+        drop(self.staging.apart(move |staging| staging.empty(&name)).await);
         Ok(())
     }
 

@@ -2,10 +2,9 @@
 //!
 //! File: `TPSD`, format version (u32, little endian), postcard of the groups in key order. References carry the SHA-256.
 
-use std::path::Path;
-
 use crate::files::{Disk, FileFault, FileRef, read_verified};
 use crate::ops::{Accumulator, GroupKey, Groups, Overflow};
+use crate::place::Place;
 
 const MAGIC: &[u8; 4] = b"TPSD";
 const FORMAT: u32 = 1;
@@ -24,7 +23,7 @@ pub enum StateError {
 }
 
 /// Writes `groups` as a new file.
-pub(crate) fn write(disk: Disk, folder: &Path, name: &str, groups: &Groups) -> Result<FileRef, StateError> {
+pub(crate) fn write(disk: Disk, folder: &Place, name: &str, groups: &Groups) -> Result<FileRef, StateError> {
     let mut content = Vec::from(*MAGIC);
     content.extend_from_slice(&FORMAT.to_le_bytes());
     let items: Vec<(&GroupKey, &Vec<Accumulator>)> = groups.iter().collect();
@@ -34,7 +33,7 @@ pub(crate) fn write(disk: Disk, folder: &Path, name: &str, groups: &Groups) -> R
 }
 
 /// Reads and verifies a state file.
-pub(super) fn read(folder: &Path, reference: &FileRef) -> Result<Groups, StateError> {
+pub(super) fn read(folder: &Place, reference: &FileRef) -> Result<Groups, StateError> {
     let content = read_verified(folder, reference)?;
     let unreadable =
         |detail: &str| StateError::Unreadable { name: reference.name.clone(), detail: detail.to_owned() };
@@ -70,20 +69,20 @@ mod tests {
     #[test]
     fn round_trip_and_damage() {
         let folder = tempfile::tempdir().unwrap();
-        let reference = write(Disk::VOLATILE, folder.path(), "d", &groups()).unwrap();
-        assert_eq!(read(folder.path(), &reference).unwrap(), groups());
+        let reference = write(Disk::VOLATILE, &Place::local(folder.path()), "d", &groups()).unwrap();
+        assert_eq!(read(&Place::local(folder.path()), &reference).unwrap(), groups());
         let path = folder.path().join("d");
         let mut content = std::fs::read(&path).unwrap();
         let last = content.len() - 1;
         content[last] ^= 1;
         std::fs::write(&path, &content).unwrap();
-        assert!(read(folder.path(), &reference).unwrap_err().to_string().contains("SHA-256"));
+        assert!(read(&Place::local(folder.path()), &reference).unwrap_err().to_string().contains("SHA-256"));
     }
 
     #[test]
     fn state_of_jobs_in_service_stays_readable() {
         let folder = tempfile::tempdir().unwrap();
-        let reference = write(Disk::VOLATILE, folder.path(), "d", &groups()).unwrap();
+        let reference = write(Disk::VOLATILE, &Place::local(folder.path()), "d", &groups()).unwrap();
         assert_eq!(reference.sha256, "dd638352e17883216a073950f95fc0f72d57657f2d406bc4a2c0b3b930eafb3c");
     }
 
@@ -92,12 +91,15 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let mut content = Vec::from(*MAGIC);
         content.extend_from_slice(&9u32.to_le_bytes());
-        let reference = Disk::VOLATILE.write_new(folder.path(), "d", &content).unwrap();
-        assert!(read(folder.path(), &reference).unwrap_err().to_string().contains("format 9"));
+        let reference = Disk::VOLATILE.write_new(&Place::local(folder.path()), "d", &content).unwrap();
+        assert!(read(&Place::local(folder.path()), &reference).unwrap_err().to_string().contains("format 9"));
         for (name, content) in [("e", &b"TPSD\x01"[..]), ("f", b"nope"), ("g", b"TPSD\x01\0\0\0\xff\xff\xff")]
         {
-            let reference = Disk::VOLATILE.write_new(folder.path(), name, content).unwrap();
-            assert!(matches!(read(folder.path(), &reference), Err(StateError::Unreadable { .. })));
+            let reference = Disk::VOLATILE.write_new(&Place::local(folder.path()), name, content).unwrap();
+            assert!(matches!(
+                read(&Place::local(folder.path()), &reference),
+                Err(StateError::Unreadable { .. })
+            ));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Keyed state in the shared checkpoint folder: deltas that slots write, and a base for each shard, which the driver writes.
+//! Keyed state in the checkpoint folder or bucket: deltas that slots write, and a base for each shard, which the driver writes.
 //!
 //! ```text
 //! deltas     d1 d2 d3 d4 d5 d6      each with keys of all shards; one goes when every base has it

@@ -1,20 +1,19 @@
 //! The open groups of a job, by shard, together with the files from which another driver gets the same.
 
-use std::path::{Path, PathBuf};
-
 use super::file::{self, StateError};
 use super::refs::{Shard, StateRefs};
 use crate::files::{Disk, FileRef};
 use crate::job::Checkpoint;
 use crate::names;
 use crate::ops::{Aggregator, Groups};
+use crate::place::Place;
 use crate::register::Committed;
 use crate::value::Value;
 
 /// The keyed state that a driver holds. After an error it is of no use, and has to be loaded again.
 pub(crate) struct Shards {
     aggregator: Aggregator,
-    folder: PathBuf,
+    folder: Place,
     /// As many as the job asks for. If `refs` has another number, the job has been changed and no batch committed since.
     groups: Vec<Groups>,
     refs: StateRefs,
@@ -91,7 +90,7 @@ impl Shards {
 }
 
 /// Returns the groups in each shard's base; of one shard at least.
-fn read_bases(folder: &Path, refs: &StateRefs) -> Result<Vec<Groups>, StateError> {
+fn read_bases(folder: &Place, refs: &StateRefs) -> Result<Vec<Groups>, StateError> {
     let base = |index: usize| refs.shards.get(index)?.base.as_ref();
     let read = |index| base(index).map_or(Ok(Groups::new()), |base| file::read(folder, base));
     (0..refs.shards.len().max(1)).map(read).collect()
@@ -136,7 +135,7 @@ mod tests {
                 folder.path().display(),
             )).unwrap();
             let (aggregator, files) = (Aggregator::new(&job).unwrap(), job.checkpoint.state_folder());
-            Disk::VOLATILE.make_folder(&files).unwrap();
+            Disk::VOLATILE.prepare(&files).unwrap();
             let (mut committed, mut whole) = (Committed::default(), Groups::new());
             let mut shards = Shards::load(aggregator.clone(), &job.checkpoint, &committed).unwrap();
             for (batch, (records, restart)) in (1..).zip(batches) {

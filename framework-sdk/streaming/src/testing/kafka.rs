@@ -15,6 +15,8 @@ use krafka::{Kafka, Record};
 use serde_json::Value;
 use tempfile::TempDir;
 
+use super::tied;
+
 const PATIENCE: Duration = Duration::from_secs(120);
 /// The last message of a partition, for its reader.
 const END: &str = "end";
@@ -144,9 +146,9 @@ impl Apache {
     /// Starts the process, and waits until it takes connections.
     pub fn begin(&mut self) {
         let log = File::create(self.folder.path().join("log")).unwrap();
-        let process =
-            self.java("kafka.Kafka").arg("settings").stdout(log.try_clone().unwrap()).stderr(log).spawn();
-        self.process = Some(process.unwrap());
+        let mut command = self.java("kafka.Kafka");
+        command.arg("settings").stdout(log.try_clone().unwrap()).stderr(log);
+        self.process = Some(tied::start(command));
         let began = Instant::now();
         while TcpStream::connect(("127.0.0.1", self.port)).is_err() {
             let log = std::fs::read_to_string(self.folder.path().join("log")).unwrap();
@@ -163,18 +165,10 @@ impl Apache {
         }
     }
 
-    // It must not outlive a test that is killed.
     fn java(&self, class: &str) -> Command {
-        let mut command = Command::new("setpriv");
+        let mut command = tied::command("java");
         command
-            .args([
-                "--pdeathsig=KILL",
-                "java",
-                "-Xmx400m",
-                "-XX:+UseSerialGC",
-                "-XX:TieredStopAtLevel=1",
-                "-cp",
-            ])
+            .args(["-Xmx400m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp"])
             .arg(self.libraries.join("*"))
             .arg(class)
             .current_dir(self.folder.path())

@@ -2,10 +2,13 @@
 //! `testing` for those that try it on clusters. Whatever goes wrong with them ends the test.
 
 mod kafka;
+mod minio;
 mod postgres;
 mod recount;
+mod tied;
 
 pub use kafka::{Apache, Broker};
+pub use minio::Minio;
 pub use postgres::Postgres;
 pub use recount::{EACH_ONCE, recount, recount_lines};
 

@@ -1,16 +1,16 @@
 //! How a driver and an executor of one job recognise each other: both can read the job's key on the checkpoint folder.
 //!
-//! The key is made once per job, readable by its owner alone, and never leaves the folder: it stands neither in the register
+//! The key is made once per job, readable by its owner alone (in a bucket by whoever may read that), and never leaves the folder: it stands neither in the register
 //! nor in a task's environment, which dashboards show.
 
 use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
 
 use sha2::{Digest, Sha256};
 
 use crate::files::{Disk, FileFault, hex};
+use crate::place::Place;
 
 const FILE: &str = "stream.key";
 const KEY_BYTES: usize = 32;
@@ -22,16 +22,22 @@ pub(crate) struct JobKey(Vec<u8>);
 
 impl JobKey {
     /// Reads the key, or makes it if this is the job's first driver.
-    pub(crate) fn load_or_create(checkpoint: &Path) -> Result<Self, FileFault> {
-        fs::create_dir_all(checkpoint).map_err(FileFault::io("create folder", checkpoint))?;
-        let path = checkpoint.join(FILE);
-        if !path.exists() {
-            let fresh: [u8; KEY_BYTES] = rand::random();
+    pub(crate) fn load_or_create(place: &Place) -> Result<Self, FileFault> {
+        let (checkpoint, path) = (&place.path, place.path.join(FILE));
+        let fresh = format!("1 {}\n", hex(&rand::random::<[u8; KEY_BYTES]>()));
+        match Self::load(place) {
+            Err(fault) if fault.is_absent() => {}
+            loaded => return loaded,
+        }
+        if let Some(bucket) = &place.bucket {
+            bucket.put_first(&path, fresh.as_bytes()).map_err(FileFault::io("write", &path))?;
+        } else {
+            fs::create_dir_all(checkpoint).map_err(FileFault::io("create folder", checkpoint))?;
             let draft = checkpoint.join(format!(".{FILE}-{}", uuid::Uuid::new_v4().simple()));
             let write = || -> io::Result<()> {
                 let mut file =
                     fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&draft)?;
-                file.write_all(format!("1 {}\n", hex(&fresh)).as_bytes())?;
+                file.write_all(fresh.as_bytes())?;
                 file.sync_all()?;
                 let named = Disk::DURABLE.name_new(&draft, &path);
                 match (named, fs::remove_file(&draft)) {
@@ -43,13 +49,13 @@ impl JobKey {
             };
             write().map_err(FileFault::io("write", &path))?;
         }
-        Self::load(checkpoint)
+        Self::load(place)
     }
 
     /// Reads the key.
-    pub(crate) fn load(checkpoint: &Path) -> Result<Self, FileFault> {
-        let path = checkpoint.join(FILE);
-        let text = fs::read_to_string(&path).map_err(FileFault::io("read", &path))?;
+    pub(crate) fn load(place: &Place) -> Result<Self, FileFault> {
+        let path = place.path.join(FILE);
+        let text = io::read_to_string(place.open(FILE)?).map_err(FileFault::io("read", &path))?;
         let Some((format, key)) = text.trim_end().split_once(' ') else {
             return Err(FileFault::corrupt(&path, "it is no key"));
         };
@@ -122,9 +128,9 @@ mod tests {
     #[test]
     fn one_key_per_job_and_only_for_its_owner() {
         let folder = tempfile::tempdir().unwrap();
-        assert!(JobKey::load(folder.path()).is_err());
-        let first = JobKey::load_or_create(folder.path()).unwrap();
-        let second = JobKey::load_or_create(folder.path()).unwrap();
+        assert!(JobKey::load(&Place::local(folder.path())).is_err());
+        let first = JobKey::load_or_create(&Place::local(folder.path())).unwrap();
+        let second = JobKey::load_or_create(&Place::local(folder.path())).unwrap();
         let mac = first.mac(&["a", "b"]);
         assert!(second.verify(&["a", "b"], &mac));
         for (parts, mac) in
@@ -137,7 +143,7 @@ mod tests {
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
         for content in ["", "2 abc", "1 abc"] {
             fs::write(&path, content).unwrap();
-            assert!(JobKey::load(folder.path()).is_err(), "{content:?}");
+            assert!(JobKey::load(&Place::local(folder.path())).is_err(), "{content:?}");
         }
     }
 }

@@ -1,6 +1,5 @@
 //! Publishes committed batches of one job to its table. Every step may be tried again, by this driver or another.
 
-use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -12,6 +11,7 @@ use tokio_postgres::Client;
 use super::session::Session;
 use super::sql::{self, Statements};
 use crate::job::{Job, PostgresTable};
+use crate::place::Place;
 use crate::register::{OutputFile, Register};
 use crate::sink::Trouble;
 use crate::sink::staged::Staged;
@@ -22,7 +22,7 @@ const OPENING: Duration = Duration::from_secs(60);
 /// The way to one table.
 pub(crate) struct PostgresPublisher {
     target: PostgresTable,
-    staging: PathBuf,
+    staging: Place,
     statements: Statements,
     session: Option<Session>,
     /// Off only in tests that have to fail.
@@ -39,7 +39,7 @@ pub(crate) struct Filled<'a> {
 }
 
 impl PostgresPublisher {
-    pub(crate) fn new(job: &Job, target: &PostgresTable, staging: PathBuf, heeds_marker: bool) -> Self {
+    pub(crate) fn new(job: &Job, target: &PostgresTable, staging: Place, heeds_marker: bool) -> Self {
         let statements = Statements::new(target, &job.output_columns(), heeds_marker);
         Self { target: target.clone(), staging, statements, session: None, heeds_marker }
     }
@@ -116,7 +116,7 @@ async fn is_published(client: &Client, register: &Register) -> Result<bool, Trou
 async fn copy(
     client: &Client,
     statement: &str,
-    staging: &std::path::Path,
+    staging: &Place,
     files: &[OutputFile],
 ) -> Result<(), Trouble> {
     client.batch_execute(sql::EMPTY).await?;

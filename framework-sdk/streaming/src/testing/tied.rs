@@ -1,0 +1,51 @@
+//! Processes that do not outlive a test that is killed.
+
+use std::ffi::OsStr;
+use std::process::{Child, Command};
+use std::sync::mpsc;
+use std::thread;
+
+/// Returns a command that the kernel kills when the *thread* ends that has started it.
+pub(super) fn command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new("setpriv");
+    command.arg("--pdeathsig=KILL").arg(program);
+    command
+}
+
+/// Starts it from a thread that stays: those of a pool end when they are idle.
+pub(super) fn start(mut command: Command) -> Child {
+    let (started, child) = mpsc::channel();
+    thread::spawn(move || {
+        drop((started.send(command.spawn()), command));
+        loop {
+            thread::park();
+        }
+    });
+    child.recv().unwrap().unwrap()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::process::Stdio;
+
+    use super::*;
+
+    #[test]
+    fn a_server_outlives_the_thread_that_asked_for_it() {
+        let asking = thread::spawn(|| {
+            let mut cat = command("cat");
+            cat.stdin(Stdio::piped()).stdout(Stdio::piped());
+            let mut cat = start(cat);
+            // Once it answers, it is tied.
+            cat.stdin.as_mut().unwrap().write_all(b"x").unwrap();
+            cat.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+            (cat, std::fs::canonicalize("/proc/thread-self").unwrap())
+        });
+        let (mut cat, asked) = asking.join().unwrap();
+        while asked.exists() {
+            thread::yield_now();
+        }
+        assert!(cat.wait().unwrap().success());
+    }
+}
