@@ -499,7 +499,7 @@ function renderStream(card, register) {
     ["Began late", last ? span(finite(last.delay_ms) ?? 0) : "–"],
     ["Committed", finite(register.written_ms) ? `${span(live.now() - register.written_ms)} ago` : "–"],
     ["Position", position(committed.position, value)],
-    ["Not read yet", ahead(value, committed.position)],
+    ["Unread at the last commit", ahead(value, committed.position)],
     ["Watermark", watermark(committed.watermark_ms)],
     ["State", committed.state ? `${number(stateBytes(committed.state) / 1024)} KiB` : "–"],
     ["Launched again after", causes(driver.restarts_by_cause)],

@@ -117,6 +117,7 @@ async fn clicks_are_counted_once_whatever_of_their_pipeline_dies() -> anyhow::Re
     pipeline.goes_on().await?;
     database.stop();
     pipeline.waits_for(Some("its sink: error connecting")).await?;
+    assert!(pipeline.status(&[]).await?.contains(" or more"), "nobody counts what comes meanwhile");
     database.begin().await;
     pipeline.waits_for(None).await?;
     pipeline.goes_on().await?;

@@ -24,6 +24,8 @@ use crate::waits::{Awaited, Waits};
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(120);
 /// Whoever is no driver gives up after this: a slot may have better luck on another agent, and a person wants to know.
 const PATIENCE: Duration = Duration::from_secs(15);
+/// A write has [`PATIENCE`], and time for its bytes at this speed.
+const SLOWEST_BYTES_PER_SECOND: u64 = 100_000;
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(3);
 
@@ -68,17 +70,17 @@ impl Bucket {
     /// Writes an object, in the place of one of that name.
     pub(crate) fn put(&self, path: &Path, content: &[u8]) -> io::Result<()> {
         let content = Bytes::copy_from_slice(content);
-        self.ask(path, async move |client, key| client.put(&key, content.into()).await.map(drop))
+        self.ask(path, async move |client, key| write(&client, &key, content, PutMode::Overwrite).await)
     }
 
     /// Writes an object, unless there is one of that name.
     pub(crate) fn put_first(&self, path: &Path, content: &[u8]) -> io::Result<()> {
         let content = Bytes::copy_from_slice(content);
         self.ask(path, async move |client, key| {
-            match client.put_opts(&key, content.into(), PutMode::Create.into()).await {
+            match write(&client, &key, content, PutMode::Create).await {
                 // That is also the answer while another write is under way, which may yet fail.
                 Err(Error::AlreadyExists { .. }) => client.head(&key).await.map(drop),
-                written => written.map(drop),
+                written => written,
             }
         })
     }
@@ -93,7 +95,8 @@ impl Bucket {
 
     /// Returns the bytes of an object; `NotFound` if there is none.
     pub(crate) fn length(&self, path: &Path) -> io::Result<u64> {
-        self.ask(path, async |client, key| if_present(client.head(&key).await.map(|object| object.size)))?
+        // The answer to HEAD does not say what it is that is missing.
+        self.ask(path, async |client, key| if_present(client.get(&key).await.map(|object| object.meta.size)))?
     }
 
     /// Returns the names of the objects right below `folder`.
@@ -204,10 +207,19 @@ fn key(path: &Path) -> io::Result<Key> {
     Key::parse(rest.to_string_lossy()).map_err(io::Error::other)
 }
 
-/// That an object is not there is an answer, and no reason to ask again.
+/// Gives up sooner than other requests: only when a slot's write has failed does its driver hear why it waits.
+async fn write(client: &AmazonS3, key: &Key, content: Bytes, mode: PutMode) -> Result<(), Error> {
+    let longest = PATIENCE + Duration::from_secs(content.len() as u64 / SLOWEST_BYTES_PER_SECOND);
+    let written = tokio::time::timeout(longest, client.put_opts(key, content.into(), mode.into())).await;
+    written.map_err(|_| Error::Generic { store: "S3", source: "no answer in time".into() })?.map(drop)
+}
+
+/// That an object is not there is an answer, and no reason to ask again. Any other 404 is trouble: no bucket, or a proxy without its server.
 fn if_present<T>(answer: Result<T, Error>) -> Result<io::Result<T>, Error> {
     match answer {
-        Err(Error::NotFound { .. }) => Ok(Err(io::Error::new(ErrorKind::NotFound, "no such object"))),
+        Err(error) if cause(&error).starts_with("NoSuchKey") => {
+            Ok(Err(io::Error::new(ErrorKind::NotFound, "no such object")))
+        }
         answer => answer.map(Ok),
     }
 }
@@ -219,8 +231,8 @@ fn cause(error: &dyn std::error::Error) -> String {
     }
     let text = error.to_string();
     let element = |name: &str| Some(text.split_once(name)?.1.split_once("</")?.0);
-    let said = element("<Code>").zip(element("<Message>"));
-    said.map_or_else(|| text.clone(), |(code, message)| format!("{code}: {message}"))
+    let said = element("<Code>").map(|code| format!("{code}: {}", element("<Message>").unwrap_or_default()));
+    said.unwrap_or(text)
 }
 
 /// Runs a request on a thread of its own, so that any thread may wait for it.
@@ -238,6 +250,30 @@ fn finish<T: Send + 'static>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_word_that_a_key_is_missing_means_that() {
+        let said =
+            |text: &str| if_present::<()>(Err(Error::NotFound { path: String::new(), source: text.into() }));
+        assert!(said("404: <Error><Code>NoSuchKey</Code></Error>").is_ok_and(|object| object.is_err()));
+        assert!(said("404: <Error><Code>NoSuchBucket</Code></Error>").is_err());
+        assert!(said("404: <html>").is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_write_that_hangs_is_given_up_soon() {
+        install_crypto();
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let options = ClientOptions::new().with_connect_timeout_disabled().with_no_system_certificates(true);
+        let client = AmazonS3Builder::new()
+            .with_client_options(options.with_allow_http(true))
+            .with_endpoint(format!("http://{}", silent.local_addr().unwrap()))
+            .with_bucket_name("b")
+            .with_skip_signature(true);
+        let began = tokio::time::Instant::now();
+        write(&client.build().unwrap(), &"k".into(), Bytes::new(), PutMode::Create).await.unwrap_err();
+        assert_eq!(began.elapsed().as_secs(), PATIENCE.as_secs());
+    }
 
     #[test]
     fn credentials_are_those_of_the_default_profile() {

@@ -4,6 +4,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
@@ -100,6 +101,31 @@ impl Disk {
             self.sync_folder(&folder.path)?;
         }
         Ok(FileRef { name: name.to_owned(), bytes: content.len() as u64, sha256: hex_sha256(content) })
+    }
+
+    /// Writes a file for its owner's eyes alone, whole or not at all, unless somebody has been faster.
+    pub(crate) fn write_first(self, folder: &Place, name: &str, content: &[u8]) -> Result<(), FileFault> {
+        match folder.length(name) {
+            Err(fault) if fault.is_absent() => self.prepare(folder)?,
+            found => return found.map(drop),
+        }
+        let path = folder.path.join(name);
+        if let Some(bucket) = &folder.bucket {
+            return bucket.put_first(&path, content).map_err(FileFault::io("write", &path));
+        }
+        let draft = folder.path.join(format!(".{name}-{}", uuid::Uuid::new_v4().simple()));
+        let write = || {
+            let mut file = File::options().write(true).create_new(true).mode(0o600).open(&draft)?;
+            file.write_all(content)?;
+            self.sync_file(&file)?;
+            self.name_new(&draft, &path)
+        };
+        match (write(), remove_if_present(&draft)) {
+            (Err(error), _) if error.kind() != io::ErrorKind::AlreadyExists => {
+                Err(FileFault::io("write", &path)(error))
+            }
+            (_, removed) => removed,
+        }
     }
 
     /// Gives the file `from` the name `to`, unless that is taken. `from` may still be there afterwards.

@@ -1,4 +1,4 @@
-//! Whether executors see the same folders as their driver.
+//! Whether executors see the same folders as their driver, and no other job uses them.
 //!
 //! A driver leaves a file, its *mark*, in each folder in which executors write what it reads, and the job's register names it. An executor that does
 //! not find it has another folder under the same path, or none: what it wrote would be lost, and a driver there could not go on with the job.
@@ -68,6 +68,15 @@ pub(crate) fn leave_mark(job: &Job, disk: Disk, batch: u64, generation: u64) -> 
         disk.write_new(&folder.place(job), &name, b"")?;
     }
     Ok(name)
+}
+
+/// Returns the name of the job that the checkpoint folder belongs to: the first one that has asked.
+pub(crate) fn owner(job: &Job) -> Result<String, FileFault> {
+    const FILE: &str = "owner";
+    let place = job.checkpoint.place();
+    Disk::DURABLE.write_first(&place, FILE, format!("{}\n", job.name).as_bytes())?;
+    let name = std::io::read_to_string(place.open(FILE)?);
+    Ok(name.map_err(FileFault::io("read", &place.path.join(FILE)))?.trim().to_owned())
 }
 
 /// Returns the first folder that lacks this mark. Without one nothing is known, and a folder that cannot be looked into may only be away.

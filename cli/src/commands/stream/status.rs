@@ -157,7 +157,11 @@ fn overview(streams: &[Stream]) -> String {
             time(summary.processing_ms),
             time(summary.commit_ms),
             summary.idle_ms.map(|ms| format!("{} ago", milliseconds(ms))).unwrap_or_default(),
-            ahead(summary.ahead, summary.ahead_bytes),
+            match ahead(summary.ahead, summary.ahead_bytes) {
+                // It was counted at the last commit.
+                known if !known.is_empty() && stream.waits_for.is_some() => format!("{known} or more"),
+                known => known,
+            },
             behind(summary.watermark_lag_ms),
             summary.late.to_string(),
             summary.bad.to_string(),

@@ -199,8 +199,9 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
     /// Whatever makes it impossible, or wrong, to go on. If somebody has to mend it, the register says what.
     pub(crate) async fn run(&mut self) -> Result<(), EngineError> {
         let end = if self.setup.orders.rests { self.rest().await } else { self.go_on().await };
+        // State that cannot be read here may be readable on another agent, but people should know.
         if let Err(error) = &end
-            && error.is_final()
+            && (error.is_final() || matches!(error, EngineError::State(_)))
         {
             let trouble = Some(error.to_string().chars().take(MAX_TROUBLE).collect());
             let register = Register { trouble, ..self.register.clone() };
@@ -216,6 +217,11 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
     async fn go_on(&mut self) -> Result<(), EngineError> {
         self.setup.probe.reach(Point::Claimed, self.register.committed.batch).await?;
         self.waits.begin(Awaited::Checkpoint);
+        let job = self.setup.job.clone();
+        let owner = blocking(move || shared::owner(&job)).await??;
+        if owner != self.setup.job.name {
+            return Err(EngineError::OtherOwner(owner));
+        }
         self.load_state().await?;
         self.waits.set(Awaited::Checkpoint, None);
         self.publish().await?;

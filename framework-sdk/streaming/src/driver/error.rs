@@ -24,6 +24,10 @@ pub enum EngineError {
     OtherTopology { found: String, mine: String },
     #[error("the register belongs to job `{0}`")]
     OtherJob(String),
+    #[error(
+        "checkpoint.path: it belongs to job `{0}`; choose another one, or empty it if that job is gone for good"
+    )]
+    OtherOwner(String),
     #[error(transparent)]
     Source(#[from] SourceError),
     #[error("slot: {0}")]
@@ -54,7 +58,11 @@ impl EngineError {
     /// Whether the data, the job description or a target is at fault: another driver would find the same.
     pub(crate) fn is_final(&self) -> bool {
         match self {
-            Self::OtherTopology { .. } | Self::OtherJob(_) | Self::Having(_) | Self::Sink(_) => true,
+            Self::OtherTopology { .. }
+            | Self::OtherJob(_)
+            | Self::OtherOwner(_)
+            | Self::Having(_)
+            | Self::Sink(_) => true,
             Self::File(fault)
             | Self::State(StateError::File(fault))
             | Self::Codec(CodecError::Part(fault)) => fault.is_final(),

@@ -335,3 +335,22 @@ async fn state_moves_from_a_bucket_to_a_bucket_which_keeps_dead_letters_and_is_s
     assert_eq!(second.checkpoint.state_folder().names().unwrap(), [""; 0]);
     assert!(!second.checkpoint.path.exists(), "a bucket was taken for a folder");
 }
+
+#[tokio::test]
+async fn a_job_says_that_its_folder_is_another_ones_or_lacks_its_state() {
+    let world = World::new();
+    let (register, other) = (world.rested().await, MemoryRegister::default());
+    let copied = world.job(&[("name", text("copied")), ("sink.path", text("out-copied"))]);
+    let mistyped = world.job(&[("checkpoint.path", text("stat"))]);
+    for (job, register, words) in
+        [(copied, &other, "belongs to job `t`"), (mistyped, &register, "/stat/state/b")]
+    {
+        run(&job, register, Orders::default(), NEVER).await.unwrap_err();
+        let said: serde_json::Value = serde_json::from_slice(&read(register).await.unwrap()).unwrap();
+        assert!(said["trouble"].as_str().is_some_and(|trouble| trouble.contains(words)), "{said}");
+    }
+    run(&world.job(&[]), &register, Orders::default(), NEVER).await.unwrap();
+    let mut rows = Rows::new();
+    add_rows(&mut rows, &world.job(&[]), u64::MAX);
+    assert_eq!(rows, expected());
+}

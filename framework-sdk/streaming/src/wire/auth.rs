@@ -3,9 +3,7 @@
 //! The key is made once per job, readable by its owner alone (in a bucket by whoever may read that), and never leaves the folder: it stands neither in the register
 //! nor in a task's environment, which dashboards show.
 
-use std::fs;
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io;
 
 use sha2::{Digest, Sha256};
 
@@ -23,32 +21,8 @@ pub(crate) struct JobKey(Vec<u8>);
 impl JobKey {
     /// Reads the key, or makes it if this is the job's first driver.
     pub(crate) fn load_or_create(place: &Place) -> Result<Self, FileFault> {
-        let (checkpoint, path) = (&place.path, place.path.join(FILE));
         let fresh = format!("1 {}\n", hex(&rand::random::<[u8; KEY_BYTES]>()));
-        match Self::load(place) {
-            Err(fault) if fault.is_absent() => {}
-            loaded => return loaded,
-        }
-        if let Some(bucket) = &place.bucket {
-            bucket.put_first(&path, fresh.as_bytes()).map_err(FileFault::io("write", &path))?;
-        } else {
-            fs::create_dir_all(checkpoint).map_err(FileFault::io("create folder", checkpoint))?;
-            let draft = checkpoint.join(format!(".{FILE}-{}", uuid::Uuid::new_v4().simple()));
-            let write = || -> io::Result<()> {
-                let mut file =
-                    fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&draft)?;
-                file.write_all(fresh.as_bytes())?;
-                file.sync_all()?;
-                let named = Disk::DURABLE.name_new(&draft, &path);
-                match (named, fs::remove_file(&draft)) {
-                    // Another driver was faster: its key is the job's.
-                    (Err(error), _) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
-                    (_, Err(error)) if error.kind() != io::ErrorKind::NotFound => Err(error),
-                    _ => Ok(()),
-                }
-            };
-            write().map_err(FileFault::io("write", &path))?;
-        }
+        Disk::DURABLE.write_first(place, FILE, fresh.as_bytes())?;
         Self::load(place)
     }
 
@@ -121,6 +95,7 @@ pub(crate) fn proof_parts<'a>(
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;

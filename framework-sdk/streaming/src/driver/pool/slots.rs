@@ -19,7 +19,8 @@ use crate::wire::ToExecutor;
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 /// How often it is said that nobody is there to run slots.
 const COMPLAINT_INTERVAL: Duration = Duration::from_secs(10);
-const NOBODY: &str = "none is connected; has an agent room for `executors.cpus` and `executors.mem`?";
+const NOBODY: &str = "none is connected; has an agent room for `executors.cpus` and `executors.mem`, and can it read `checkpoint.path`? \
+                      Executors that run say in their stderr what they lack";
 
 struct Executor {
     name: String,
