@@ -345,8 +345,10 @@ impl Context {
         self.eventually("a new leading master", async || {
             let index = self.cluster.leader().await?;
             let address = self.cluster.masters()[index].clone();
+            // One that is paused would not answer.
+            (address != former).then_some(())?;
             let serves = self.http.get(&address, "/state").await.is_ok_and(|answer| answer.status == 200);
-            (address != former && serves).then_some(address)
+            serves.then_some(address)
         })
         .await
     }
