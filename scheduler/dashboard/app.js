@@ -458,6 +458,10 @@ function renderTasks() {
 
 function renderStreams() {
   const registers = live.all("register").filter((register) => register.key === "stream");
+  // A job may wait before it has a position.
+  for (const { scope, key, value } of live.all("register")) {
+    if (key === "waiting" && value?.for && !registers.some((one) => one.scope === scope)) registers.push({ scope });
+  }
   document.getElementById("streams-section").hidden = registers.length === 0;
   const box = document.getElementById("streams");
   for (const card of [...box.children]) {

@@ -104,10 +104,20 @@ fn waits(registry: &Registry, job: &str) -> bool {
 
 /// Renders all streams, at this wall clock time in milliseconds since 1970.
 pub(super) fn render(registry: &Registry, now_ms: i64) -> String {
-    let registers = registry.registers.iter().filter(|(key, _)| &*key.key == STREAM);
-    let streams: Vec<(String, Stream)> = registers
+    // A job may wait before it has a position.
+    let waits_to_begin = |key: &RegisterKey| {
+        let position = RegisterKey { scope: key.scope.clone(), key: STREAM.into() };
+        !registry.registers.contains_key(&position) && waits(registry, &key.scope)
+    };
+    let streams: Vec<(String, Stream)> = registry
+        .registers
+        .iter()
         .filter_map(|(key, record)| {
-            let stream = serde_json::from_slice(&record.value).ok()?;
+            let stream = match &*key.key {
+                STREAM => serde_json::from_slice(&record.value).ok()?,
+                WAITING if waits_to_begin(key) => Stream::default(),
+                _ => return None,
+            };
             Some((escaped(&key.scope), Stream { waits: waits(registry, &key.scope), ..stream }))
         })
         .collect();
