@@ -6,6 +6,7 @@ use tepui_proto::v1::{DurationInfo, KillPolicy, TaskState, TaskStatus, task_stat
 use super::super::core::Master;
 use super::super::effect::{Level, LocalChange};
 use super::super::input::RequestId;
+use super::super::pipeline::Pending;
 use super::FleetPending;
 use crate::ids::{AgentId, FrameworkId, TaskKey};
 use crate::registry::{
@@ -130,6 +131,7 @@ impl Master {
             here && !self.fleet.finishing.contains(*id)
                 && !self.registry.tasks_by_agent.contains_key(*id)
                 && self.pipeline.launches_on(id).next().is_none()
+                && !self.drain_changes(id)
         });
         let empty: Vec<AgentId> = empty.cloned().collect();
         for id in empty {
@@ -148,6 +150,12 @@ impl Master {
                 self.propose_fleet(Operation::DrainedAgent(DrainedAgent { agent_id }), pending);
             }
         }
+    }
+
+    /// Whether another drain of the agent is proposed: it would be applied first, and may want another end.
+    fn drain_changes(&self, id: &AgentId) -> bool {
+        let mut all = self.pipeline.all();
+        all.any(|one| matches!(one, Pending::Fleet(FleetPending::Drain { agent, .. }) if agent == id))
     }
 
     /// What failed is looked at again.

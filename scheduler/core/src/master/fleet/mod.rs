@@ -176,6 +176,10 @@ impl Master {
     }
 
     pub(super) fn fleet_failed(&mut self, pending: FleetPending, reason: &str) {
+        if matches!(&pending, FleetPending::Drain { agent, .. } if self.fleet.draining.contains(agent)) {
+            // The end of an earlier one may have waited for it.
+            self.timers.arm(self.now.cluster_ms + RETRY_MS, Timer::Retry);
+        }
         match pending {
             FleetPending::Drain { request, .. }
             | FleetPending::Activation { request, .. }

@@ -365,3 +365,27 @@ fn an_explanation_tells_what_operators_did_from_an_agent_that_is_away() {
     harness.input(Input::ConnectionClosed { connection: agent.connection });
     assert_eq!(why(&mut harness, &peer), "AGENT_NOT_CONNECTED");
 }
+
+#[test]
+fn of_two_drains_the_last_that_is_committed_says_whether_the_agent_is_gone() {
+    for (first, second_fails) in [(false, false), (true, false), (false, true), (true, true)] {
+        let mut harness = Harness::new();
+        let agent = harness.agent("cpus:1;mem:64");
+        harness.hold();
+        for mark_gone in [first, !first] {
+            let call = FleetCall::Drain { agent: agent.id.clone(), max_grace_ms: None, mark_gone };
+            harness.operator(OperatorCall::Fleet(call), None);
+        }
+        harness.commit_first(1);
+        if second_fails {
+            harness.fail(false);
+            harness.held = false;
+        } else {
+            harness.commit();
+        }
+        harness.advance(1_000);
+        let gone = if second_fails { first } else { !first };
+        assert_eq!(harness.registry.is_gone(&agent.id), gone, "{first}, {second_fails}");
+        assert!(gone || drained(&harness, &agent));
+    }
+}
