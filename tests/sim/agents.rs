@@ -126,6 +126,9 @@ impl World {
         let mut config = agent_core::Config::new(info, format!("10.0.1.{}", agent + 1), seed);
         config.boot_id = boot_id;
         let state = found.disk.clone();
+        // As the agent's shell does when it starts.
+        let recorded = state.volumes();
+        found.volumes.retain(|name, contents| recorded.contains(name) || !contents.is_empty());
         let has_tasks = !state.tasks.is_empty() || !state.executors.is_empty();
         let executors: Vec<(ExecutorKey, String)> =
             state.executors.iter().map(|(key, one)| (key.clone(), one.container_id.clone())).collect();

@@ -19,8 +19,6 @@ pub struct Plan {
     pub first: u64,
     /// Never fewer, unless one fails and `stop_at_failure` is set.
     pub at_least: u64,
-    /// Seeds beyond these are numbered from here.
-    pub fresh: u64,
     /// More seeds are taken until this much processor time is used.
     pub cpu: Duration,
     pub threads: usize,
@@ -33,20 +31,7 @@ impl Plan {
     /// Exactly these seeds.
     pub fn exactly(first: u64, count: u64) -> Self {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        Plan {
-            first,
-            at_least: count,
-            fresh: 0,
-            cpu: Duration::ZERO,
-            threads,
-            stop_at_failure: false,
-            mutant: None,
-        }
-    }
-
-    fn seed(&self, number: u64) -> u64 {
-        let base = if number < self.at_least { self.first } else { self.fresh };
-        base + number
+        Plan { first, at_least: count, cpu: Duration::ZERO, threads, stop_at_failure: false, mutant: None }
     }
 }
 
@@ -79,7 +64,7 @@ pub fn campaign(
             if enough || (plan.stop_at_failure && failed.load(Ordering::Relaxed)) {
                 return outcome;
             }
-            let result = run(plan.seed(number), settings);
+            let result = run(plan.first + number, settings);
             let now = thread_time();
             used.fetch_add(nanos(now.saturating_sub(before)), Ordering::Relaxed);
             before = now;

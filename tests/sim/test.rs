@@ -1,5 +1,5 @@
-//! The simulation as a test: as many seeds as fit in four minutes of processor time, never fewer than 200, the same ones each time and
-//! behind them fresh ones. A failing seed is printed as the one line that repeats it. Nothing is judged by time.
+//! The simulation as a test: as many seeds as fit in four minutes of processor time, never fewer than 200, counted from 1, so that
+//! what fails is the change's doing; `.ci/full` draws fresh ones. A failing seed is printed as the one line that repeats it. Nothing is judged by time.
 
 use std::process::Command;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use tepui_tests::sim::{self, Plan, Settings};
 
 /// Never fewer.
 const FIXED_SEEDS: u64 = 200;
-/// Fresh seeds are added until this much processor time is used.
+/// Further seeds are added until this much processor time is used.
 const BUDGET: Duration = Duration::from_secs(240);
 
 /// What a campaign is for must have happened in it.
@@ -52,8 +52,7 @@ fn run(seed: u64, settings: &Settings) -> sim::Report {
 #[test]
 fn a_cluster_survives_every_seed() {
     let settings = Settings::short();
-    let fresh = u64::from(std::process::id()) * 1_000_003;
-    let plan = Plan { fresh, cpu: BUDGET, stop_at_failure: true, ..Plan::exactly(1, FIXED_SEEDS) };
+    let plan = Plan { cpu: BUDGET, stop_at_failure: true, ..Plan::exactly(1, FIXED_SEEDS) };
     let outcome = sim::campaign(&plan, &settings, &|_| {});
     if let Some(violation) = outcome.violations.first() {
         panic!("{violation}\nrepeat with: {}", sim::reproduction(violation.seed, &settings));
@@ -92,6 +91,12 @@ fn a_cluster_survives_every_seed() {
 #[test]
 fn a_damaged_master_is_always_replaced() {
     run(1134, &Settings::minutes(10));
+}
+
+/// In this seed an agent makes a volume and crashes before that, or its own id, is on its disk.
+#[test]
+fn a_volume_that_was_never_recorded_goes() {
+    run(5_542_016_925, &Settings::short());
 }
 
 /// Equal in one process, on another thread, and in another process.

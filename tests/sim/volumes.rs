@@ -114,13 +114,7 @@ impl World {
         }
         let mut wanted: BTreeSet<VolumeName> = state.resources.made.iter().filter_map(volume_of).collect();
         wanted.extend(orphaned);
-        // One that was made just before a crash, for a cluster that has forgotten the agent since, stays behind: nothing was ever written to it.
-        let forgotten = self.truth.fleet.dropped.contains(&state.agent_id);
-        let matters = |(name, contents): &(&VolumeName, &Contents)| {
-            !forgotten || wanted.contains(*name) || !contents.is_empty()
-        };
-        let found: BTreeSet<VolumeName> =
-            self.agents[agent].volumes.iter().filter(matters).map(|(name, _)| name.clone()).collect();
+        let found: BTreeSet<VolumeName> = self.agents[agent].volumes.keys().cloned().collect();
         if wanted != found {
             return Err(format!("agent {agent} has volumes {found:?}, the Registry {wanted:?}"));
         }
