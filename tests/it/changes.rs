@@ -1,11 +1,10 @@
 //! Changes of masters on real processes: one that follows without a vote and catches up by a snapshot, one that moves, and changes in the
 //! middle of which the leader or the new master dies.
 
-use std::time::Duration;
-
 use anyhow::Context;
 use serde_json::Value;
-use tepui_sdk::operator::Client;
+use tepui_sdk::leader_call::CallError;
+use tepui_sdk::operator::{Client, OperatorError};
 use tepui_sdk::tepui::operator::response::GetRaft;
 use tepui_sdk::v1::TaskState::TaskRunning;
 use tepui_sdk::v1::WeightInfo;
@@ -140,22 +139,32 @@ async fn a_master_alone_moves_the_other_way_round() -> anyhow::Result<()> {
     works(&mut framework, "moved").await
 }
 
-/// Asks this master, which leads, to remove another one, and does not wait.
-fn removing(test: &TestCluster, leader: usize, id: u64) -> anyhow::Result<tokio::task::JoinHandle<()>> {
-    let client = Client::new([test.cluster.masters()[leader].clone()])?.patience(Duration::from_secs(5));
-    #[expect(clippy::disallowed_methods, reason = "aborted by the test")]
-    Ok(tokio::spawn(async move {
-        // Its leader dies.
-        drop(client.raft_remove(id).await);
-    }))
-}
-
-/// Waits until a master has the first half of a change in its log.
-async fn half_done(test: &TestCluster, master: usize) -> anyhow::Result<()> {
-    harness::eventually("the first half of a change", || async {
-        says(test, master).await.filter(GetRaft::changing).map(drop)
-    })
-    .await
+/// Has the first master begin to remove the fourth while some are paused, and kills it when `witness` has the first half of that in its log.
+async fn die_half_way(test: &mut TestCluster, paused: &[usize], witness: usize) -> anyhow::Result<()> {
+    // It changes nothing before it has committed something of its own and heard from the others, and it cannot do that once they are paused.
+    done(test, &["transfer", "1"]).await?;
+    for id in 2..=4 {
+        caught_up(test, id).await?;
+    }
+    let client = Client::new([test.cluster.masters()[0].clone()])?.patience(harness::PATIENCE);
+    write(&client, 1).await?;
+    paused.iter().for_each(|master| test.cluster.pause_master(*master));
+    let asking = async {
+        // It cannot be finished; what comes of it matters only if it was not even begun.
+        match client.raft_remove(4).await {
+            Err(OperatorError::Call(CallError::Unknown(_))) => std::future::pending().await,
+            answer => answer,
+        }
+    };
+    let half = harness::eventually("first half of a change", || async {
+        says(test, witness).await.filter(GetRaft::changing).map(drop)
+    });
+    tokio::select! {
+        answer = asking => anyhow::bail!("the removal was answered: {answer:?}\n{}", test.cluster.tails()),
+        half = half => half.with_context(|| test.cluster.tails())?,
+    }
+    test.cluster.kill_master(0);
+    Ok(())
 }
 
 /// Starts a master that joins, and waits until the leader counts it as a member.
@@ -182,17 +191,10 @@ async fn a_change_of_masters_is_whole_or_not_made_whoever_dies_in_the_middle_of_
     let mut test = harness::start(options).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "whole").await?;
     join(&mut test, &[1, 2, 3, 4]).await?;
-    done(&test, &["transfer", "1"]).await?;
 
     // All die when the leader's log alone has the first half, and it comes back last: nothing was changed, and it can be asked for again.
     // What was on its way to the others dies with them.
-    for other in 1..4 {
-        test.cluster.pause_master(other);
-    }
-    let asking = removing(&test, 0, 4)?;
-    half_done(&test, 0).await?;
-    test.cluster.kill_master(0);
-    asking.abort();
+    die_half_way(&mut test, &[1, 2, 3], 0).await?;
     for other in 1..4 {
         test.cluster.kill_master(other);
     }
@@ -208,14 +210,7 @@ async fn a_change_of_masters_is_whole_or_not_made_whoever_dies_in_the_middle_of_
     voters(&test, &[1, 2, 3, 4]).await?;
 
     // The leader dies when one other master has the first half: that one leads then, and finishes it without being asked.
-    done(&test, &["transfer", "1"]).await?;
-    for other in [2, 3] {
-        test.cluster.pause_master(other);
-    }
-    let asking = removing(&test, 0, 4)?;
-    half_done(&test, 1).await?;
-    test.cluster.kill_master(0);
-    asking.abort();
+    die_half_way(&mut test, &[2, 3], 1).await?;
     for other in [2, 3] {
         test.cluster.resume_master(other);
     }

@@ -160,6 +160,13 @@ async fn the_level_rises_with_the_last_master_and_there_is_no_way_back() -> anyh
         levels.sort_unstable();
         anyhow::Ok((status.cluster_feature_level(), levels))
     };
+    // A master that starts may find on its disk all that is committed, before the leader has heard what it can do now.
+    let stays_at_zero = async |test: &TestCluster, expected: &[u32]| {
+        let heard = || async { levels(test).await.ok().filter(|(_, heard)| heard == expected) };
+        let (level, _) = harness::eventually(&format!("masters of the levels {expected:?}"), heard).await?;
+        assert_eq!(level, 0, "one of them is older");
+        anyhow::Ok(())
+    };
     for (number, master) in order.iter().enumerate() {
         writer.goes_on(5).await?;
         if number == 1 {
@@ -168,16 +175,12 @@ async fn the_level_rises_with_the_last_master_and_there_is_no_way_back() -> anyh
                 arguments.extend(["--feature-level".to_owned(), "0".to_owned()]);
             })
             .await?;
-            assert_eq!(levels(&test).await?, (0, vec![0, 0, 0]));
+            stays_at_zero(&test, &[0, 0, 0]).await?;
             restart(&mut test, order[0], newer).await?;
         }
         restart(&mut test, *master, newer).await?;
         if number == 1 {
-            assert_eq!(
-                levels(&test).await?,
-                (0, vec![0, FEATURE_LEVEL, FEATURE_LEVEL]),
-                "one of them is older"
-            );
+            stays_at_zero(&test, &[0, FEATURE_LEVEL, FEATURE_LEVEL]).await?;
         }
     }
     harness::eventually("the new level", || async {

@@ -308,7 +308,7 @@ impl LocalCluster {
         at
     }
 
-    /// SIGSTOP for one master.
+    /// SIGSTOP for one master; it does nothing more once this returns.
     pub fn pause_master(&self, index: usize) {
         if let Some(pid) = self.master_pid(index) {
             pause(pid);

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 
 /// A child process. Dropping it leaves it running: whoever wants it dead calls `kill`.
@@ -75,9 +76,11 @@ impl Process {
     }
 }
 
-/// SIGSTOP.
+/// SIGSTOP for a child; returns when it stands. Its threads go on until one of them has taken the signal, which a busy host delays.
 pub(super) fn pause(pid: i32) {
-    let _gone = kill(Pid::from_raw(pid), Signal::SIGSTOP);
+    let pid = Pid::from_raw(pid);
+    let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
+    let _gone = kill(pid, Signal::SIGSTOP).and_then(|()| waitid(Id::Pid(pid), flags));
 }
 
 /// SIGCONT.
@@ -116,5 +119,25 @@ pub(super) fn sweep(markers: &[(&str, &Path)]) {
             let _gone = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
         std::thread::sleep(Duration::from_millis(2));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_was_paused_stands_at_once() {
+        let log = tempfile::tempfile().unwrap();
+        let mut process = Process::start(Path::new("sleep"), &["1000".to_owned()], &[], log).unwrap();
+        let mut states = String::new();
+        for _ in 0..200 {
+            pause(process.pid());
+            let stat = fs::read_to_string(format!("/proc/{}/stat", process.pid())).unwrap();
+            states.extend(stat.rsplit_once(") ").unwrap().1.chars().next());
+            resume(process.pid());
+        }
+        process.kill();
+        assert_eq!(states, "T".repeat(200));
     }
 }
