@@ -51,6 +51,11 @@ pub(crate) fn signal(pids: &[i32], signal: Signal) {
     }
 }
 
+pub(crate) async fn gone(pids: &[i32]) -> anyhow::Result<()> {
+    let is_gone = |pid: &i32| state(*pid).is_none_or(|state| state == 'Z');
+    eventually("end of the processes", || async { pids.iter().all(is_gone).then_some(()) }).await
+}
+
 /// Fails with what `recount.py` has found, if it ran.
 pub(crate) fn each_once(said: Option<String>) -> anyhow::Result<()> {
     said.filter(|said| said != EACH_ONCE).map_or(Ok(()), |said| Err(anyhow::anyhow!(said)))
@@ -173,6 +178,23 @@ impl Submitted {
     pub(crate) async fn paused(&self) -> anyhow::Result<i32> {
         let pid = self.processes(DRIVER).await?[0];
         self.eventually("pause", async || (state(pid)? == 'T').then_some(pid)).await
+    }
+
+    /// Lets a driver that pauses at its fail point go on once its successor works, until it ends. Returns the successor's generation, and
+    /// what the other one has logged.
+    pub(crate) async fn wakes_up_replaced(&self, test: &TestCluster) -> anyhow::Result<(u64, String)> {
+        let zombie = self.paused().await?;
+        // Its agent would end it on the masters' order.
+        let sandbox = std::fs::read_link(format!("/proc/{zombie}/cwd"))?;
+        let agent = (0..2).find(|agent| sandbox.starts_with(test.cluster.agent_dir(*agent)));
+        let agent = agent.and_then(|agent| test.cluster.agent_pid(agent)).context("its agent")?;
+        signal(&[agent], Signal::SIGSTOP);
+        let successor = self.goes_on().await?.generation;
+        signal(&[zombie], Signal::SIGCONT);
+        gone(&[zombie]).await?;
+        signal(&[agent], Signal::SIGCONT);
+        assert_eq!(self.goes_on().await?.generation, successor);
+        Ok((successor, std::fs::read_to_string(sandbox.join("stderr"))?))
     }
 
     /// Makes a request to one of its receivers; they take turns.

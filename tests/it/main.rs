@@ -29,6 +29,7 @@ mod replaced;
 mod rolling;
 mod savepoints;
 mod seeds;
+mod sinks;
 mod stream;
 mod terminals;
 mod together;

@@ -10,9 +10,9 @@ use tepui_proto::tepui::operator::DriverState;
 use tepui_streaming::Job;
 use tepui_streaming::job::edit;
 use tepui_streaming::testing::{EACH_ONCE, Minio, recount};
-use tepui_tests::harness::{TestCluster, eventually, was_logged};
+use tepui_tests::harness::{TestCluster, was_logged};
 
-use crate::jobs::{self, EXECUTOR, Submitted, each_once, signal};
+use crate::jobs::{self, EXECUTOR, Submitted, each_once, gone, signal};
 
 const GENERATED: &str =
     "kind = 'generator'\npartitions = 1\nrecords_per_second = 100\n[executors]\ncount = 1";
@@ -42,11 +42,6 @@ fn record(seq: u64) -> String {
 async fn counted_once(stream: &Submitted) -> anyhow::Result<()> {
     let last = stream.stop().await?;
     each_once(recount("records", &stream.job.sink.path, 1, last)).context(stream.job.name.clone())
-}
-
-async fn gone(pids: &[i32]) -> anyhow::Result<()> {
-    let is_gone = |pid: &i32| jobs::state(*pid).is_none_or(|state| state == 'Z');
-    eventually("end of the processes", || async { pids.iter().all(is_gone).then_some(()) }).await
 }
 
 async fn an_executor_that_stands_still_is_replaced(test: &TestCluster, root: &Path) -> anyhow::Result<()> {
@@ -167,6 +162,23 @@ async fn the_loss_of_both_disks_stops_the_job_and_is_named(
     Ok(())
 }
 
+async fn what_a_lost_disk_had_is_read_from_the_other_one(
+    test: &TestCluster,
+    root: &Path,
+) -> anyhow::Result<()> {
+    let stream = Submitted::new(test, receiving(root, "halved")?, &["Planned:1:pause"]).await?;
+    stream.send(Some(1), &record(1)).await?;
+    let driver = stream.paused().await?;
+    let receivers = stream.processes(EXECUTOR).await?;
+    signal(&receivers, SIGKILL);
+    gone(&receivers).await?;
+    fs::remove_dir_all(fs::read_dir(root.join("wal-halved"))?.next().context("a disk")??.path())?;
+    signal(&[driver], SIGKILL);
+    stream.send(Some(2), &record(2)).await?;
+    stream.until("last record", |register| register.totals.records >= 2).await?;
+    counted_once(&stream).await
+}
+
 async fn a_job_without_executors_says_so(test: &TestCluster, root: &Path) -> anyhow::Result<()> {
     let stream = Submitted::new(test, job(root, "greedy", &format!("{GENERATED}\ncpus = 17"))?, &[]).await?;
     stream.waits_for(Some("its executors: none is connected")).await?;
@@ -193,20 +205,9 @@ async fn the_commit_of_a_replaced_driver_is_fenced(test: &TestCluster, root: &Pa
     let job = job(root, "zombie", GENERATED)?;
     let spec = jobs::failing(&job, &["BeforeCommit:3:pause"])?;
     let stream = Submitted::with_spec(test, job, spec).await?;
-    let zombie = stream.paused().await?;
-    // Its agent would end it on the masters' order.
-    let sandbox = fs::read_link(format!("/proc/{zombie}/cwd"))?;
-    let agent = (0..2).find(|agent| sandbox.starts_with(test.cluster.agent_dir(*agent)));
-    let agent = agent.and_then(|agent| test.cluster.agent_pid(agent)).context("its agent")?;
-    signal(&[agent], SIGSTOP);
-    let successor = stream.goes_on().await?.generation;
-    signal(&[zombie], SIGCONT);
-    gone(&[zombie]).await?;
-    signal(&[agent], SIGCONT);
+    let (successor, said) = stream.wakes_up_replaced(test).await?;
     let fenced = format!("generation 1 of this driver has been replaced by generation {successor}");
-    let said = fs::read_to_string(sandbox.join("stderr"))?;
     assert!(said.contains(&fenced), "{said}");
-    assert_eq!(stream.goes_on().await?.generation, successor);
     counted_once(&stream).await
 }
 
@@ -221,6 +222,7 @@ async fn each_failure_ends_as_the_table_says() -> anyhow::Result<()> {
         Box::pin(a_receiver_dies_between_disk_and_answer(test, root, true)),
         Box::pin(a_receiver_dies_between_disk_and_answer(test, root, false)),
         Box::pin(the_loss_of_both_disks_stops_the_job_and_is_named(test, root)),
+        Box::pin(what_a_lost_disk_had_is_read_from_the_other_one(test, root)),
         Box::pin(a_job_without_executors_says_so(test, root)),
         Box::pin(a_bucket_that_refuses_or_is_away_is_waited_for(test, root)),
         Box::pin(logs_that_are_away_are_named(test, root)),

@@ -6,6 +6,8 @@
 //! Each driver leaves marks of a new name. So a copy of a folder is not taken for the folder, and no network file system remembers from before
 //! that there is no such file. Old marks are swept with what their batch has left.
 
+use std::path::PathBuf;
+
 use tepui_proto::final_exit;
 use tracing::debug;
 
@@ -77,6 +79,32 @@ pub(crate) fn owner(job: &Job) -> Result<String, FileFault> {
     Disk::DURABLE.write_first(&place, FILE, format!("{}\n", job.name).as_bytes())?;
     let name = std::io::read_to_string(place.open(FILE)?);
     Ok(name.map_err(FileFault::io("read", &place.path.join(FILE)))?.trim().to_owned())
+}
+
+/// Whether a file of this name tells that its folder is used.
+type IsUsed = fn(&str) -> bool;
+
+/// Returns a folder with files of batches, for a job that has had none: those would stand in the way of its own, or be swept by it.
+pub(crate) fn used(job: &Job) -> Result<Option<PathBuf>, FileFault> {
+    // What an earlier attempt to begin has left belongs to batch 0.
+    let of_a_batch: IsUsed = |name| names::batch_of(name).is_some_and(|batch| batch > 0);
+    let sink = FileSink::new(job, Disk::DURABLE);
+    let folders: [(Place, IsUsed); 4] = [
+        (job.checkpoint.state_folder(), of_a_batch),
+        (job.checkpoint.dead_letter_folder(), |_| true),
+        (sink.staging().clone(), of_a_batch),
+        (sink.root().clone(), |name| name.starts_with("batch=")),
+    ];
+    for (folder, is_used) in folders {
+        let names = match folder.names() {
+            Err(fault) if fault.is_absent() => continue,
+            names => names?,
+        };
+        if names.iter().any(|name| is_used(name)) {
+            return Ok(Some(folder.path));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns the first folder that lacks this mark. Without one nothing is known, and a folder that cannot be looked into may only be away.

@@ -36,7 +36,7 @@ use crate::shared;
 use crate::sink::files::FileSink;
 use crate::source::scout::ScanLimits;
 use crate::source::{Scan, Scout, SourceError, listing};
-use crate::state::Shards;
+use crate::state::{Shards, StateError};
 use crate::waits::{Awaited, Waits};
 
 /// Attempts to claim a register that somebody else keeps writing.
@@ -221,6 +221,13 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
         let owner = blocking(move || shared::owner(&job)).await??;
         if owner != self.setup.job.name {
             return Err(EngineError::OtherOwner(owner));
+        }
+        if self.register.committed.batch == 0 && self.register.plan.is_none() {
+            // No slot of this job has run: what is there is that of another one, or of one of this name on another cluster.
+            let job = self.setup.job.clone();
+            if let Some(folder) = blocking(move || shared::used(&job)).await?? {
+                return Err(EngineError::Used(folder));
+            }
         }
         self.load_state().await?;
         self.waits.set(Awaited::Checkpoint, None);
@@ -439,7 +446,11 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
     async fn load_state(&mut self) -> Result<(), EngineError> {
         let Some(aggregator) = Aggregator::new(&self.setup.job) else { return Ok(()) };
         let (checkpoint, committed) = (self.setup.job.checkpoint.clone(), self.register.committed.clone());
-        self.shards = Some(blocking(move || Shards::load(aggregator, &checkpoint, &committed)).await??);
+        self.shards =
+            Some(match blocking(move || Shards::load(aggregator, &checkpoint, &committed)).await? {
+                Err(StateError::File(fault)) if fault.is_absent() => return Err(EngineError::NoState(fault)),
+                loaded => loaded?,
+            });
         Ok(())
     }
 

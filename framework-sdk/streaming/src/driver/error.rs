@@ -1,5 +1,7 @@
 //! Why an engine stops before its input has ended.
 
+use std::path::PathBuf;
+
 use super::probe::Stopped;
 use crate::batch::{Inconsistent, SlotFailure};
 use crate::files::FileFault;
@@ -28,6 +30,16 @@ pub enum EngineError {
         "checkpoint.path: it belongs to job `{0}`; choose another one, or empty it if that job is gone for good"
     )]
     OtherOwner(String),
+    #[error(
+        "{} has files of batches that these masters know nothing of; a job that begins needs `sink.path` and `checkpoint.path` \
+         for itself: choose others, or empty them",
+        .0.display()
+    )]
+    Used(PathBuf),
+    #[error(
+        "{0}; `checkpoint.path` has to be the same folder on every agent, with all that the job has left in it"
+    )]
+    NoState(FileFault),
     #[error(transparent)]
     Source(#[from] SourceError),
     #[error("slot: {0}")]
@@ -61,6 +73,8 @@ impl EngineError {
             Self::OtherTopology { .. }
             | Self::OtherJob(_)
             | Self::OtherOwner(_)
+            | Self::Used(_)
+            | Self::NoState(_)
             | Self::Having(_)
             | Self::Sink(_) => true,
             Self::File(fault)

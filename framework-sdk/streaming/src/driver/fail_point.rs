@@ -82,6 +82,10 @@ impl Probe for FailPoint {
         let signal = match *self {
             Self::Dies(at, from) if at == point && batch >= from => Signal::SIGKILL,
             Self::Pauses(at, from) if at == point && batch >= from => Signal::SIGSTOP,
+            // That was the write which it was to try: for another one it would need executors, and they refuse it.
+            Self::Pauses(Point::MidPublish, from) if point == Point::Published && batch >= from => {
+                return Err(Stopped(point));
+            }
             _ => return Ok(()),
         };
         // Nothing is flushed, closed or told, as when somebody else does it.

@@ -43,6 +43,8 @@ pub(super) struct Fleet {
     launched: u64,
     members: BTreeMap<String, Member>,
     connected: BTreeSet<String>,
+    /// The agent of the driver, if executors there prove nothing.
+    home: Option<String>,
     /// Some executor has found what it needs.
     proved: bool,
     /// Agents whose last executor has not, which folder it was, and when.
@@ -58,9 +60,15 @@ impl Fleet {
             launched: 0,
             members: BTreeMap::new(),
             connected: BTreeSet::new(),
+            home: None,
             proved: false,
             estranged: BTreeMap::new(),
         }
+    }
+
+    /// For a job that begins: that its driver's agent has the folders is not enough if others lack them, since it would end with that agent.
+    pub(super) fn begins_on(self, home: Option<String>) -> Self {
+        Self { home, ..self }
     }
 
     /// Takes what the master says about a task.
@@ -93,9 +101,10 @@ impl Fleet {
             member.expected = false;
             if let Some(agent) = &member.agent {
                 self.estranged.remove(agent);
+                self.proved |= self.home.as_ref() != Some(agent);
             }
         }
-        self.proved |= !connected.is_empty();
+        self.proved |= self.home.is_none() && !connected.is_empty();
         self.connected = connected;
     }
 
@@ -114,11 +123,12 @@ impl Fleet {
         self.estranged.get(agent).is_none_or(|(_, at_ms)| now_ms.saturating_sub(*at_ms) >= ESTRANGED_MS)
     }
 
-    /// Whether no executor can work: each that was launched has missed a folder, and no other agent has taken one since.
+    /// Whether no executor can work away from home: each that was launched there has missed a folder, and no other agent has taken one since.
     pub(super) fn is_hopeless(&self, now_ms: u64) -> bool {
         let last_ms = self.estranged.values().map(|(_, at_ms)| *at_ms).max();
         !self.proved
-            && self.missing(now_ms) == self.wanted
+            && self.missing(now_ms) + self.home.as_deref().map_or(0, |home| self.on_agent(home))
+                >= self.wanted
             && last_ms.is_some_and(|at_ms| now_ms.saturating_sub(at_ms) >= HOPE_MS)
     }
 
@@ -292,6 +302,21 @@ mod tests {
         fleet.on_estranged(20_000, "a2", Shared::Checkpoint);
         fleet.on_status(20_000, &second, None, TaskFailed);
         assert!(!fleet.is_hopeless(19_999 + HOPE_MS) && fleet.is_hopeless(20_000 + HOPE_MS));
+    }
+
+    #[test]
+    fn a_job_does_not_begin_with_folders_that_only_its_drivers_agent_has() {
+        for (working, hopeless) in [("home", true), ("a3", false)] {
+            let mut fleet = Fleet::new("job", 1, 2).begins_on(Some("home".into()));
+            let (first, second) = (fleet.launch(0, Some(working.into())), fleet.launch(0, Some("a2".into())));
+            connect(&mut fleet, 20, &[&first]);
+            assert!(!fleet.is_hopeless(30), "nobody has missed anything");
+            fleet.on_estranged(100, "a2", Shared::Checkpoint);
+            fleet.on_status(100, &second, None, TaskFailed);
+            let third = fleet.launch(3_000, Some("home".into()));
+            connect(&mut fleet, 4_000, &[&first, &third]);
+            assert_eq!(fleet.is_hopeless(100 + HOPE_MS), hopeless, "an executor on {working}");
+        }
     }
 
     #[test]

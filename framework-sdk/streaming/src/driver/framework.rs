@@ -107,6 +107,11 @@ impl Framework {
         }
     }
 
+    /// For a job that has committed nothing yet.
+    pub(super) fn beginning(self) -> Self {
+        Self { fleet: self.fleet.begins_on(std::env::var("MESOS_SLAVE_ID").ok()), ..self }
+    }
+
     /// Runs until `finished` is cancelled; then ends all executors and returns.
     ///
     /// # Errors

@@ -1,7 +1,6 @@
 //! The driver's process: engine, executors' connections, framework and lease side by side, until one of them says it is over.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use anyhow::Context;
 use tepui_sdk::environment::DriverEnvironment;
@@ -9,7 +8,6 @@ use tepui_sdk::lease::{Lease, LeaseLost};
 use tepui_sdk::scheduler;
 use tepui_sdk::state::RegisterClient;
 use tokio::net::TcpListener;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
@@ -33,11 +31,6 @@ pub const EXIT_FAILED: u8 = 1;
 pub const EXIT_DATA: u8 = 65;
 /// Another generation has taken over: this process is a left-over and has touched nothing since.
 pub const EXIT_REPLACED: u8 = 75;
-/// No master has renewed the lease for very long.
-pub const EXIT_ABANDONED: u8 = 76;
-
-/// Masters that cannot be reached stop commits, not the driver: it goes on by itself when they are back. But not for ever.
-const ABANDONED: Duration = Duration::from_secs(15 * 60);
 
 /// Runs the hidden subcommand `stream-driver` of `program`: everything else comes from the environment. Returns the exit code.
 ///
@@ -134,6 +127,7 @@ pub(super) async fn run(job: &Job, environment: &DriverEnvironment, orders: Orde
     let finished = CancellationToken::new();
     let mark = engine.register().driver.as_ref().and_then(|driver| driver.mark.clone());
     let framework = Framework::new(job, environment, mark, roster, reports, handle);
+    let framework = if engine.register().committed.batch == 0 { framework.beginning() } else { framework };
     let framework = framework.run(events, finished.clone());
     let work = async {
         let end = engine.run().await;
@@ -177,9 +171,9 @@ pub(super) async fn run(job: &Job, environment: &DriverEnvironment, orders: Orde
     Ok(code)
 }
 
-/// Keeps the lease; returns only with the exit code of a driver that must stop.
+/// Keeps the lease; returns only with the exit code of a driver that must stop. Masters that cannot be reached stop commits, not the driver: it
+/// goes on by itself when they are back.
 async fn keep_lease(lease: Lease) -> u8 {
-    let mut held_at = Instant::now();
     loop {
         match lease.clone().keep().await {
             LeaseLost::Replaced { generation } => {
@@ -188,15 +182,10 @@ async fn keep_lease(lease: Lease) -> u8 {
             }
             LeaseLost::Expired { unrenewed_ms } => {
                 // Nothing can be committed meanwhile, and a successor would fence the next write.
-                let unrenewed = Duration::from_millis(unrenewed_ms);
-                held_at = held_at.max(Instant::now().checked_sub(unrenewed).unwrap_or(held_at));
                 warn!(
                     unrenewed_ms,
                     "the masters have not renewed the lease; nothing is committed until they do"
                 );
-                if held_at.elapsed() >= ABANDONED {
-                    return EXIT_ABANDONED;
-                }
             }
         }
     }

@@ -30,6 +30,6 @@ mod tests;
 
 pub(crate) use engine::{BatchWork, Engine, Setup, Slots};
 pub use error::EngineError;
-pub use main::{EXIT_ABANDONED, EXIT_DATA, EXIT_FAILED, EXIT_FINISHED, EXIT_REPLACED, driver_main};
+pub use main::{EXIT_DATA, EXIT_FAILED, EXIT_FINISHED, EXIT_REPLACED, driver_main};
 pub use probe::{NoProbe, Point, Probe, Stopped};
 pub(crate) use resources::scalars;

@@ -342,10 +342,17 @@ async fn a_job_says_that_its_folder_is_another_ones_or_lacks_its_state() {
     let (register, other) = (world.rested().await, MemoryRegister::default());
     let copied = world.job(&[("name", text("copied")), ("sink.path", text("out-copied"))]);
     let mistyped = world.job(&[("checkpoint.path", text("stat"))]);
-    for (job, register, words) in
-        [(copied, &other, "belongs to job `t`"), (mistyped, &register, "/stat/state/b")]
-    {
-        run(&job, register, Orders::default(), NEVER).await.unwrap_err();
+    let same_sink = world.job(&[("name", text("beside")), ("checkpoint.path", text("state-beside"))]);
+    let same_name = world.job(&[("sink.path", text("out-elsewhere"))]);
+    let (beside, elsewhere) = (MemoryRegister::default(), MemoryRegister::default());
+    for (job, register, words) in [
+        (copied, &other, "belongs to job `t`"),
+        (mistyped, &register, "/stat/state/b"),
+        (same_sink, &beside, "has files of batches"),
+        (same_name, &elsewhere, "/state has files of batches"),
+    ] {
+        let error = run(&job, register, Orders::default(), NEVER).await.unwrap_err();
+        assert!(error.is_final(), "{error}");
         let said: serde_json::Value = serde_json::from_slice(&read(register).await.unwrap()).unwrap();
         assert!(said["trouble"].as_str().is_some_and(|trouble| trouble.contains(words)), "{said}");
     }

@@ -112,6 +112,24 @@ impl World {
         serde_json::from_slice(&found.value).unwrap()
     }
 
+    /// Sends one record to the receiver on this agent, until that has taken it.
+    async fn tell(&self, agent: &str, n: u64) {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let known = Depots::new(&self.job).unwrap().known().unwrap();
+            if let Some(door) = known.into_iter().find(|one| one.agent == agent).and_then(|one| one.listens) {
+                let request = self.http.post(format!("http://{door}/records"));
+                let request = request.header("tepui-sender", agent).header("tepui-number", 1);
+                let answer = request.body(format!("{{\"sender\":\"{agent}\",\"n\":{n}}}\n")).send().await;
+                if answer.is_ok_and(|answer| answer.status().is_success()) {
+                    return;
+                }
+            }
+            assert!(Instant::now() < deadline, "{agent} takes nothing");
+            sleep(Duration::from_millis(20)).await;
+        }
+    }
+
     /// How often each record is in the output.
     fn output(&self) -> BTreeMap<String, u32> {
         let mut seen = BTreeMap::new();
@@ -222,6 +240,32 @@ async fn every_record_counts_once_whoever_dies() {
     assert_eq!(output.len() as u64, sent);
     assert!(kills > 3, "{kills} kills");
     assert_eq!(crate::source::received::numbers(&world.committed().await.committed.position).len(), 4);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_lies_on_agents_that_are_away_does_not_become_late() {
+    for away in [&["a1"][..], &["a1", "a2"]] {
+        let mut world =
+            World::new("kind = 'http'\nnumbered = true\nevent_time = { column = 'n', format = 'unix_ms' }");
+        let counted = "[window]\nsize = '10ms'\n[aggregate]\nkeys = ['sender']\nvalues = [{ function = 'count', as = 'all' }]";
+        world.job = Job::from_toml_str(&format!("{}\n{counted}", world.job.as_toml())).unwrap();
+        ["a1", "a2"].into_iter().for_each(|agent| world.start(agent));
+        world.tell("a1", 5).await;
+        away.iter().for_each(|agent| world.kill(agent));
+        ["a3", "a4"].into_iter().for_each(|agent| world.start(agent));
+        world.tell("a3", 1_000).await;
+        world.drive(1, PATIENCE).await;
+        away.iter().for_each(|agent| world.start(agent));
+        assert_eq!(world.drive(2, PATIENCE).await, 2);
+        assert_eq!(world.committed().await.totals.dropped_late, 0, "without {away:?}");
+        let deadline = Instant::now() + PATIENCE;
+        while world.output().is_empty() {
+            assert!(Instant::now() < deadline, "the watermark still waits for {away:?}");
+            world.drive(u64::MAX, Duration::from_millis(500)).await;
+        }
+        let rows: Vec<String> = world.output().into_keys().collect();
+        assert!(matches!(&rows[..], [row] if row.ends_with("-a1-1")), "{rows:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -9,7 +9,7 @@ use crate::job::{Input, Job};
 use crate::names;
 use crate::place::Place;
 use crate::register::{Committed, Register};
-use crate::sink::files::FileSink;
+use crate::shared;
 
 /// A savepoint in which nothing is missing or damaged.
 #[derive(Clone, Debug)]
@@ -53,7 +53,7 @@ impl Savepoint {
         if matches!(job.source.input, Input::Received(_)) && job.name != register.job {
             return Err(SavepointError::Received(register.job.clone()));
         }
-        are_unused(job)
+        shared::used(job)?.map_or(Ok(()), |folder| Err(SavepointError::Used(folder)))
     }
 
     /// Copies the state to the job's own folder, and returns its first register. That this is done again after a crash does no harm: until the
@@ -80,30 +80,4 @@ impl Savepoint {
             ..Register::begin(job)
         })
     }
-}
-
-/// Whether a file of this name tells that its folder is used.
-type IsUsed = fn(&str) -> bool;
-
-/// Refuses folders with files of other batches: those would stand in the way of the job's own, or be swept by it.
-fn are_unused(job: &Job) -> Result<(), SavepointError> {
-    // What an earlier attempt to begin has left belongs to batch 0.
-    let of_a_batch: IsUsed = |name| names::batch_of(name).is_some_and(|batch| batch > 0);
-    let sink = FileSink::new(job, Disk::DURABLE);
-    let folders: [(Place, IsUsed); 4] = [
-        (job.checkpoint.state_folder(), of_a_batch),
-        (job.checkpoint.dead_letter_folder(), |_| true),
-        (sink.staging().clone(), of_a_batch),
-        (sink.root().clone(), |name| name.starts_with("batch=")),
-    ];
-    for (folder, is_used) in folders {
-        let names = match folder.names() {
-            Err(fault) if fault.is_absent() => continue,
-            names => names?,
-        };
-        if names.iter().any(|name| is_used(name)) {
-            return Err(SavepointError::Used(folder.path));
-        }
-    }
-    Ok(())
 }

@@ -5,6 +5,7 @@
 //! | `<log>` | how far this log has been read |
 //! | `ended/<log>` | nothing more comes from it: whoever still has it may throw it away |
 //! | `sender/<name>` | the offset is the number of its last request that counts |
+//! | `unseen/` | something may have been acknowledged that cannot be read now: the watermark stands still |
 //!
 //! ```text
 //! scout.rs    asks all depots, and reads ahead: driver
@@ -28,6 +29,7 @@ pub(crate) use scout::numbers;
 
 const ENDED: &str = "ended/";
 const SENDER: &str = "sender/";
+const UNSEEN: &str = "unseen/";
 
 /// Whether an entry of the position is a log that is being read.
 fn is_log(name: &str) -> bool {

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{ENDED, SENDER};
+use super::{ENDED, SENDER, UNSEEN};
 use crate::receiver::{Item, items};
 use crate::source::SourceError;
 use crate::source::position::{FORGOTTEN, FilePosition, Position};
@@ -93,6 +93,13 @@ pub(super) fn unread(log: &Log) -> Chunk {
     let mut chunk = note(log.name.clone(), log.at, None);
     chunk.after = FilePosition { records: log.records, size: log.end, done: false, ..chunk.after };
     chunk
+}
+
+/// What says that there may be records of any time which nobody can read now, or that this is over; nothing if the position says so already.
+pub(super) fn unseen(position: &Position, are_any: bool) -> Option<Chunk> {
+    let mut chunk = note(UNSEEN.to_owned(), if are_any { 0 } else { FORGOTTEN }, None);
+    chunk.after.done = false;
+    (position.contains_key(UNSEEN) != are_any).then_some(chunk)
 }
 
 /// What says that a log has been read, and need not be kept.

@@ -9,7 +9,7 @@ use tracing::{debug, warn};
 use super::copies::Copies;
 use super::inquiry::{Found, Inquiry};
 use super::patience::Patience;
-use super::reading::{Gap, Log, Senders, ended, forgotten, unread};
+use super::reading::{Gap, Log, Senders, ended, forgotten, unread, unseen};
 use super::{ENDED, is_log};
 use crate::job::{Job, OnGap, Receiver};
 use crate::receiver::{Depot, Depots, MAX_READ_BYTES, MAX_REQUEST_BYTES};
@@ -27,6 +27,8 @@ const TOLD_EVERY: Duration = Duration::from_secs(60);
 pub(crate) struct LogScout {
     job: Job,
     on_gap: OnGap,
+    /// Disks that have whatever was acknowledged.
+    copies: u64,
     depots: Option<Depots>,
     inquiry: Inquiry,
     /// Logs on one disk only, of which nobody takes another copy.
@@ -45,6 +47,7 @@ impl LogScout {
         Self {
             job: job.clone(),
             on_gap: receiver.on_gap,
+            copies: receiver.copies,
             depots: None,
             inquiry: Inquiry::default(),
             single: Patience::default(),
@@ -86,10 +89,14 @@ impl LogScout {
             }
         }
         self.missing.next_round();
+        // So many may have whole logs that nobody else knows of.
+        let mut hidden = away.len() as u64 >= self.copies;
         for (name, at) in position.iter().filter(|(name, _)| is_log(name) && !held.contains_key(*name)) {
             if away.is_empty() && self.missing.waited(name) >= LOOKED_FOR {
                 self.lost(name, at.offset, at.size)?;
                 notes.extend(ended(name, at.offset));
+            } else {
+                hidden = true;
             }
         }
         let (mut senders, mut left, mut chunks) = (Senders::new(position, now_ms()), limits, Vec::new());
@@ -103,6 +110,8 @@ impl LogScout {
         let before: Vec<u64> = logs.iter().map(|(log, _)| log.at).collect();
         let gap = self.read(&depots, &mut logs, &mut senders, &mut left, &mut chunks, &away).await?;
         let amiss = self.complain(&away, gap.as_ref());
+        hidden |= !logs.iter().all(is_whole);
+        notes.extend(unseen(position, hidden && self.job.aggregate.is_some()));
         for ((log, copies), before) in logs.iter().zip(&before) {
             if log.at < log.end {
                 // The watermark has to wait for it.
@@ -158,10 +167,7 @@ impl LogScout {
         chunks: &mut Vec<Chunk>,
         away: &[Depot],
     ) -> Result<Option<Gap>, SourceError> {
-        // What is being written is on both disks in a moment.
-        let whole =
-            |(log, copies): &(Log, Copies)| log.at.max(log.end) >= copies.most() || copies.are_written();
-        let mut all_there = away.is_empty() && logs.iter().all(whole);
+        let mut all_there = away.is_empty() && logs.iter().all(is_whole);
         let known = std::mem::take(&mut self.gaps);
         loop {
             let (mut progress, mut gaps) = (false, Vec::new());
@@ -235,6 +241,11 @@ impl LogScout {
         }
         amiss
     }
+}
+
+/// Whether all of a log may be read. What is being written is not acknowledged yet, and on both disks in a moment.
+fn is_whole((log, copies): &(Log, Copies)) -> bool {
+    log.at.max(log.end) >= copies.most() || copies.are_written()
 }
 
 async fn throw_away(depots: &Depots, log: &str, copies: &Copies) {
