@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -149,7 +149,13 @@ fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 
 /// Returns when anything at the top of a sandbox changed last; `None` if the disk does not tell.
 fn changed(run: &Path) -> Option<SystemTime> {
-    let changed = |path: &Path| fs::symlink_metadata(path).and_then(|metadata| metadata.modified()).ok();
+    let changed = |path: &Path| {
+        let metadata = fs::symlink_metadata(path).ok()?;
+        // A task, or an archive, may give its files any time of modification, also one that would keep them for a century.
+        let touched =
+            Duration::new(metadata.ctime().try_into().ok()?, metadata.ctime_nsec().try_into().ok()?);
+        Some(metadata.modified().ok()?.min(SystemTime::UNIX_EPOCH + touched))
+    };
     entries(run).filter_map(|path| changed(&path)).chain(changed(run)).max()
 }
 
@@ -254,6 +260,14 @@ mod tests {
         assert_eq!(sweep(&layout, &BTreeSet::new(), HOUR).removed, 0);
         set_age(&run, 2 * HOUR);
         assert_eq!(sweep(&layout, &BTreeSet::new(), HOUR).removed, 1);
+    }
+
+    #[test]
+    fn a_file_of_the_future_does_not_keep_its_sandbox() {
+        let (_folder, layout) = layout();
+        let file = File::open(sandbox(&layout, "t", "c").join("stdout")).unwrap();
+        file.set_modified(SystemTime::now() + 1_000 * HOUR).unwrap();
+        assert_eq!(sweep(&layout, &BTreeSet::new(), Duration::ZERO).removed, 1);
     }
 
     #[test]

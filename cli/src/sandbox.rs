@@ -30,6 +30,8 @@ pub(crate) struct Place {
     pub(crate) agent_id: String,
     pub(crate) framework_id: String,
     pub(crate) task_id: String,
+    /// Empty for a command.
+    pub(crate) executor_id: String,
 }
 
 impl Place {
@@ -38,6 +40,7 @@ impl Place {
             agent_id: task.agent_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default(),
             framework_id: task.framework_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default(),
             task_id: task.task_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default(),
+            executor_id: task.executor_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default(),
         }
     }
 }
@@ -49,6 +52,7 @@ impl SandboxFile {
             ("agent_id", place.agent_id.as_str()),
             ("framework_id", &place.framework_id),
             ("task_id", &place.task_id),
+            ("executor_id", &place.executor_id),
             ("path", name),
         ];
         // The host is whichever master answers.

@@ -88,14 +88,14 @@ fn info(told: &Told) -> v1::FrameworkInfo {
 }
 
 /// Runs a command that must succeed.
-pub(crate) async fn tepui(masters: &[String], arguments: &[&str]) -> anyhow::Result<()> {
+pub(crate) async fn tepui(masters: &[String], arguments: &[&str]) -> anyhow::Result<String> {
     let command = tokio::process::Command::new(TEPUI)
         .args(arguments)
         .env("TEPUI_MASTERS", masters.join(","))
         .output()
         .await?;
     anyhow::ensure!(command.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&command.stderr));
-    Ok(())
+    Ok(String::from_utf8(command.stdout)?)
 }
 
 #[tokio::test(flavor = "multi_thread")]

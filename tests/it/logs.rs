@@ -78,6 +78,31 @@ async fn what_tasks_write_is_read_through_the_masters() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_task_is_followed_while_its_agent_is_away() -> anyhow::Result<()> {
+    let mut test = harness::start(harness::options(TEPUI, 1, 1)).await?;
+    let mut framework = TestFramework::subscribe(test.cluster.masters(), "writers").await?;
+    let [go, lines, notes] = ["go", "lines", "notes"].map(|name| test.cluster.dir().join(name));
+    let line = format!("echo before; until [ -e {} ]; do sleep 0.05; done; echo after", go.display());
+    framework.launch(vec![task("one", &line)]).await?;
+    framework.wait_state("one", TaskRunning).await?;
+    let mut following = tokio::process::Command::new(TEPUI)
+        .args(["logs", "-f", "one", "--masters", &test.cluster.masters().join(",")])
+        .stdout(File::create(&lines)?)
+        .stderr(File::create(&notes)?)
+        .kill_on_drop(true)
+        .spawn()?;
+    harness::written(&lines, "before\n").await?;
+    test.cluster.kill_agent(0);
+    harness::written(&notes, "waiting for the agent").await?;
+    test.cluster.start_agent(0)?;
+    fs::write(&go, "")?;
+    framework.wait_state("one", TaskFinished).await?;
+    assert!(tokio::time::timeout(harness::PATIENCE, following.wait()).await??.success());
+    assert_eq!(fs::read_to_string(&lines)?, "before\nafter\n");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn what_is_typed_reaches_the_terminal_of_a_task() -> anyhow::Result<()> {
     let test = harness::start(harness::options(TEPUI, 1, 1)).await?;
     let masters = test.cluster.masters();

@@ -49,7 +49,7 @@ impl Pods {
             ["asked", "pid", "code"].map(|kind| self.file(id, kind).display().to_string());
         let trap = grace.map(|_| format!("trap 'echo >> {asked}' TERM;")).unwrap_or_default();
         let line = format!(
-            "{trap} echo $$ >> {pid}; until [ -s {code} ]; do sleep 0.05; done; read code < {code}; exit $code"
+            "{trap} echo {id}; echo $$ >> {pid}; until [ -s {code} ]; do sleep 0.05; done; read code < {code}; exit $code"
         );
         let kill_policy = grace.map(|grace| v1::KillPolicy {
             grace_period: Some(v1::DurationInfo { nanoseconds: i64::try_from(grace.as_nanos()).ok() }),
@@ -129,7 +129,15 @@ async fn groups_outlive_their_agent_and_tell_what_ended_meanwhile() -> anyhow::R
     pods.ended("stays", TaskKilled, "SIGTERM").await?;
     let containers = pods.test.cluster.agent_dir(0).join("meta/containers");
     let is_empty = || fs::read_dir(&containers).is_ok_and(|all| all.count() == 0);
-    eventually("end of both executors", || ready(is_empty().then_some(()))).await
+    eventually("end of both executors", || ready(is_empty().then_some(()))).await?;
+
+    // An agent that starts knows nothing of tasks that have ended.
+    pods.test.cluster.kill_agent(0);
+    pods.test.cluster.start_agent(0)?;
+    let masters = pods.test.cluster.masters();
+    let logged = async || crate::drivers::tepui(&masters, &["logs", "stays"]).await.ok();
+    assert_eq!(eventually("answer of the agent", logged).await?, "stays\n");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -14,6 +14,7 @@ use tokio_util::task::TaskTracker;
 
 use super::isolators::{self, Isolator, ROOT};
 use super::lineage::with_inner;
+use super::nameless::Nameless;
 use super::nursery::{Failure, Nursery, Supervisor};
 use super::ports::Listeners;
 use super::recovery::Adopted;
@@ -121,7 +122,10 @@ impl Containerizer {
         let shared = Arc::new(shared);
         let timers = &shared.settings.timers;
         if isolation.enforce_disk {
-            let look = || |owner: &Owner, live: &Live, spec: &Spec| live.end_if_too_large(owner, spec);
+            let look = || {
+                let nameless = Nameless::look();
+                move |owner: &Owner, live: &Live, spec: &Spec| live.end_if_too_large(owner, spec, &nameless)
+            };
             shared.tracker.spawn(shared.clone().watch_all(timers.disk_watch, look));
         }
         if isolation.own_ports {
@@ -133,7 +137,13 @@ impl Containerizer {
         }
         if let Some(bytes_max) = isolation.output_bytes_max {
             let look = move || {
-                move |_: &Owner, _: &Live, spec: &Spec| output::bound(Path::new(&spec.sandbox), bytes_max)
+                let nameless = Nameless::look();
+                move |_: &Owner, live: &Live, spec: &Spec| {
+                    let sandbox = Path::new(&spec.sandbox);
+                    if !output::bound(sandbox, bytes_max) {
+                        output::bound_removed(&nameless.of(live.started.pid, sandbox), bytes_max);
+                    }
+                }
             };
             shared.tracker.spawn(shared.clone().watch_all(timers.output_watch, look));
         }
@@ -304,12 +314,14 @@ impl Live {
     }
 
     /// Ends it if its sandbox takes more than it may. Blocking.
-    fn end_if_too_large(&self, owner: &Owner, spec: &Spec) {
+    fn end_if_too_large(&self, owner: &Owner, spec: &Spec, nameless: &Nameless) {
         let Some(allowed_bytes) = self.disk_bytes.or(spec.disk_bytes) else { return };
         // What it changed in its image counts, and what those inside it changed in theirs.
-        let changed: u64 =
-            with_inner(self.folder.clone()).iter().map(|folder| disk::used(&folder.join(ROOT))).sum();
-        let used_bytes = disk::used(Path::new(&spec.sandbox)).saturating_add(changed);
+        let changed =
+            with_inner(self.folder.clone()).into_iter().map(|folder| disk::used(&folder.join(ROOT)));
+        let sandbox = Path::new(&spec.sandbox);
+        let removed = nameless.of(self.started.pid, sandbox).into_iter().map(|file| file.room);
+        let used_bytes = changed.chain(removed).fold(disk::used(sandbox), u64::saturating_add);
         if used_bytes > allowed_bytes {
             tracing::info!(%owner, used_bytes, allowed_bytes, "its sandbox takes more than it may");
             let excess = Some(Excess { port: None, disk: true, used_bytes, allowed_bytes });

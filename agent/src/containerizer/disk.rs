@@ -1,27 +1,40 @@
 //! Sandboxes that grow. Owns how much one takes; volumes are not in it, since only links to them are.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::os::unix::fs::MetadataExt;
+use std::os::fd::OwnedFd;
 use std::path::Path;
 
-/// Returns the bytes of disk that a folder takes with all that is in it. What vanishes meanwhile does not count. Blocking.
+use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, open, openat, statat};
+
+/// Folders inside each other that are looked into: each takes a descriptor meanwhile.
+const DEPTH_MAX: usize = 256;
+const BLOCK_BYTES: u64 = 512;
+const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+
+/// Returns the bytes of disk that a folder takes with all that is in it. What vanishes meanwhile does not count; what lies too deep to be
+/// counted is more than anybody may have. Blocking.
 pub(super) fn used(folder: &Path) -> u64 {
-    let mut seen = BTreeSet::new();
-    let mut open = vec![folder.to_owned()];
+    open(folder, FOLDER, Mode::empty()).map_or(0, |folder| below(folder, DEPTH_MAX, &mut BTreeSet::new()))
+}
+
+/// From folder to folder, since whole paths can be longer than the kernel takes them.
+fn below(folder: OwnedFd, depth: usize, seen: &mut BTreeSet<(u64, u64)>) -> u64 {
+    let Some(depth) = depth.checked_sub(1) else { return u64::MAX };
+    let Ok(mut entries) = Dir::new(folder) else { return 0 };
     let mut bytes = 0_u64;
-    while let Some(folder) = open.pop() {
-        for entry in fs::read_dir(folder).into_iter().flatten().filter_map(Result::ok) {
-            // Of a link, the link itself.
-            let Ok(metadata) = entry.metadata() else { continue };
-            // One file may have several names.
-            if metadata.nlink() > 1 && !metadata.is_dir() && !seen.insert((metadata.dev(), metadata.ino())) {
-                continue;
-            }
-            bytes = bytes.saturating_add(metadata.blocks().saturating_mul(512));
-            if metadata.is_dir() {
-                open.push(entry.path());
-            }
+    while let (Some(Ok(entry)), Ok(folder)) = (entries.read(), entries.fd()) {
+        let name = entry.file_name();
+        // Of a link, the link itself.
+        let found = statat(folder, name, AtFlags::SYMLINK_NOFOLLOW).ok();
+        let Some(found) = found.filter(|_| !matches!(name.to_bytes(), b"." | b"..")) else { continue };
+        let is_folder = FileType::from_raw_mode(found.st_mode) == FileType::Directory;
+        // One file may have several names.
+        if found.st_nlink > 1 && !is_folder && !seen.insert((found.st_dev, found.st_ino)) {
+            continue;
+        }
+        bytes = bytes.saturating_add(u64::try_from(found.st_blocks).unwrap_or(0).saturating_mul(BLOCK_BYTES));
+        if is_folder && let Ok(inner) = openat(folder, name, FOLDER, Mode::empty()) {
+            bytes = bytes.saturating_add(below(inner, depth, seen));
         }
     }
     bytes
@@ -29,7 +42,27 @@ pub(super) fn used(folder: &Path) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+    use std::io::Write;
+
     use super::*;
+
+    #[test]
+    fn nothing_is_hidden_by_a_long_path() {
+        for (name, depth, expected) in
+            [("x".repeat(250), 30, 1 << 20..=1_500_000), ("x".to_owned(), DEPTH_MAX, u64::MAX..=u64::MAX)]
+        {
+            let folder = tempfile::tempdir().unwrap();
+            let mut here = open(folder.path(), FOLDER, Mode::empty()).unwrap();
+            for _ in 0..depth {
+                rustix::fs::mkdirat(&here, &name, Mode::RWXU).unwrap();
+                here = openat(&here, &name, FOLDER, Mode::empty()).unwrap();
+            }
+            let file = openat(&here, "file", OFlags::CREATE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::RWXU);
+            fs::File::from(file.unwrap()).write_all(&vec![1; 1 << 20]).unwrap();
+            assert!(expected.contains(&used(folder.path())), "{depth} deep");
+        }
+    }
 
     #[test]
     fn each_file_counts_once_and_links_lead_nowhere() {

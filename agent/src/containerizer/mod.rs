@@ -13,6 +13,7 @@ mod inner;
 mod isolators;
 mod launcher;
 mod lineage;
+mod nameless;
 mod nested;
 mod nursery;
 mod output;

@@ -1,7 +1,7 @@
-//! `GET /tepui/v1/sandbox?framework_id=…&task_id=…[&path=stdout][&offset=0][&length=65536]`: raw bytes of one file of a task,
+//! `GET /tepui/v1/sandbox?framework_id=…&task_id=…[&executor_id=…][&path=stdout][&offset=0][&length=65536]`: raw bytes of one file of a task,
 //! with its size and whether the task has ended, so that a reader can follow it.
 //!
-//! Also finds the newest sandbox of a task that the agent has forgotten. Owns nothing else.
+//! Also finds the newest sandbox of a task that the agent has forgotten, if it is told its executor. Owns nothing else.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -42,7 +42,8 @@ pub(super) async fn read(app: &Arc<Inner>, query: &Query) -> Result<Response, Re
     if path.is_absolute() {
         return Err(Refusal::bad_request("'path' must be relative to the sandbox"));
     }
-    let ids = [&key.framework_id, &key.task_id];
+    let executor_id = query.get("executor_id").filter(|id| !id.is_empty()).unwrap_or(&key.task_id).to_owned();
+    let ids = [&key.framework_id, &key.task_id, &executor_id];
     if ids.iter().any(|id| id.contains(['/', '\0']) || [".", ".."].contains(&id.as_str())) {
         return Err(Refusal::bad_request("an id is not a name"));
     }
@@ -50,11 +51,15 @@ pub(super) async fn read(app: &Arc<Inner>, query: &Query) -> Result<Response, Re
     let length: u64 = query.number("length")?.unwrap_or(LENGTH_DEFAULT).min(LENGTH_MAX);
     let wanted = key.clone();
     let known = app.handle.look(move |agent| know(agent, &wanted)).await.ok_or_else(Refusal::unavailable)?;
-    let runs = app.facts.layout.runs(&known.agent_id, &key.framework_id, &known.executor_id);
+    let is_forgotten = known.container_id.is_none();
+    let executor_id = if is_forgotten { executor_id } else { known.executor_id };
+    let runs = app.facts.layout.runs(&known.agent_id, &key.framework_id, &executor_id);
     let sandbox = runs.join(known.container_id.as_deref().unwrap_or("latest"));
     let volumes = places::shown_in(app, sandbox.clone()).await?;
-    let place = Place { wanted: sandbox.join(known.part).join(path), root: sandbox, volumes };
     let (offset, part) = blocking(move || {
+        let of_group = sandbox.join(GroupTask::SANDBOXES).join(&key.task_id);
+        let own = if is_forgotten && of_group.is_dir() { of_group } else { sandbox.join(known.part) };
+        let place = Place { wanted: own.join(path), root: sandbox, volumes };
         let offset = within::next_data(&place, offset)?;
         Ok((offset, within::read(&place, offset, length)?))
     })

@@ -283,6 +283,9 @@ async fn who_fills_the_disk_is_ended_for_it() {
         "{failed:?}"
     );
     assert_eq!(failed.limitation.as_ref().unwrap().resources[0].name(), "disk");
+    let line = "exec 3> hidden; rm hidden; head -c 3000000 /dev/zero >&3; sleep 1000";
+    master.run(sized(shell("hidden", line), "disk", 2.0), 3).await;
+    assert_eq!(master.update("hidden", State::TaskFailed).await.reason(), Reason::ContainerLimitationDisk);
     master.kill("small", 0).await;
     let killed = master.update("small", State::TaskKilled).await;
     assert_eq!(killed.limitation, None);
@@ -312,6 +315,16 @@ async fn who_deletes_its_sandbox_or_writes_without_end_harms_nobody() {
     assert!(ended.message().contains("status 3"), "{ended:?}");
     master.run(shell("calm", "true"), 3).await;
     master.update("calm", State::TaskFinished).await;
+    // Who removes its output goes on writing to it.
+    let file = fs::File::open(&written).unwrap();
+    fs::remove_file(&written).unwrap();
+    let before = file.metadata().unwrap().len();
+    wait_for("removed output that takes little room", || {
+        let found = file.metadata().ok()?;
+        let added = found.len() - before;
+        (added > 64 << 20 && found.blocks() * 512 < added / 2).then_some(())
+    })
+    .await;
     master.kill("loud", 0).await;
     master.update("loud", State::TaskKilled).await;
     assert!(rig.processes().is_empty());

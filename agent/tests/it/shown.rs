@@ -44,7 +44,7 @@ fn reserved(name: &str, amount: f64) -> v1::Resource {
     }
 }
 
-fn volume(id: &str, place: &str) -> v1::Resource {
+pub(crate) fn volume(id: &str, place: &str) -> v1::Resource {
     v1::Resource {
         disk: Some(Box::new(DiskInfo {
             persistence: Some(Persistence { id: Some(id.to_owned()), principal: None }),

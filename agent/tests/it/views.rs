@@ -222,3 +222,22 @@ async fn a_task_has_the_root_of_its_image_and_leaves_the_image_as_it_was() {
         "nothing is mounted on the host: {mounts}"
     );
 }
+
+#[tokio::test]
+async fn a_command_cannot_write_to_a_persistent_volume_that_it_may_only_read() {
+    if !is_root() {
+        return;
+    }
+    let master = Master::start().await;
+    let _rig = Rig::start_with(vec![master.address.clone()], |_| {}).await;
+    master.registration(1).await;
+    let lines = [(Mode::Rw, "echo word > data/file"), (Mode::Ro, "grep word data/file && ! touch data/file")];
+    for ((mode, line), number) in lines.into_iter().zip(1..) {
+        let mut resource = crate::shown::volume("v", "data");
+        resource.disk.as_mut().unwrap().volume.as_mut().unwrap().set_mode(mode);
+        let mut task = v1::TaskInfo { resources: vec![resource], ..shell(mode.as_str_name(), line) };
+        task.command.as_mut().unwrap().user = Some("root".to_owned());
+        master.run(task, number).await;
+        master.update(mode.as_str_name(), State::TaskFinished).await;
+    }
+}

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
+use tepui_sdk::leader_call::CallError;
 use tepui_sdk::operator::Client;
 use tepui_sdk::v1;
 
@@ -70,11 +71,20 @@ pub async fn run(args: LogsArgs) -> anyhow::Result<ExitCode> {
     if let Some(bytes) = args.tail {
         file.skip_to_last(bytes).await.context("read the sandbox")?;
     }
-    let mut looks = 0;
+    let (mut looks, mut is_away) = (0, false);
     let mut end = ending(&task);
     loop {
         // What was written before the task ended is read after that is known.
-        copy(&mut file).await?;
+        match copy(&mut file).await? {
+            Ok(()) => is_away = false,
+            // Tasks outlive their agent's process, and leaders.
+            Err(error) if args.follow && end.is_none() && may_pass(&error) => {
+                if !std::mem::replace(&mut is_away, true) {
+                    note(&format!("waiting for the agent: {}", error.root_cause()));
+                }
+            }
+            Err(error) => return Err(error.context("read the sandbox")),
+        }
         if !args.follow {
             return Ok(ExitCode::SUCCESS);
         }
@@ -103,12 +113,17 @@ pub(super) fn ending(task: &v1::Task) -> Option<String> {
     })
 }
 
-async fn copy(file: &mut SandboxFile) -> anyhow::Result<()> {
+fn may_pass(error: &anyhow::Error) -> bool {
+    !matches!(error.downcast_ref(), Some(CallError::Refused { status: 400..500, .. }))
+}
+
+/// The inner error is that of reading, the outer one that of printing.
+async fn copy(file: &mut SandboxFile) -> io::Result<anyhow::Result<()>> {
     loop {
-        let data = file.read().await.context("read the sandbox")?;
-        if data.is_empty() {
-            return Ok(());
-        }
+        let data = match file.read().await {
+            Ok(data) if !data.is_empty() => data,
+            end => return Ok(end.map(drop)),
+        };
         let mut out = io::stdout().lock();
         out.write_all(&data)?;
         out.flush()?;

@@ -19,6 +19,7 @@ use crate::containerizer::start::Start;
 use crate::isolation::Isolation;
 use crate::layout::Layout;
 use crate::supervise::records::Spec;
+use crate::supervise::view;
 
 /// One kind of confinement.
 pub(crate) trait Isolator: Send + Sync {
@@ -51,7 +52,7 @@ pub(crate) fn all(isolation: &Isolation, cgroups: Option<Cgroups>) -> Result<Vec
     };
     let (own_tmp, own_processes, own_ports) =
         (isolation.own_tmp, isolation.own_processes, isolation.own_ports);
-    let views = views::Views { own_tmp, own_processes, own_ports };
+    let views = views::Views { own_tmp, own_processes, own_ports, are_possible: view::is_possible() };
     let mut all: Vec<Box<dyn Isolator>> =
         vec![Box::new(posix::Posix), Box::new(volumes::Volumes), Box::new(rights), Box::new(views)];
     all.extend(cgroups.map(|cgroups| Box::new(groups::Groups(cgroups)) as Box<dyn Isolator>));

@@ -1,12 +1,13 @@
 //! What a container sees of its host's files and processes: a root of its own from an image, volumes, a `/tmp` that is not everybody's.
 //! A container that wants nothing of that, on an agent that demands nothing of that, sees its host as it is.
 
+use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path};
 
-use tepui_agent_core::volume_of;
+use tepui_agent_core::{VolumeName, volume_of};
 use tepui_proto::v1;
 use v1::volume::source::{Type as SourceType, sandbox_path::Type as PathType};
 
@@ -25,6 +26,8 @@ pub(super) struct Views {
     pub(super) own_tmp: bool,
     pub(super) own_processes: bool,
     pub(super) own_ports: bool,
+    /// This agent may make mounts.
+    pub(super) are_possible: bool,
 }
 
 impl Isolator for Views {
@@ -47,21 +50,35 @@ impl Isolator for Views {
         if let Some(image) = &start.image {
             let (root, folder) = root_of(image, &layout.container(&start.container_id))?;
             (view.root, view.folder) = (Some(root), folder);
-            // Links in the sandbox lead to them.
-            for volume in start.resources.iter().filter_map(volume_of) {
-                let path = layout.volume(&volume).display().to_string();
-                view.mounts.push(Mount { from: path.clone(), below: None, at: path, read_only: false });
-            }
         } else if self.own_tmp {
             let own = format!("{}/tmp", spec.sandbox);
             fs::create_dir_all(&own)?;
             fs::set_permissions(&own, Permissions::from_mode(0o1777))?;
             view.mounts.push(Mount { from: own, below: None, at: "/tmp".to_owned(), read_only: false });
         }
+        // Links in the sandbox lead to them. An executor's next task may have the right to write to what this one may only read.
+        for (volume, read_only) in persistent(&start.resources) {
+            let read_only = read_only && self.are_possible && matches!(start.owner, Owner::Task(_));
+            if read_only || start.image.is_some() {
+                let path = layout.volume(&volume).display().to_string();
+                view.mounts.push(Mount { from: path.clone(), below: None, at: path, read_only });
+            }
+        }
         let wants_any = view.root.is_some() || !view.mounts.is_empty() || view.hostname.is_some();
         spec.view = (wants_any || view.own_processes).then_some(view);
         Ok(())
     }
+}
+
+/// Returns the persistent volumes among resources, and whether each may only be read.
+fn persistent(resources: &[v1::Resource]) -> BTreeMap<VolumeName, bool> {
+    let mut all = BTreeMap::new();
+    for (name, resource) in resources.iter().filter_map(|one| Some((volume_of(one)?, one))) {
+        let volume = resource.disk.as_ref().and_then(|disk| disk.volume.as_ref());
+        *all.entry(name).or_insert(true) &=
+            volume.is_some_and(|volume| volume.mode() == v1::volume::Mode::Ro);
+    }
+    all
 }
 
 fn ports(resources: &[v1::Resource]) -> Vec<(u16, u16)> {

@@ -1,5 +1,5 @@
-//! Persistent volumes appear in the sandbox: as a link, which any user can make on any host. That a task may only read a volume is
-//! not enforced like this.
+//! Persistent volumes appear in the sandbox: as a link, which any user can make on any host. That a command may only read one takes
+//! a mount: see `views.rs`.
 
 use std::io;
 use std::path::Path;

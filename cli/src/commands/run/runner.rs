@@ -52,6 +52,7 @@ impl Launched {
             agent_id: self.agent_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default(),
             framework_id: framework_id.to_owned(),
             task_id: self.task_id.value().to_owned(),
+            executor_id: String::new(),
         }
     }
 }
