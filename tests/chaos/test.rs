@@ -69,6 +69,12 @@ async fn nothing_is_lost_when_the_network_and_the_hosts_fail() -> anyhow::Result
         Fault::CutLeader(Way::Out, span),
         Fault::CutFollower(0, Way::Both, span),
         Fault::CutAgent(0, Way::Both, span),
+        Fault::CutFollower(1, Way::In, span),
+        Fault::CutFollower(0, Way::Out, span),
+        Fault::CutAgent(1, Way::In, span),
+        Fault::CutAgent(0, Way::Out, span),
+        Fault::PauseFollower(0, span),
+        Fault::PauseAgent(1, span),
         Fault::CutClients(span),
         Fault::Flap(span),
         Fault::Lossy(span),
@@ -90,6 +96,7 @@ async fn nothing_is_lost_when_masters_are_replaced_and_the_leadership_moves() ->
         Fault::ReplaceLeader,
         Fault::ReplaceInTurmoil(1, Duration::from_millis(200)),
         // What was replaced is as good as the rest.
+        Fault::RollingRestart,
         Fault::FullRestart,
     ])
     .await?;

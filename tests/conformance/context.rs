@@ -109,7 +109,7 @@ impl Context {
         let mut options = Options::new(executable, folder.path().join("cluster"));
         let trio = matches!(needs, Needs::Trio | Needs::Swift);
         options.masters = if trio { 3 } else { 1 };
-        options.agents = if needs == Needs::Limited { 3 } else { 2 };
+        options.agents = if matches!(needs, Needs::Limited | Needs::Swift) { 3 } else { 2 };
         options.distinct_hosts = true;
         options.resources = format!("cpus:{};mem:{};disk:1024;ports:[31000-31009]", AGENT.0, AGENT.1);
         if needs != Needs::Swift {

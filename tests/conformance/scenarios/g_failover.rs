@@ -90,7 +90,7 @@ pub(crate) async fn tasks_survive(cx: &mut Context) -> anyhow::Result<()> {
         cx.timings.push((what, killed.elapsed()));
         again.push(resubscribed);
     }
-    active_agents(cx, 2).await?;
+    active_agents(cx, 3).await?;
     cx.timings.push(("to all agents", killed.elapsed()));
     for (name, framework) in names.into_iter().zip(&mut again) {
         framework.listen(QUIET / 2).await?;
