@@ -57,6 +57,10 @@ const PATIENCE_MS: u64 = 1_000;
 /// So long a driver that fell silent, or keeps failing, is wanted on any agent but the one where it did, milliseconds: it may be the host.
 const ELSEWHERE_MS: u64 = 5_000;
 
+/// What drivers need where they run, or ran last, by agent and role. Nobody else is offered that between two runs: on a full cluster a
+/// driver that has crashed would never find room again.
+pub(crate) type Places = BTreeMap<AgentId, BTreeMap<Arc<str>, Resources>>;
+
 /// What the supervisor may look at, and where it says what it wants.
 pub(crate) struct Context<'a> {
     pub(crate) now: Now,
@@ -131,6 +135,7 @@ pub(crate) struct Supervisor {
     /// Tasks that this leader has asked to be killed, and when.
     killed: BTreeMap<TaskKey, u64>,
     demands: Arc<[Demand]>,
+    places: Arc<Places>,
     /// Waiting drivers, and when more room is to be made for them.
     room_at_ms: BTreeMap<String, u64>,
     /// Drivers that fell silent or keep failing, and until when they are wanted on another agent.
@@ -243,6 +248,11 @@ impl Supervisor {
     /// What waiting drivers want. The same allocation as before if nothing changed.
     pub(crate) fn demands(&self, _registry: &Registry, _now: Now) -> Arc<[Demand]> {
         self.demands.clone()
+    }
+
+    /// What is kept for drivers. The same allocation as before if nothing changed.
+    pub(crate) fn places(&self) -> &Arc<Places> {
+        &self.places
     }
 
     /// Resources were found for a demand.

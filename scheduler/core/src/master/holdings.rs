@@ -1,17 +1,19 @@
-//! Who holds what on each agent: tasks in the Registry, launches in flight, offers. The allocator is told the differences.
+//! Who holds what on each agent: tasks in the Registry, launches in flight, offers, drivers between two runs. The allocator is told the differences.
 //!
 //! One function computes the truth of an agent from its sources, so that no path can charge or recover twice: whatever happens,
 //! the agent is touched, and at the end of the turn the difference goes to the allocator. An offer that became a launch, or a
 //! launch that became a task, makes no difference.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use tepui_proto::resources::Resources;
 
 use super::core::Master;
+use super::drivers::Places;
 use crate::allocator::Allocation;
-use crate::ids::{AgentId, ExecutorId, FrameworkId};
-use crate::registry::Client;
+use crate::ids::{AgentId, DRIVERS_FRAMEWORK, ExecutorId, FrameworkId};
+use crate::registry::{Client, unallocated};
 
 /// Amounts by framework and role, without allocation.
 pub(super) type Held = BTreeMap<Client, Resources>;
@@ -23,6 +25,8 @@ pub(super) struct Holdings {
     /// What the allocator was told is held on them.
     told: BTreeMap<AgentId, Held>,
     touched: BTreeSet<AgentId>,
+    /// As the supervisor had them when the allocator was told.
+    places: Arc<Places>,
 }
 
 impl Holdings {
@@ -62,6 +66,14 @@ impl Holdings {
         self.touch(&one.agent);
     }
 
+    fn keep(&mut self, places: &Arc<Places>) {
+        if !Arc::ptr_eq(&self.places, places) {
+            let before = std::mem::replace(&mut self.places, places.clone());
+            let differs = |agent: &&AgentId| before.get(*agent) != places.get(*agent);
+            before.keys().chain(places.keys()).filter(differs).for_each(|agent| self.touch(agent));
+        }
+    }
+
     pub(super) fn told(&self) -> &BTreeMap<AgentId, Held> {
         &self.told
     }
@@ -70,6 +82,7 @@ impl Holdings {
 impl Master {
     /// Tells the allocator what changed on the agents that were touched.
     pub(super) fn settle_holdings(&mut self) {
+        self.holdings.keep(self.supervisor.places());
         for agent in std::mem::take(&mut self.holdings.touched) {
             if self.holdings.knows(&agent) {
                 self.settle_agent(&agent);
@@ -116,16 +129,32 @@ impl Master {
 
     /// Computes what is held on an agent; nothing on one that does not count.
     pub(super) fn held_on(&self, agent: &AgentId) -> Held {
-        let counts = self.registry.agents.get(agent).is_some_and(|record| record.unreachable_ms.is_none());
-        if !counts {
-            return Held::new();
-        }
+        let counts = self.registry.agents.get(agent).filter(|record| record.unreachable_ms.is_none());
+        let Some(record) = counts else { return Held::new() };
         let mut held = self.registry.held_without(agent, self.reports.ended_on(agent));
+        let vacant = self.vacant_places(agent, &held);
         self.add_pending(agent, &mut held);
         for offered in self.offers.on_agent(agent) {
             add(&mut held, &offered.framework, &offered.role, &offered.resources);
         }
+        for ((framework, role), kept) in vacant {
+            // The agent may have shrunk, or the driver grown.
+            if unallocated(record.total()).covers(&held.values().chain([&kept]).sum()) {
+                add(&mut held, &framework, &role, &kept);
+            }
+        }
         held
+    }
+
+    /// Returns what of the drivers' places on an agent none of their tasks has.
+    fn vacant_places(&self, agent: &AgentId, tasks: &Held) -> Held {
+        let mut vacant = Held::new();
+        for (role, wanted) in self.holdings.places.get(agent).into_iter().flatten() {
+            let client = (FrameworkId::from(DRIVERS_FRAMEWORK), role.clone());
+            let rest = tasks.get(&client).map_or_else(|| wanted.clone(), |used| wanted.saturating_sub(used));
+            add(&mut vacant, &client.0, role, &rest);
+        }
+        vacant
     }
 
     /// Adds what launches in flight hold. Whichever of them are committed, and in whatever way the others end, each of their
@@ -161,7 +190,7 @@ impl Master {
     }
 }
 
-fn add(held: &mut Held, framework: &FrameworkId, role: &std::sync::Arc<str>, amounts: &Resources) {
+fn add(held: &mut Held, framework: &FrameworkId, role: &Arc<str>, amounts: &Resources) {
     if !amounts.is_empty() {
         *held.entry((framework.clone(), role.clone())).or_default() += amounts;
     }

@@ -8,7 +8,7 @@ use tepui_proto::v1::{self, TaskState};
 
 use super::fate::{self, Fate};
 use super::policy::{self, Decision, End};
-use super::{Context, ELSEWHERE_MS, PATIENCE_MS, Request, Supervisor, Tag, launch};
+use super::{Context, ELSEWHERE_MS, PATIENCE_MS, Places, Request, Supervisor, Tag, launch};
 use crate::allocator::Demand;
 use crate::ids::{AgentId, DRIVERS_FRAMEWORK, FrameworkId, TaskKey};
 use crate::master::effect::{Level, Note};
@@ -267,8 +267,14 @@ impl Supervisor {
             }
             soonest(self.leases.until_ms(driver, cx.now.cluster_ms));
         }
+        // One that comes back gets what it has left before one that is new.
+        demands
+            .sort_by_key(|demand| cx.registry.driver(&demand.driver).is_some_and(|one| one.generation == 0));
         let wanting: BTreeSet<&str> = demands.iter().map(|demand| &*demand.driver).collect();
-        self.room_at_ms.retain(|name, _| wanting.contains(&**name));
+        // What is wanted in another way than before may well be free.
+        let as_before =
+            |name: &str| demands.iter().any(|one| one.driver == name && self.demands.contains(one));
+        self.room_at_ms.retain(|name, _| as_before(name));
         self.elsewhere_until_ms.retain(|name, _| wanting.contains(&**name));
         for name in wanting {
             let first = cx.now.cluster_ms.saturating_add(PATIENCE_MS);
@@ -279,6 +285,29 @@ impl Supervisor {
             self.demands = Arc::from(demands);
         }
         self.next_deadline = next;
+        self.keep_places(cx);
+    }
+
+    /// A place is let go only when its driver asks for one and would take it: demands come before offers.
+    fn keep_places(&mut self, cx: &Context<'_>) {
+        let looks_elsewhere = |name: &str| {
+            self.demands.iter().any(|demand| demand.driver == name && demand.elsewhere.is_some())
+        };
+        let mut places = Places::new();
+        for driver in cx.registry.drivers.values().filter(|driver| driver.kill.is_none()) {
+            let stays = match driver.state() {
+                DriverState::DriverStaging | DriverState::DriverRunning | DriverState::DriverBackoff => true,
+                DriverState::DriverQueued => looks_elsewhere(driver.name()),
+                _ => false,
+            };
+            if stays && let Some(Demand { role, resources, .. }) = launch::demand(driver, None) {
+                let place = places.entry(AgentId::from(driver.agent_id.as_str())).or_default();
+                *place.entry(role).or_default() += &resources;
+            }
+        }
+        if places != *self.places {
+            self.places = Arc::new(places);
+        }
     }
 }
 

@@ -334,6 +334,32 @@ fn offers_that_stand_in_the_way_are_taken_back_after_a_while() {
     assert!(story.harness.events(&idle).is_empty());
 }
 
+#[test]
+fn the_place_of_a_driver_that_has_crashed_is_offered_to_nobody() {
+    let (mut story, mut agent, mut launched) = Story::running(under(Policy::OnFailure));
+    // No room there, but worth a look from the second crash on.
+    let small = story.harness.agent("cpus:0.1;mem:32");
+    let greedy = story.harness.framework("greedy");
+    story.harness.advance(50);
+    assert_eq!(story.harness.offers(&greedy).len(), 2);
+    for generation in 2..5 {
+        story.report(&mut agent, &launched, TaskState::TaskFailed);
+        while story.state() != DriverState::DriverStaging {
+            assert_eq!(story.harness.events(&greedy), [], "before generation {generation}");
+            story.harness.advance(100);
+            story.harness.pong(&agent);
+            story.harness.pong(&small);
+        }
+        launched = story.take_launch(&mut agent);
+        assert_eq!(launched.generation, generation);
+        story.report(&mut agent, &launched, TaskState::TaskRunning);
+    }
+    story.report(&mut agent, &launched, TaskState::TaskFailed);
+    story.kill();
+    story.harness.advance(50);
+    assert!(crate::testing::amount_to(&story.harness.offer(&greedy).resources, "cpus:1;mem:128"));
+}
+
 /// Its whole host may stand still, and would take the next generation with it.
 #[test]
 fn a_driver_that_falls_silent_is_replaced_on_another_agent_if_there_is_room() {
