@@ -10,7 +10,7 @@ use tepui_proto::tepui::operator::DriverState;
 use tepui_streaming::Job;
 use tepui_streaming::job::edit;
 use tepui_streaming::testing::{EACH_ONCE, Minio, recount};
-use tepui_tests::harness::{TestCluster, was_logged};
+use tepui_tests::harness::{TestCluster, eventually, was_logged};
 
 use crate::jobs::{self, EXECUTOR, Submitted, each_once, gone, signal};
 
@@ -188,6 +188,22 @@ async fn a_job_without_executors_says_so(test: &TestCluster, root: &Path) -> any
     Ok(())
 }
 
+async fn executors_without_a_place_are_named(test: &TestCluster, root: &Path) -> anyhow::Result<()> {
+    let crowded = edit(receiving(root, "crowded")?.as_toml(), &[("executors.count", 3.into())])?;
+    let stream = Submitted::new(test, Job::from_toml_str(&crowded)?, &[]).await?;
+    let told = async || {
+        stream.send(None, &record(1)).await.ok()?;
+        stream.status(&[]).await.ok()?.contains("2 of 3 executors run").then_some(())
+    };
+    eventually("word of the third executor", || Box::pin(told())).await?;
+    stream.stop().await?;
+
+    let greedy = edit(receiving(root, "deaf")?.as_toml(), &[("executors.cpus", 17.into())])?;
+    let stream = Submitted::new(test, Job::from_toml_str(&greedy)?, &[]).await?;
+    stream.waits_for(Some("its receivers: 0 of 2 executors run")).await?;
+    stream.stop().await.map(drop)
+}
+
 async fn logs_that_are_away_are_named(test: &TestCluster, root: &Path) -> anyhow::Result<()> {
     let stream = Submitted::new(test, receiving(root, "away")?, &[]).await?;
     stream.send(Some(1), &record(1)).await?;
@@ -226,6 +242,7 @@ async fn each_failure_ends_as_the_table_says() -> anyhow::Result<()> {
         Box::pin(a_job_without_executors_says_so(test, root)),
         Box::pin(a_bucket_that_refuses_or_is_away_is_waited_for(test, root)),
         Box::pin(logs_that_are_away_are_named(test, root)),
+        Box::pin(executors_without_a_place_are_named(test, root)),
     )?;
     // Alone, because it holds up an agent.
     Box::pin(the_commit_of_a_replaced_driver_is_fenced(test, root)).await

@@ -23,6 +23,7 @@ const MAX_REASON: usize = 1000;
 pub(crate) enum Awaited {
     Source,
     Executors,
+    Receivers,
     Checkpoint,
     Bucket,
     Sink,
@@ -33,6 +34,7 @@ impl Awaited {
         match self {
             Self::Source => "its source",
             Self::Executors => "its executors",
+            Self::Receivers => "its receivers",
             Self::Checkpoint => "its state",
             Self::Bucket => "its bucket",
             Self::Sink => "its sink",

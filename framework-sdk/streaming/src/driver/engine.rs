@@ -11,6 +11,7 @@
 
 use std::collections::BTreeSet;
 use std::future::Future;
+use std::io::ErrorKind;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::{Instant, timeout};
@@ -207,6 +208,10 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
             let register = Register { trouble, ..self.register.clone() };
             match timeout(FAREWELL, self.write(register)).await {
                 Ok(Ok(_)) => {}
+                // What it has found may be its successor's doing.
+                Ok(Err(error @ (EngineError::Fenced { .. } | EngineError::Superseded { .. }))) => {
+                    return Err(error);
+                }
                 Ok(Err(error)) => warn!(%error, "cannot write down why the stream stops"),
                 Err(_) => warn!("no time to write down why the stream stops"),
             }
@@ -282,7 +287,14 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
 
     async fn plan_first(&mut self) -> Result<(), EngineError> {
         let limits = self.limits();
-        let scan = self.scout.scan(&self.register.committed.position, limits, &self.waits).await?;
+        let begins = self.register.committed.batch == 0;
+        let scan = match self.scout.scan(&self.register.committed.position, limits, &self.waits).await {
+            // Later on it may be a mount that comes back; a folder that never was there is a mistake.
+            Err(SourceError::Io { file, source }) if begins && source.kind() == ErrorKind::NotFound => {
+                return Err(SourceError::Absent { path: file }.into());
+            }
+            scan => scan?,
+        };
         self.check_source(&scan)?;
         let Some(plan) = self.plan(self.register.committed.batch + 1, &scan) else {
             return self.settle().await;

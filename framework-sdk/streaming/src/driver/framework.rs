@@ -21,11 +21,14 @@ use crate::job::{Input, Job};
 use crate::program::ship;
 use crate::receiver;
 use crate::shared::{self, Shared};
+use crate::waits::{Awaited, Waits};
 
 /// After a restart the master's word on running tasks is waited for this long before anything is launched.
 const SETTLE: Duration = Duration::from_millis(1500);
 /// For this long executors are spread over agents; then any agent will do.
 const SPREAD: Duration = Duration::from_secs(3);
+/// Executors that find no place for this long are worth a word.
+const SHORT: Duration = Duration::from_secs(5);
 const COUNTED_EVERY: Duration = Duration::from_secs(1);
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 /// Offers are refused for this long while nothing is missing; a new need asks for them again.
@@ -68,6 +71,7 @@ pub(super) struct Framework {
     lost: Option<Shared>,
     fleet: Fleet,
     roster: Roster,
+    waits: Waits,
     pool: mpsc::Sender<PoolEvent>,
     handle: Handle,
     began: Instant,
@@ -87,6 +91,7 @@ impl Framework {
         environment: &DriverEnvironment,
         mark: Option<String>,
         roster: Roster,
+        waits: Waits,
         pool: mpsc::Sender<PoolEvent>,
         handle: Handle,
     ) -> Self {
@@ -97,6 +102,7 @@ impl Framework {
             lost: None,
             fleet: Fleet::new(&job.name, environment.generation, job.executors.count),
             roster,
+            waits,
             pool,
             handle,
             began: Instant::now(),
@@ -199,7 +205,7 @@ impl Framework {
         let estranged = self.fleet.estranged();
         let count = estranged.len();
         if count == 0 {
-            return Ok(None);
+            return Ok(self.shortage().filter(|_| !self.roster.executors().is_empty()));
         }
         let named: Vec<String> = estranged
             .take(NAMED)
@@ -211,6 +217,16 @@ impl Framework {
             named.join(", ")
         );
         if self.fleet.is_hopeless(now_ms) { Err(SlotFailure::fatal(text)) } else { Ok(Some(text)) }
+    }
+
+    /// Says how many executors run, if no offer has had room for the others for a while.
+    fn shortage(&self) -> Option<String> {
+        self.missing_since.filter(|since| since.elapsed() >= SHORT)?;
+        let (there, wanted) = (self.roster.executors().len(), self.fleet.wanted());
+        let agent = if self.receives() { "no further agent" } else { "no agent" };
+        Some(format!(
+            "{there} of {wanted} executors run: {agent} offers `executors.cpus` and `executors.mem`"
+        ))
     }
 
     async fn look(&mut self) -> Result<(), DriverGone> {
@@ -225,6 +241,11 @@ impl Framework {
         }
         self.fleet.on_connected(now_ms, self.roster.executors());
         self.roster.report(self.standing(now_ms));
+        if let Input::Received(receiver) = &self.job.source.input {
+            // Senders are refused then, and without their records there is no batch that would wait.
+            let too_few = (self.roster.executors().len() as u64) < receiver.copies;
+            self.waits.set(Awaited::Receivers, self.shortage().filter(|_| too_few).as_deref());
+        }
         for (task, agent) in self.fleet.surplus(now_ms) {
             info!(task, "executor is killed: it is not needed, or has not come");
             self.kill(&task, agent).await?;

@@ -126,7 +126,7 @@ pub(super) async fn run(job: &Job, environment: &DriverEnvironment, orders: Orde
         .build()?;
     let finished = CancellationToken::new();
     let mark = engine.register().driver.as_ref().and_then(|driver| driver.mark.clone());
-    let framework = Framework::new(job, environment, mark, roster, reports, handle);
+    let framework = Framework::new(job, environment, mark, roster, waits.clone(), reports, handle);
     let framework = if engine.register().committed.batch == 0 { framework.beginning() } else { framework };
     let framework = framework.run(events, finished.clone());
     let work = async {

@@ -344,12 +344,15 @@ async fn a_job_says_that_its_folder_is_another_ones_or_lacks_its_state() {
     let mistyped = world.job(&[("checkpoint.path", text("stat"))]);
     let same_sink = world.job(&[("name", text("beside")), ("checkpoint.path", text("state-beside"))]);
     let same_name = world.job(&[("sink.path", text("out-elsewhere"))]);
-    let (beside, elsewhere) = (MemoryRegister::default(), MemoryRegister::default());
+    let paths = [("source.path", "nope"), ("sink.path", "out-nope"), ("checkpoint.path", "state-nope")];
+    let no_input = world.job(&paths.map(|(key, path)| (key, text(path))));
+    let [beside, elsewhere, fresh] = [(); 3].map(|()| MemoryRegister::default());
     for (job, register, words) in [
         (copied, &other, "belongs to job `t`"),
         (mistyped, &register, "/stat/state/b"),
         (same_sink, &beside, "has files of batches"),
         (same_name, &elsewhere, "/state has files of batches"),
+        (no_input, &fresh, "/nope is not there"),
     ] {
         let error = run(&job, register, Orders::default(), NEVER).await.unwrap_err();
         assert!(error.is_final(), "{error}");

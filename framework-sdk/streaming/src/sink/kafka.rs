@@ -154,7 +154,7 @@ impl KafkaPublisher {
                     "sink.brokers",
                     format!(
                         "the topic {} of this cluster is that of another job `{}`; to begin the job afresh, submit it under \
-                         another `name`",
+                         another `name`, with another `checkpoint.path`",
                         self.markers, self.job
                     ),
                 ));

@@ -9,6 +9,8 @@ use crate::kafka::KafkaFault;
 pub enum SourceError {
     #[error("read {file}: {source}")]
     Io { file: String, source: io::Error },
+    #[error("source.path: {path} is not there")]
+    Absent { path: String },
     #[error("{file} has shrunk from {was} to {is} bytes after it was read")]
     Shrunk { file: String, was: u64, is: u64 },
     #[error("{file} has changed after it was read: {detail}")]

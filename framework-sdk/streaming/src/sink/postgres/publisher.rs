@@ -95,7 +95,8 @@ async fn is_published(client: &Client, register: &Register) -> Result<bool, Trou
         client.execute(sql::BEGIN_RUN, &[job, &run]).await?;
     }
     let wrong = |what: String| {
-        let advice = "to begin the job afresh, submit it under another `name`";
+        let advice =
+            "to begin the job afresh, submit it under another `name`, with another `checkpoint.path`";
         Err(Trouble::refused("sink.url", format!("{} of this database {what}; {advice}", sql::MARKERS)))
     };
     let Some(row) = client.query_opt(sql::MARKER, &[job]).await? else {
