@@ -203,3 +203,20 @@ fn left_over(dir: &Path) -> Vec<String> {
     let line = |pid: i32| std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     find_processes(&[("LOCAL_TEPUI_CLUSTER", dir)]).into_iter().map(line).collect()
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_goes_on_in_its_folder_and_a_driver_without_room_says_so() {
+    let Fixture { cluster, _dir: dir } = cluster(3, 1).await;
+    let submitted =
+        tepui(&cluster, &["submit", "--name", "big", "--resources", "cpus:64", "--", "true"]).await;
+    assert!(submitted.status.success(), "{}", text(&submitted.stderr));
+    let options = |masters| Options { masters, agents: 1, ..Options::new(EXECUTABLE, dir.path()) };
+    for (masters, words) in [(3, "does it run already"), (1, "needs --masters 3")] {
+        let refused = LocalCluster::start(options(masters)).expect_err("a second cluster in one folder");
+        assert!(refused.to_string().contains(words), "{refused:#}");
+    }
+    drop(cluster);
+    let again = LocalCluster::start(options(3)).expect("the cluster starts again");
+    again.wait_for_leader(LIMIT).await.expect("a leader");
+    until(&again, &["drivers", "big"], |out| out.contains("waits for an agent with cpus:64")).await;
+}

@@ -125,7 +125,7 @@ impl LocalCluster {
             let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&secret)?;
             writeln!(file, "{}", uuid::Uuid::new_v4()).context("write the secret")?;
         }
-        let mut ports = free_ports(options.masters * 2 + options.agents)?.into_iter();
+        let mut ports = ports(&options)?.into_iter();
         let mut port = || ports.next().context("too few free ports");
         let mut addresses = Vec::new();
         for _ in 0..options.masters {
@@ -468,6 +468,28 @@ impl Node {
         let Some(mut process) = self.process.take() else { return Ok(()) };
         process.stop(within).await.with_context(|| format!("stop {}", self.name))
     }
+}
+
+/// Returns two ports for each master and one for each agent. The masters' log names theirs, so a folder keeps those that it had.
+fn ports(options: &Options) -> anyhow::Result<Vec<u16>> {
+    let (path, count) = (options.dir.join("ports"), options.masters * 2);
+    let Ok(text) = fs::read_to_string(&path) else {
+        let ports = free_ports(count + options.agents)?;
+        let kept: Vec<String> = ports[..count].iter().map(u16::to_string).collect();
+        fs::write(&path, kept.join("\n") + "\n").with_context(|| format!("write {}", path.display()))?;
+        return Ok(ports);
+    };
+    let kept: Result<Vec<u16>, _> = text.split_whitespace().map(str::parse).collect();
+    let mut ports = kept.with_context(|| format!("read {}", path.display()))?;
+    let dir = options.dir.display();
+    anyhow::ensure!(ports.len() == count, "the cluster in {dir} needs --masters {}", ports.len() / 2);
+    let hold = |port: &u16| {
+        let held = TcpListener::bind((Ipv4Addr::LOCALHOST, *port));
+        held.with_context(|| format!("the cluster in {dir} needs port {port}; does it run already?"))
+    };
+    let _held = ports.iter().map(hold).collect::<anyhow::Result<Vec<_>>>()?;
+    ports.extend(free_ports(options.agents)?);
+    Ok(ports)
 }
 
 /// Distinct ports of loopback that are free now.

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use serde::Serialize;
+use tepui_proto::resources::Resources;
 use tepui_sdk::tepui::operator::{Attempt, Driver, DriverState};
 
 use crate::args::ClientArgs;
@@ -59,12 +60,19 @@ pub(crate) fn has_ended(driver: &Driver) -> bool {
     matches!(driver.state(), DriverFinished | DriverFailed | DriverKilled)
 }
 
+/// Says what a driver waits for that is to be launched now.
+fn lacks(driver: &Driver) -> Option<String> {
+    let spec = driver.spec.as_ref().filter(|_| driver.state() == DriverState::DriverQueued)?;
+    let resources = Resources::from_proto(&spec.resources).ok()?;
+    Some(format!("waits for an agent with {resources} free for role {}", spec.role()))
+}
+
 fn overview(drivers: &[Driver]) -> String {
     let headings = ["NAME", "STATE", "GENERATION", "RESTARTS", "AGENT", "TASK", "NOTE"];
     let mut table = Table::new(headings, "no drivers");
     for driver in drivers {
         let next = driver.next_launch_in_ms.map(|ms| format!("next launch in {}", milliseconds(ms)));
-        let note = next.or_else(|| driver.message.clone()).unwrap_or_default();
+        let note = next.or_else(|| lacks(driver)).or_else(|| driver.message.clone()).unwrap_or_default();
         table.row([
             driver.spec.as_ref().map(|spec| spec.name().to_owned()).unwrap_or_default(),
             state(driver).to_owned(),

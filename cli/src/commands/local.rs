@@ -29,7 +29,7 @@ pub struct LocalArgs {
     /// Resources of each agent.
     #[arg(long, default_value = "cpus:2;mem:2048;disk:4096;ports:[31000-32000]", value_name = "RESOURCES")]
     resources: String,
-    /// Folder for data and logs; a temporary one, removed at the end, if not given.
+    /// Folder for data and logs, in which the cluster goes on when it is started again; a temporary one, removed at the end, if not given.
     #[arg(long)]
     dir: Option<PathBuf>,
     /// Log filter of the servers, whose logs are in the folder.
