@@ -131,12 +131,17 @@ async fn groups_outlive_their_agent_and_tell_what_ended_meanwhile() -> anyhow::R
     let is_empty = || fs::read_dir(&containers).is_ok_and(|all| all.count() == 0);
     eventually("end of both executors", || ready(is_empty().then_some(()))).await?;
 
-    // An agent that starts knows nothing of tasks that have ended.
+    // An agent that starts knows nothing of tasks whose end was acknowledged, and by its id alone finds none of a group.
+    let (masters, agent) = (pods.test.cluster.masters(), pods.test.cluster.agents().remove(0));
+    let by_id =
+        format!("http://{agent}/tepui/v1/sandbox?framework_id={}&task_id=fails", pods.framework.id.value());
+    let http = reqwest::Client::builder().no_proxy().build()?;
     pods.test.cluster.kill_agent(0);
     pods.test.cluster.start_agent(0)?;
-    let masters = pods.test.cluster.masters();
-    let logged = async || crate::drivers::tepui(&masters, &["logs", "stays"]).await.ok();
-    assert_eq!(eventually("answer of the agent", logged).await?, "stays\n");
+    let is_forgotten = || async { (http.get(&by_id).send().await.ok()?.status() == 404).then_some(()) };
+    eventually("agent that has forgotten the task", is_forgotten).await?;
+    let logged = async || crate::drivers::tepui(&masters, &["logs", "fails"]).await.ok();
+    assert_eq!(eventually("answer of the agent", logged).await?, "fails\n");
     Ok(())
 }
 
