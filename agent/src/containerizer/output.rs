@@ -10,8 +10,6 @@ use std::path::Path;
 
 use rustix::fs::{Dir, FallocateFlags, Mode, OFlags, fallocate, open, openat};
 
-use super::nameless::Removed;
-
 /// Holes begin and end with pages.
 const PAGE_BYTES: u64 = 4096;
 /// Unit in which the room of a file is counted.
@@ -24,23 +22,12 @@ const DEPTH_MAX: usize = 16;
 /// More sandboxes than that in one belong to nobody.
 const INNER_MAX: usize = 4096;
 
-const NAMES: [&str; 2] = ["stdout", "stderr"];
-
-/// Cuts the output of a container, and of all inside it, that takes more than `bytes_max` on disk down to half of that. Returns whether
-/// all of it was found. Blocking.
-pub(super) fn bound(sandbox: &Path, bytes_max: u64) -> bool {
-    // Its task may have removed it.
-    open(sandbox, folder(), Mode::empty())
-        .is_ok_and(|opened| bound_below(&opened, sandbox, bytes_max, DEPTH_MAX, &mut { INNER_MAX }))
-}
-
-/// The same for output that was removed, and is still written to. Blocking.
-pub(super) fn bound_removed(files: &[Removed], bytes_max: u64) {
-    for file in files.iter().filter(|file| NAMES.iter().any(|name| name.as_bytes() == file.name)) {
-        let cut = File::options().write(true).open(file.path()).and_then(|file| cut_off(&file, bytes_max));
-        if let Err(error) = cut {
-            tracing::debug!(%error, "output that was removed is not bounded");
-        }
+/// Cuts the output of a container, and of all inside it, that takes more than `bytes_max` on disk down to half of that. Blocking.
+pub(super) fn bound(sandbox: &Path, bytes_max: u64) {
+    match open(sandbox, folder(), Mode::empty()) {
+        Ok(opened) => bound_below(&opened, sandbox, bytes_max, DEPTH_MAX, &mut { INNER_MAX }),
+        // Its task may have removed it.
+        Err(error) => tracing::debug!(sandbox = %sandbox.display(), %error, "no output to be bounded"),
     }
 }
 
@@ -49,9 +36,8 @@ fn folder() -> OFlags {
     OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC
 }
 
-fn bound_below(sandbox: &OwnedFd, path: &Path, bytes_max: u64, depth: usize, left: &mut usize) -> bool {
-    let mut found = true;
-    for name in NAMES {
+fn bound_below(sandbox: &OwnedFd, path: &Path, bytes_max: u64, depth: usize, left: &mut usize) {
+    for name in ["stdout", "stderr"] {
         let flags = OFlags::RDWR | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let cut = openat(sandbox, name, flags, Mode::empty()).map_err(io::Error::from);
         match cut.and_then(|file| cut_off(&File::from(file), bytes_max)) {
@@ -60,7 +46,7 @@ fn bound_below(sandbox: &OwnedFd, path: &Path, bytes_max: u64, depth: usize, lef
                 let path = path.join(name);
                 tracing::debug!(path = %path.display(), bytes, "the beginning of an output is gone");
             }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => found = false,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             // Whatever a task puts there instead is no output, and must not fill the agent's log either.
             Err(error) => {
                 let path = path.join(name);
@@ -69,7 +55,7 @@ fn bound_below(sandbox: &OwnedFd, path: &Path, bytes_max: u64, depth: usize, lef
         }
     }
     if depth == 0 {
-        return found;
+        return;
     }
     for kind in INNER {
         let Ok(all) = openat(sandbox, kind, folder(), Mode::empty()) else { continue };
@@ -77,22 +63,21 @@ fn bound_below(sandbox: &OwnedFd, path: &Path, bytes_max: u64, depth: usize, lef
         for entry in entries.filter(|entry| !matches!(entry.file_name().to_bytes(), b"." | b"..")) {
             *left = left.saturating_sub(1);
             if *left == 0 {
-                return found;
+                return;
             }
             if let Ok(inner) = openat(&all, entry.file_name(), folder(), Mode::empty()) {
                 let path = path.join(kind).join(&*entry.file_name().to_string_lossy());
-                found &= bound_below(&inner, &path, bytes_max, depth - 1, left);
+                bound_below(&inner, &path, bytes_max, depth - 1, left);
             }
         }
     }
-    found
 }
 
 /// Returns how many bytes were given back.
 fn cut_off(file: &File, bytes_max: u64) -> io::Result<u64> {
     let metadata = file.metadata()?;
     let room = metadata.blocks() * BLOCK_BYTES;
-    if !metadata.is_file() || metadata.nlink() > 1 || room <= bytes_max {
+    if !metadata.is_file() || metadata.nlink() != 1 || room <= bytes_max {
         return Ok(0);
     }
     let end = metadata.len().saturating_sub(bytes_max / 2) / PAGE_BYTES * PAGE_BYTES;

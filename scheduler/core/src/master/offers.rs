@@ -154,6 +154,8 @@ impl Master {
             return;
         }
         self.settle_holdings();
+        // A driver may have let go of its place in this very turn, in order to ask for it.
+        self.allocator.set_demands(self.supervisor.demands(&self.registry, self.now));
         let plan = self.allocator.plan(self.now.cluster_ms, SLICE);
         self.allocation_went_on(plan.more);
         let mut sent: BTreeMap<FrameworkId, Vec<v1::Offer>> = BTreeMap::new();

@@ -297,7 +297,10 @@ impl Supervisor {
         for driver in cx.registry.drivers.values().filter(|driver| driver.kill.is_none()) {
             let stays = match driver.state() {
                 DriverState::DriverStaging | DriverState::DriverRunning | DriverState::DriverBackoff => true,
-                DriverState::DriverQueued => looks_elsewhere(driver.name()),
+                // What is kept counts for a quota, which may then leave nothing to be had elsewhere.
+                DriverState::DriverQueued => {
+                    looks_elsewhere(driver.name()) && !is_limited(cx.registry, driver)
+                }
                 _ => false,
             };
             if stays && let Some(Demand { role, resources, .. }) = launch::demand(driver, None) {
@@ -309,6 +312,12 @@ impl Supervisor {
             self.places = Arc::new(places);
         }
     }
+}
+
+/// Whether the role of a driver has a quota with a limit.
+fn is_limited(registry: &Registry, driver: &DriverRecord) -> bool {
+    let top = driver.spec.as_ref().and_then(|spec| spec.role().split('/').next());
+    top.and_then(|top| registry.quotas.get(top)).is_some_and(|quota| !quota.limits.is_empty())
 }
 
 /// Whether the agent of the last run can be reached.

@@ -360,6 +360,38 @@ fn the_place_of_a_driver_that_has_crashed_is_offered_to_nobody() {
     assert!(crate::testing::amount_to(&story.harness.offer(&greedy).resources, "cpus:1;mem:128"));
 }
 
+#[test]
+fn a_plan_in_the_turn_that_ends_a_back_off_knows_of_the_driver() {
+    let (mut story, mut agent, launched) = Story::running(under(Policy::OnFailure));
+    story.report(&mut agent, &launched, TaskState::TaskFailed);
+    let greedy = story.harness.framework("greedy");
+    let offer = story.harness.offer(&greedy);
+    assert_eq!(story.state(), DriverState::DriverBackoff);
+    story.harness.hold();
+    story.quiet(&agent, 2_000);
+    story.harness.decline(&greedy, &offer, 0.0);
+    story.harness.now.cluster_ms += story.harness.config.allocation_delay_ms;
+    story.harness.commit();
+    assert_eq!(story.state(), DriverState::DriverStaging);
+}
+
+#[test]
+fn a_driver_at_the_limit_of_its_role_can_leave_its_agent() {
+    let spec = DriverSpec { role: Some("few".into()), ..under(Policy::OnFailure) };
+    let (mut story, mut first, launched) = Story::running(spec);
+    let limits = [("cpus".to_owned(), v1::value::Scalar { value: Some(1.0) })].into();
+    let configs = vec![v1::quota::QuotaConfig { role: Some("few".into()), limits, ..Default::default() }];
+    story.harness.operator(OperatorCall::UpdateQuota { force: false, configs }, None);
+    assert_eq!(story.harness.registry.quotas.len(), 1);
+    story.report(&mut first, &launched, TaskState::TaskFailed);
+    story.quiet(&first, 2_000);
+    let launched = story.take_launch(&mut first);
+    let mut second = story.harness.agent("cpus:4;mem:1024");
+    story.report(&mut first, &launched, TaskState::TaskFailed);
+    story.quiet(&second, 3_000);
+    assert_eq!(story.take_launch(&mut second).generation, 3);
+}
+
 /// Its whole host may stand still, and would take the next generation with it.
 #[test]
 fn a_driver_that_falls_silent_is_replaced_on_another_agent_if_there_is_room() {
