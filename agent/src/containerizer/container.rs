@@ -139,9 +139,9 @@ impl Containerizer {
             let look = move || {
                 let nameless = Nameless::look();
                 move |_: &Owner, live: &Live, spec: &Spec| {
-                    let sandbox = Path::new(&spec.sandbox);
-                    if !output::bound(sandbox, bytes_max) {
-                        output::bound_removed(&nameless.of(live.started.pid, sandbox), bytes_max);
+                    output::bound(Path::new(&spec.sandbox), bytes_max);
+                    for file in nameless.outputs(live.started.pid, spec) {
+                        output::bound_removed(&file, bytes_max);
                     }
                 }
             };
@@ -319,9 +319,8 @@ impl Live {
         // What it changed in its image counts, and what those inside it changed in theirs.
         let changed =
             with_inner(self.folder.clone()).into_iter().map(|folder| disk::used(&folder.join(ROOT)));
-        let sandbox = Path::new(&spec.sandbox);
-        let removed = nameless.of(self.started.pid, sandbox).into_iter().map(|file| file.room);
-        let used_bytes = changed.chain(removed).fold(disk::used(sandbox), u64::saturating_add);
+        let own = [disk::used(Path::new(&spec.sandbox)), nameless.room(self.started.pid, spec)];
+        let used_bytes = changed.chain(own).fold(0, u64::saturating_add);
         if used_bytes > allowed_bytes {
             tracing::info!(%owner, used_bytes, allowed_bytes, "its sandbox takes more than it may");
             let excess = Some(Excess { port: None, disk: true, used_bytes, allowed_bytes });

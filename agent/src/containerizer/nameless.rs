@@ -2,75 +2,64 @@
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::{self, File, Metadata};
 use std::os::fd::AsRawFd;
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags, open};
 
-use crate::supervise::processes::{self, Stat};
+use crate::supervise::processes::Family;
+use crate::supervise::records::Spec;
 use crate::supervise::view::SANDBOX;
 
-/// What Linux puts behind the last name of such a file.
-const REMOVED: &[u8] = b" (deleted)";
-/// Of one container, at one look: each takes a descriptor meanwhile.
-const FILES_MAX: usize = 256;
+/// What Linux calls a task's output once it is removed.
+const OUTPUTS: [&str; 2] = ["stdout (deleted)", "stderr (deleted)"];
 
 /// One look at a host; its processes are listed only if somebody asks.
-pub(super) struct Nameless(LazyCell<Vec<Stat>>);
-
-/// One such file.
-pub(super) struct Removed {
-    /// Only tells which file it is: its process may have opened another one under that number since.
-    handle: File,
-    /// Its last name, without folders.
-    pub(super) name: Vec<u8>,
-    /// Bytes of disk.
-    pub(super) room: u64,
-}
-
-impl Removed {
-    /// Returns a path that leads to it, as long as this value lives.
-    pub(super) fn path(&self) -> PathBuf {
-        path_of(&self.handle)
-    }
-}
+pub(super) struct Nameless(LazyCell<Family>);
 
 impl Nameless {
     pub(super) fn look() -> Self {
-        Self(LazyCell::new(processes::all))
+        Self(LazyCell::new(Family::look))
     }
 
-    /// Returns those that were in this sandbox and that something below this supervising process has open, each once. Blocking.
-    pub(super) fn of(&self, supervisor: i32, sandbox: &Path) -> Vec<Removed> {
-        let name_in = |descriptor: &Path| {
-            let was = fs::read_link(descriptor).ok()?;
-            let name = was.file_name()?.as_bytes().strip_suffix(REMOVED)?.to_vec();
-            (was.starts_with(sandbox) || was.starts_with(SANDBOX)).then_some(name)
-        };
-        let removed = |descriptor: PathBuf| {
-            name_in(&descriptor)?;
-            let handle = File::from(open(&descriptor, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?);
-            let found = handle.metadata().ok().filter(|found| found.is_file() && found.nlink() == 0)?;
-            let name = name_in(&path_of(&handle))?;
-            Some(((found.dev(), found.ino()), Removed { handle, name, room: found.blocks() * 512 }))
-        };
-        let descriptors = processes::descendants_among(&self.0, supervisor)
-            .into_iter()
-            .flat_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten());
-        let mut all = BTreeMap::new();
-        for (inode, file) in descriptors.filter_map(|entry| removed(entry.path())) {
-            all.insert(inode, file);
-            if all.len() == FILES_MAX {
-                break;
-            }
-        }
-        all.into_values().collect()
+    /// Returns the bytes of disk that those of the container below this supervising process take. Blocking.
+    pub(super) fn room(&self, supervisor: i32, spec: &Spec) -> u64 {
+        let processes = self.0.descendants(supervisor).into_iter();
+        let descriptors =
+            processes.flat_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten());
+        let removed = descriptors.filter_map(|entry| removed(&entry.ok()?.path(), spec));
+        let each_once: BTreeMap<_, _> =
+            removed.map(|(_, found)| ((found.dev(), found.ino()), found.blocks())).collect();
+        each_once.into_values().fold(0, u64::saturating_add).saturating_mul(512)
+    }
+
+    /// Opens, one after the other, those that were its `stdout` or `stderr` and still are that of a process. Blocking.
+    pub(super) fn outputs(&self, supervisor: i32, spec: &Spec) -> impl Iterator<Item = File> {
+        let processes = self.0.descendants(supervisor).into_iter();
+        processes.flat_map(|pid| [1, 2].map(|number| format!("/proc/{pid}/fd/{number}"))).filter_map(
+            |descriptor| {
+                removed(descriptor.as_ref(), spec)?;
+                // The process may have opened anything else under that number since: what is held is looked at again.
+                let held = open(descriptor, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
+                let own = PathBuf::from(format!("/proc/self/fd/{}", held.as_raw_fd()));
+                removed(&own, spec).filter(|(was, _)| OUTPUTS.iter().any(|name| was.ends_with(name)))?;
+                File::options().write(true).open(own).ok()
+            },
+        )
     }
 }
 
-fn path_of(handle: &File) -> PathBuf {
-    PathBuf::from(format!("/proc/self/fd/{}", handle.as_raw_fd()))
+/// Returns where the file behind a descriptor was, if that is a place of this container and it has no name any more.
+fn removed(descriptor: &Path, spec: &Spec) -> Option<(PathBuf, Metadata)> {
+    let was = fs::read_link(descriptor).ok().filter(|was| was.to_string_lossy().ends_with(" (deleted)"))?;
+    let has_tmp = spec.view.as_ref().is_some_and(|view| {
+        view.root.is_some()
+            || view.mounts.iter().any(|one| one.at == "/tmp" && one.from.starts_with(&spec.sandbox))
+    });
+    let is_own =
+        was.starts_with(&spec.sandbox) || was.starts_with(SANDBOX) || (has_tmp && was.starts_with("/tmp"));
+    let found = is_own.then(|| fs::metadata(descriptor).ok())??;
+    (found.is_file() && found.nlink() == 0).then_some((was, found))
 }

@@ -31,6 +31,13 @@ pub(super) fn bound(sandbox: &Path, bytes_max: u64) {
     }
 }
 
+/// The same for output that was removed, and is still written to. Blocking.
+pub(super) fn bound_removed(file: &File, bytes_max: u64) {
+    if let Err(error) = cut_off(file, bytes_max) {
+        tracing::debug!(%error, "output that was removed is not bounded");
+    }
+}
+
 /// The task may have put anything in the place of a folder or a file: a link, a pipe, another name of somebody's file.
 fn folder() -> OFlags {
     OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC
@@ -77,7 +84,7 @@ fn bound_below(sandbox: &OwnedFd, path: &Path, bytes_max: u64, depth: usize, lef
 fn cut_off(file: &File, bytes_max: u64) -> io::Result<u64> {
     let metadata = file.metadata()?;
     let room = metadata.blocks() * BLOCK_BYTES;
-    if !metadata.is_file() || metadata.nlink() != 1 || room <= bytes_max {
+    if !metadata.is_file() || metadata.nlink() > 1 || room <= bytes_max {
         return Ok(0);
     }
     let end = metadata.len().saturating_sub(bytes_max / 2) / PAGE_BYTES * PAGE_BYTES;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
-use crate::supervise::processes::{self, Stat};
+use crate::supervise::processes::Family;
 
 /// What Linux calls a listening socket, in hexadecimal digits.
 const LISTENS: &str = "0A";
@@ -12,7 +12,7 @@ const LISTENS: &str = "0A";
 pub(super) struct Listeners {
     /// Sockets that listen for TCP, by their inode, with their port.
     ports: BTreeMap<u64, u16>,
-    processes: Vec<Stat>,
+    processes: Family,
 }
 
 impl Listeners {
@@ -21,12 +21,14 @@ impl Listeners {
         let tables =
             ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| fs::read_to_string(path).unwrap_or_default());
         let ports = tables.iter().flat_map(|table| table.lines().skip(1).filter_map(listener)).collect();
-        Self { ports, processes: processes::all() }
+        Self { ports, processes: Family::look() }
     }
 
     /// Returns a port on which something below this supervising process listens although it is in none of the ranges. Blocking.
     pub(super) fn strange(&self, supervisor: i32, allowed: &[(u16, u16)]) -> Option<u16> {
-        let own: BTreeSet<u16> = processes::descendants_among(&self.processes, supervisor)
+        let own: BTreeSet<u16> = self
+            .processes
+            .descendants(supervisor)
             .into_iter()
             .flat_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten())
             .filter_map(|entry| {

@@ -71,26 +71,36 @@ pub(crate) fn all() -> Vec<Stat> {
 
 /// Returns all processes below this one, ended ones excepted.
 pub(crate) fn descendants(root: i32) -> Vec<i32> {
-    descendants_among(&all(), root)
+    Family::look().descendants(root)
 }
 
-/// Likewise, of those that somebody has looked at.
-pub(crate) fn descendants_among(all: &[Stat], root: i32) -> Vec<i32> {
-    let mut children: BTreeMap<i32, Vec<Stat>> = BTreeMap::new();
-    for found in all {
-        children.entry(found.parent).or_default().push(*found);
+/// The processes of a host by their parents, at one look.
+pub(crate) struct Family(BTreeMap<i32, Vec<Stat>>);
+
+impl Family {
+    pub(crate) fn look() -> Self {
+        let mut children: BTreeMap<i32, Vec<Stat>> = BTreeMap::new();
+        for found in all() {
+            children.entry(found.parent).or_default().push(found);
+        }
+        Self(children)
     }
-    let mut found = Vec::new();
-    let mut open = vec![root];
-    while let Some(parent) = open.pop() {
-        for child in children.remove(&parent).unwrap_or_default() {
-            open.push(child.pid);
-            if !child.zombie {
-                found.push(child.pid);
+
+    /// Returns all processes below this one, ended ones excepted.
+    pub(crate) fn descendants(&self, root: i32) -> Vec<i32> {
+        let mut found = Vec::new();
+        let mut open = vec![root];
+        while let Some(parent) = open.pop() {
+            // With numbers that were used again during the look, the root may seem to be below itself.
+            for child in self.0.get(&parent).into_iter().flatten().filter(|child| child.pid != root) {
+                open.push(child.pid);
+                if !child.zombie {
+                    found.push(child.pid);
+                }
             }
         }
+        found
     }
-    found
 }
 
 /// Returns the processes that a supervising process left behind: those of its session, and those that carry the mark of its

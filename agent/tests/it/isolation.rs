@@ -318,6 +318,7 @@ async fn who_deletes_its_sandbox_or_writes_without_end_harms_nobody() {
     // Who removes its output goes on writing to it.
     let file = fs::File::open(&written).unwrap();
     fs::remove_file(&written).unwrap();
+    fs::write(&written, "").unwrap();
     let before = file.metadata().unwrap().len();
     wait_for("removed output that takes little room", || {
         let found = file.metadata().ok()?;
