@@ -19,6 +19,8 @@ const ABSENCE_MS: u64 = 5_000;
 const ESTRANGED_MS: u64 = 300_000;
 /// If no agent has had them, another one is hoped for this long.
 const HOPE_MS: u64 = 10_000;
+/// A job that has run for this long is not stopped any more for what its first executors would have found.
+const BEGINNING_MS: u64 = 60_000;
 
 #[derive(Clone, Debug)]
 struct Member {
@@ -103,6 +105,9 @@ impl Fleet {
                 self.estranged.remove(agent);
                 self.proved |= self.home.as_ref() != Some(agent);
             }
+        }
+        if now_ms >= BEGINNING_MS {
+            self.home = None;
         }
         self.proved |= self.home.is_none() && !connected.is_empty();
         self.connected = connected;
@@ -316,6 +321,8 @@ mod tests {
             let third = fleet.launch(3_000, Some("home".into()));
             connect(&mut fleet, 4_000, &[&first, &third]);
             assert_eq!(fleet.is_hopeless(100 + HOPE_MS), hopeless, "an executor on {working}");
+            connect(&mut fleet, BEGINNING_MS, &[&first, &third]);
+            assert!(!fleet.is_hopeless(BEGINNING_MS), "it has begun");
         }
     }
 

@@ -228,10 +228,12 @@ impl LogScout {
     /// Returns why not everything can be read, and logs it now and then.
     fn complain(&mut self, away: &[Depot], gap: Option<&Gap>) -> Option<String> {
         let agents: Vec<&str> = away.iter().map(|depot| depot.agent.as_str()).collect();
+        let holds = self.job.aggregate.is_some() && away.len() as u64 >= self.copies;
         let amiss = if agents.is_empty() {
             gap.map(|gap| format!("request {} of sender {} is looked for", gap.missing, gap.sender))
         } else {
-            Some(format!("the receivers' logs on these agents cannot be read: {}", agents.join(", ")))
+            let more = if holds { "; no window closes until they are back, or forgotten" } else { "" };
+            Some(format!("the receivers' logs on these agents cannot be read: {}{more}", agents.join(", ")))
         };
         if amiss.is_none() {
             self.told = None;
