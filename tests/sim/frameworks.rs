@@ -289,8 +289,16 @@ impl World {
         let found = &self.frameworks[framework];
         let Some(id) = &found.id else { return };
         let promised = |task: &String| self.truth.killed.contains(&(id.clone(), task.clone()));
-        let open =
-            found.tasks.iter().filter(|(_, task)| task.endless && !task.state.is_some_and(is_terminal));
+        // One that was called lost may be back with its agent, as in Mesos, and a question about all tasks would tell.
+        let is_back = |task: &str| {
+            let key = tepui_scheduler_core::ids::TaskKey::new(id.as_str(), task);
+            let row = self.serving_node().and_then(|node| self.nodes[node].registry.tasks.get(&key));
+            !self.faulty && row.is_some_and(|row| row.state() == v1::TaskState::TaskRunning)
+        };
+        let open = found.tasks.iter().filter(|(name, task)| {
+            let is_lost = task.state == Some(v1::TaskState::TaskLost);
+            task.endless && (!task.state.is_some_and(is_terminal) || (is_lost && is_back(name)))
+        });
         let open: Vec<String> = open.map(|(task, _)| task.clone()).filter(|task| !promised(task)).collect();
         for task in open {
             if self.faulty && self.chance.percent(50) {

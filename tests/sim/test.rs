@@ -99,6 +99,12 @@ fn a_volume_that_was_never_recorded_goes() {
     run(5_542_016_925, &Settings::short());
 }
 
+/// In this seed a task without end is called lost, and comes back with a shared volume.
+#[test]
+fn a_lost_task_that_is_back_is_killed_in_the_end() {
+    run(1_798_230_651_913, &Settings::short());
+}
+
 /// Equal in one process, on another thread, and in another process.
 #[test]
 fn the_same_seed_is_the_same_cluster() {
