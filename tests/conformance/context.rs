@@ -487,7 +487,7 @@ impl Context {
 
     /// SIGSTOP for an agent: it is there, but says nothing.
     pub(crate) fn freeze_agent(&self, index: usize) {
-        self.signal_agent(index, Signal::SIGSTOP);
+        self.cluster.pause_agent(index);
     }
 
     /// SIGCONT for an agent.

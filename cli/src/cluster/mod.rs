@@ -315,6 +315,13 @@ impl LocalCluster {
         }
     }
 
+    /// The same for one agent.
+    pub fn pause_agent(&self, index: usize) {
+        if let Some(pid) = self.agent_pid(index) {
+            pause(pid);
+        }
+    }
+
     /// SIGCONT for one master.
     pub fn resume_master(&self, index: usize) {
         if let Some(pid) = self.master_pid(index) {

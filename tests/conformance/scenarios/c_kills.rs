@@ -109,7 +109,9 @@ pub(crate) async fn killed_on_the_way(cx: &mut Context) -> anyhow::Result<()> {
     cx.freeze_agent(index);
     let sent = async {
         framework.launch_on(&offer, vec![task("t", &command)]).await?;
-        framework.kill("t").await
+        framework.kill("t").await?;
+        // A 202 commits nothing, and the kill leaves only once it is committed: it is, when something later is.
+        cx.subscribe(info("later")).await.map(drop)
     };
     let sent = sent.await;
     // Both orders are on their way before the agent reads the first.
