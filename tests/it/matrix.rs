@@ -144,16 +144,22 @@ async fn a_receiver_dies_between_disk_and_answer(
     Ok(())
 }
 
-async fn the_loss_of_both_disks_stops_the_job_and_is_named(
-    test: &TestCluster,
-    root: &Path,
-) -> anyhow::Result<()> {
-    let stream = Submitted::new(test, receiving(root, "wiped")?, &["Planned:1:pause"]).await?;
+/// Returns a job with one record that is acknowledged and planned, whose receivers are dead, and its driver, which stands still.
+async fn unread_on_disks(test: &TestCluster, root: &Path, name: &str) -> anyhow::Result<(Submitted, i32)> {
+    let stream = Submitted::new(test, receiving(root, name)?, &["Planned:1:pause"]).await?;
     stream.send(Some(1), &record(1)).await?;
     let driver = stream.paused().await?;
     let receivers = stream.processes(EXECUTOR).await?;
     signal(&receivers, SIGKILL);
     gone(&receivers).await?;
+    Ok((stream, driver))
+}
+
+async fn the_loss_of_both_disks_stops_the_job_and_is_named(
+    test: &TestCluster,
+    root: &Path,
+) -> anyhow::Result<()> {
+    let (stream, driver) = unread_on_disks(test, root, "wiped").await?;
     fs::remove_dir_all(root.join("wal-wiped"))?;
     signal(&[driver], SIGKILL);
     let trouble = stream.trouble().await?;
@@ -166,12 +172,7 @@ async fn what_a_lost_disk_had_is_read_from_the_other_one(
     test: &TestCluster,
     root: &Path,
 ) -> anyhow::Result<()> {
-    let stream = Submitted::new(test, receiving(root, "halved")?, &["Planned:1:pause"]).await?;
-    stream.send(Some(1), &record(1)).await?;
-    let driver = stream.paused().await?;
-    let receivers = stream.processes(EXECUTOR).await?;
-    signal(&receivers, SIGKILL);
-    gone(&receivers).await?;
+    let (stream, driver) = unread_on_disks(test, root, "halved").await?;
     fs::remove_dir_all(fs::read_dir(root.join("wal-halved"))?.next().context("a disk")??.path())?;
     signal(&[driver], SIGKILL);
     stream.send(Some(2), &record(2)).await?;
