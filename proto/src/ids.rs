@@ -5,6 +5,7 @@
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::fmt;
+use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -54,21 +55,95 @@ pub fn validate_id(id: &str) -> Result<(), IdError> {
     }
 }
 
+/// What an id knows of its place among others without looking at its text.
+trait Rank: Copy {
+    fn of(text: &str) -> Self;
+
+    /// Returns the order of the two texts, if the ranks tell it.
+    fn order(&self, other: &Self) -> Option<Ordering>;
+}
+
+impl Rank for () {
+    fn of(_: &str) {}
+
+    #[inline]
+    fn order(&self, (): &()) -> Option<Ordering> {
+        None
+    }
+}
+
+/// An id as masters give it to agents, `<UUID>-S<number>`, in three numbers; zeros for any other text.
+///
+/// A master has some twenty tables of agents, and such ids differ only behind their 38th byte: each step of a search would fetch a text from
+/// memory, which took a fifth of a new leader's time.
+#[derive(Clone, Copy)]
+struct Minted([u64; 3]);
+
+impl Minted {
+    fn read(text: &str) -> Option<Self> {
+        let (master, rest) = text.as_bytes().split_first_chunk::<36>()?;
+        let number = rest.strip_prefix(b"-S").filter(|number| !number.contains(&0))?;
+        let mut uuid = 0_u128;
+        for (place, byte) in master.iter().enumerate() {
+            match (matches!(place, 8 | 13 | 18 | 23), byte) {
+                (true, b'-') => {}
+                (false, b'0'..=b'9') => uuid = uuid << 4 | u128::from(byte - b'0'),
+                (false, b'a'..=b'f') => uuid = uuid << 4 | u128::from(byte - b'a' + 10),
+                _ => return None,
+            }
+        }
+        // Filled up behind, so that it is in the order of texts and not of numbers.
+        let mut digits = [0; 8];
+        digits.get_mut(..number.len())?.copy_from_slice(number);
+        Some(Self([(uuid >> 64) as u64, uuid as u64, u64::from_be_bytes(digits)]))
+    }
+}
+
+impl Rank for Minted {
+    fn of(text: &str) -> Self {
+        Self::read(text).unwrap_or(Self([0; 3]))
+    }
+
+    #[inline]
+    fn order(&self, other: &Self) -> Option<Ordering> {
+        let ([a, b, c], [x, y, z]) = (self.0, other.0);
+        (c != 0 && z != 0).then(|| (a, b, c).cmp(&(x, y, z)))
+    }
+}
+
 macro_rules! id {
-    ($(#[$doc:meta])* $name:ident, $proto:ident $(, $extra:ident)*) => {
+    ($(#[$doc:meta])* $name:ident, $rank:ty $(, $extra:ident)*) => {
         $(#[$doc])*
-        #[derive(Clone, PartialEq, Eq, Hash)]
-        pub struct $name(Arc<str>);
+        #[derive(Clone)]
+        pub struct $name(Arc<str>, $rank);
 
         /// By the text. Keys of large tables share the names that they have in common, and those need not be read.
         impl Ord for $name {
             #[inline]
             fn cmp(&self, other: &Self) -> Ordering {
-                if Arc::ptr_eq(&self.0, &other.0) { Ordering::Equal } else { self.0.cmp(&other.0) }
+                let by_text = || if Arc::ptr_eq(&self.0, &other.0) { Ordering::Equal } else { self.0.cmp(&other.0) };
+                self.1.order(&other.1).unwrap_or_else(by_text)
+            }
+        }
+
+        impl PartialEq for $name {
+            #[inline]
+            fn eq(&self, other: &Self) -> bool {
+                let by_text = || Arc::ptr_eq(&self.0, &other.0) || self.0 == other.0;
+                self.1.order(&other.1).map_or_else(by_text, Ordering::is_eq)
+            }
+        }
+
+        impl Eq for $name {}
+
+        impl Hash for $name {
+            fn hash<H: Hasher>(&self, state: &mut H) {
+                self.0.hash(state);
             }
         }
 
         impl PartialOrd for $name {
+            #[inline]
             fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
                 Some(self.cmp(other))
             }
@@ -77,7 +152,9 @@ macro_rules! id {
         impl $name {
             /// Wraps any text; see [`validate_id`] for what is acceptable from a peer.
             pub fn new(value: impl Into<Arc<str>>) -> Self {
-                Self(value.into())
+                let text = value.into();
+                let rank = <$rank>::of(&text);
+                Self(text, rank)
             }
 
             /// Returns the text of the id.
@@ -88,8 +165,8 @@ macro_rules! id {
 
             /// Returns the protocol's message for this id.
             #[must_use]
-            pub fn to_proto(&self) -> v1::$proto {
-                v1::$proto { value: Some(self.0.to_string()) $(, $extra: None)* }
+            pub fn to_proto(&self) -> v1::$name {
+                v1::$name { value: Some(self.0.to_string()) $(, $extra: None)* }
             }
 
             /// Checks this id against [`validate_id`].
@@ -115,35 +192,35 @@ macro_rules! id {
 
         impl From<&str> for $name {
             fn from(value: &str) -> Self {
-                Self(value.into())
+                Self::new(value)
             }
         }
 
         impl From<String> for $name {
             fn from(value: String) -> Self {
-                Self(value.into())
+                Self::new(value)
             }
         }
 
-        impl From<&v1::$proto> for $name {
-            fn from(proto: &v1::$proto) -> Self {
-                Self(proto.value().into())
+        impl From<&v1::$name> for $name {
+            fn from(proto: &v1::$name) -> Self {
+                Self::new(proto.value())
             }
         }
 
-        impl From<v1::$proto> for $name {
-            fn from(proto: v1::$proto) -> Self {
+        impl From<v1::$name> for $name {
+            fn from(proto: v1::$name) -> Self {
                 Self::from(&proto)
             }
         }
 
-        impl From<&$name> for v1::$proto {
+        impl From<&$name> for v1::$name {
             fn from(id: &$name) -> Self {
                 id.to_proto()
             }
         }
 
-        impl From<$name> for v1::$proto {
+        impl From<$name> for v1::$name {
             fn from(id: $name) -> Self {
                 id.to_proto()
             }
@@ -189,35 +266,37 @@ macro_rules! id {
 
 id!(
     /// A framework; given by the master, or chosen by the framework itself.
-    FrameworkId, FrameworkId
+    FrameworkId, ()
 );
 id!(
     /// An agent; given by the master.
-    AgentId, AgentId
+    AgentId, Minted
 );
 id!(
     /// An offer; valid under one leadership only.
-    OfferId, OfferId
+    OfferId, ()
 );
 id!(
     /// A task; chosen by its framework and unique within it.
-    TaskId, TaskId
+    TaskId, ()
 );
 id!(
     /// An executor; chosen by its framework and unique per agent.
-    ExecutorId, ExecutorId
+    ExecutorId, ()
 );
 id!(
     /// A top-level container; chosen by the agent. The parent of a nested container is not part of it.
-    ContainerId, ContainerId, parent
+    ContainerId, (), parent
 );
 id!(
     /// An operation that its framework wants to hear about.
-    OperationId, OperationId
+    OperationId, ()
 );
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
 
     #[test]
@@ -261,5 +340,27 @@ mod tests {
         assert_eq!(format!("{id:?}"), "ContainerId(c-1)");
         let text = serde_json::to_string(&id).unwrap();
         assert_eq!(serde_json::from_str::<ContainerId>(&text).unwrap(), id);
+    }
+
+    /// As masters give them, and nearly so; with few digits, so that many are alike.
+    const AGENTS: &str =
+        "[09af]0000000-0000-000[0a][-_]0000-00000000000[09afA]-[SO][129\\x00]{0,3}(1111111)?|[0a]{0,2}";
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(200))]
+        #[test]
+        fn agents_are_in_the_order_of_their_texts(texts in prop::collection::vec(AGENTS, 24)) {
+            for (one, other) in texts.iter().flat_map(|one| texts.iter().map(move |other| (one, other))) {
+                let ids = (AgentId::from(one.as_str()), AgentId::from(other.as_str()));
+                prop_assert_eq!((ids.0.cmp(&ids.1), ids.0 == ids.1), (one.cmp(other), one == other));
+            }
+        }
+    }
+
+    #[test]
+    fn what_masters_give_is_compared_without_its_text() {
+        let [nine, ten] =
+            [9, 10].map(|number| Minted::of(&format!("5f0b6e1c-33a1-4f5f-9f2e-0c4b7a1d2e3f-S{number}")));
+        assert_eq!(nine.order(&ten), Some(Ordering::Greater));
     }
 }

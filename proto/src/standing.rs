@@ -37,14 +37,14 @@ pub struct TaskFacts<'a> {
     pub uuid: &'a [u8],
 }
 
-/// A digest in the making.
+/// A digest in the making. Its parts lie all over memory; they are copied together first, since the processor then waits for many at once.
 #[derive(Clone, Debug)]
-pub struct Standing(Sha256);
+pub struct Standing(Vec<u8>);
 
 impl Standing {
     /// Begins with the agent itself.
     pub fn new(agent: AgentFacts<'_>) -> Self {
-        let mut standing = Self(Sha256::new());
+        let mut standing = Self(Vec::with_capacity(2048));
         standing.part(FORMAT);
         standing.part(agent.boot_id.as_bytes());
         standing.part(agent.version.as_bytes());
@@ -73,13 +73,14 @@ impl Standing {
 
     /// Returns the digest, 32 bytes.
     pub fn digest(self) -> Bytes {
-        Bytes::copy_from_slice(&self.0.finalize())
+        Bytes::copy_from_slice(&Sha256::digest(&self.0))
     }
 
     /// With its length, so that no two lists of parts are the same bytes.
+    #[inline]
     fn part(&mut self, bytes: &[u8]) {
-        self.0.update((bytes.len() as u64).to_le_bytes());
-        self.0.update(bytes);
+        self.0.extend_from_slice(&(bytes.len() as u64).to_le_bytes());
+        self.0.extend_from_slice(bytes);
     }
 }
 

@@ -161,7 +161,6 @@ async fn alone(settings: &Settings, measure: fn(&Settings) -> Vec<Figure>) -> an
 
 pub use allocator::peak as allocator_peak;
 pub use raft::node as raft_node;
-pub use snapshots::node as snapshot_node;
 pub use tepui_fleet::simulated_agents;
 
 #[cfg(test)]

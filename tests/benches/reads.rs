@@ -6,16 +6,15 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use tepui::cluster::{LocalCluster, Options};
+use tepui::cluster::LocalCluster;
 use tepui_proto::v1::TaskState;
-use tepui_raft_store::{Founding, Peer, Position};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::TaskRow;
 use tokio::task::JoinSet;
 
-use super::registry_cluster::{Cluster, Size};
+use super::registry_cluster::{Cluster, Size, found};
 use super::{Figure, Settings};
-use crate::harness::{PATIENCE, lock};
+use crate::harness::lock;
 
 const POLLERS: usize = 20;
 
@@ -70,24 +69,7 @@ impl Bench {
         let size = Size { agents, tasks_each: 10, frameworks, returning: 0 };
         let registry = tokio::task::spawn_blocking(move || with_history(size)).await?;
         let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
-        let mut options = Options::new(&settings.executable, folder.path().join("cluster"));
-        (options.masters, options.agents) = (1, 0);
-        options.master_args = settings.master_args();
-        options.log = "warn".to_owned();
-        let mut cluster = LocalCluster::prepare(options)?;
-        let api_addr = cluster.masters().first().cloned().context("there is a master")?;
-        let peer_addr = format!("127.0.0.1:{}", cluster.peer_ports().first().context("it has a port")?);
-        let founding = Founding {
-            cluster_id: uuid::Uuid::new_v4().to_string(),
-            node_id: 1,
-            me: Peer { peer_addr, api_addr },
-            after: Some(Position { term: 1, node_id: 1, index: 1_000_000 }),
-            term: 1,
-        };
-        let dir = cluster.master_dir(0).join("raft");
-        tepui_raft_store::found(&dir, founding, move |out| registry.write_snapshot(out)).await?;
-        cluster.start_master(0)?;
-        cluster.wait_for_leader(PATIENCE).await?;
+        let cluster = found(settings, folder.path(), registry).await?;
         let http = reqwest::Client::builder().no_proxy().build()?;
         Ok(Bench { cluster, http, size, _folder: folder })
     }

@@ -1,9 +1,13 @@
 //! A cluster of any size as a log makes it: agents, frameworks, tasks that run. Each envelope goes through its bytes, and after each
 //! one the Registry is shown to readers, as a master does it.
 
+use std::path::Path;
 use std::time::Instant;
 
+use anyhow::Context;
+use tepui::cluster::{LocalCluster, Options};
 use tepui_proto::v1::{self, TaskState};
+use tepui_raft_store::{Founding, Peer, Position};
 use tepui_scheduler_core::ids::{AgentId, FrameworkId};
 use tepui_scheduler_core::registry::{
     AdmitAgent, AdmitFramework, Envelope, Launch, LaunchItem, Observation, Observe, Observed, ObservedAccept,
@@ -11,6 +15,9 @@ use tepui_scheduler_core::registry::{
 };
 use tepui_scheduler_core::status::task_view;
 use tepui_scheduler_core::testing;
+
+use super::Settings;
+use crate::harness::PATIENCE;
 
 /// Observations in one batch.
 const BATCH: usize = 1_000;
@@ -252,4 +259,34 @@ fn observed(framework: &FrameworkId, info: &v1::TaskInfo, state: TaskState) -> O
             latest_state: Some(state as i32),
         })),
     }
+}
+
+/// Starts one real master whose log begins with this Registry, and waits until it leads. Its agents and frameworks never come, and are waited for.
+pub(super) async fn found(
+    settings: &Settings,
+    folder: &Path,
+    registry: Registry,
+) -> anyhow::Result<LocalCluster> {
+    let mut options = Options::new(&settings.executable, folder.join("cluster"));
+    (options.masters, options.agents) = (1, 0);
+    options.master_args = settings.master_args();
+    options
+        .master_args
+        .extend(["--agent-failover-grace=1hrs", "--framework-failover-grace=1hrs"].map(str::to_owned));
+    options.log = "warn".to_owned();
+    let mut cluster = LocalCluster::prepare(options)?;
+    let api_addr = cluster.masters().first().cloned().context("there is a master")?;
+    let peer_addr = format!("127.0.0.1:{}", cluster.peer_ports().first().context("it has a port")?);
+    let founding = Founding {
+        cluster_id: uuid::Uuid::new_v4().to_string(),
+        node_id: 1,
+        me: Peer { peer_addr, api_addr },
+        after: Some(Position { term: 1, node_id: 1, index: 1_000_000 }),
+        term: 1,
+    };
+    let dir = cluster.master_dir(0).join("raft");
+    tepui_raft_store::found(&dir, founding, move |out| registry.write_snapshot(out)).await?;
+    cluster.start_master(0)?;
+    cluster.wait_for_leader(PATIENCE).await?;
+    Ok(cluster)
 }

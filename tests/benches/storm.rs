@@ -279,6 +279,8 @@ fn agents(
         .args([(process * count).to_string(), count.to_string()])
         .arg(cluster.secret_file())
         .arg(cluster.masters().join(","))
+        // Huge pages, where the host gives them only to who asks: a quarter of their time went into finding pages. Masters run as they are.
+        .env("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()

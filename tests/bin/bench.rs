@@ -50,9 +50,6 @@ fn main() -> ExitCode {
     if std::env::args().nth(1).as_deref() == Some("raft-node") {
         return benches::raft_node();
     }
-    if std::env::args().nth(1).as_deref() == Some("snapshot-node") {
-        return benches::snapshot_node();
-    }
     if std::env::args().nth(1).as_deref() == Some("simulated-agents") {
         return benches::simulated_agents(std::env::args().skip(2));
     }

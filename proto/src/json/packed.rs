@@ -9,7 +9,7 @@ use std::marker::PhantomData;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use prost::encoding::{WireType, decode_key, decode_varint};
+use prost::encoding::{WireType, decode_varint};
 use serde::ser::Error as _;
 use serde::{Serialize, Serializer};
 use serde_json::Error;
@@ -32,6 +32,7 @@ pub struct Value<'a> {
 impl<'a> Value<'a> {
     /// Returns the text; what is none is empty.
     #[must_use]
+    #[inline]
     pub fn text(self) -> &'a str {
         std::str::from_utf8(self.bytes).unwrap_or_default()
     }
@@ -49,24 +50,40 @@ impl<'a> Value<'a> {
     }
 }
 
+/// Nearly all keys and lengths are one byte.
+#[inline]
+fn varint(bytes: &mut &[u8]) -> Option<u64> {
+    match bytes.split_first()? {
+        (&short @ ..0x80, rest) => {
+            *bytes = rest;
+            Some(short.into())
+        }
+        _ => long_varint(bytes),
+    }
+}
+
+#[inline(never)]
+fn long_varint(bytes: &mut &[u8]) -> Option<u64> {
+    decode_varint(bytes).ok()
+}
+
 /// The fields of a message as they lie there, with their numbers. What cannot be read ends them.
+#[inline]
 pub fn fields(message: &[u8]) -> impl Iterator<Item = (u32, Value<'_>)> {
     let mut left = message;
     iter::from_fn(move || {
-        if left.is_empty() {
-            return None;
-        }
         let mut rest = left;
-        let (place, kind) = decode_key(&mut rest).ok()?;
+        let key = u32::try_from(varint(&mut rest)?).ok().filter(|key| key >> 3 > 0)?;
+        let (place, kind) = (key >> 3, WireType::try_from(u64::from(key & 7)).ok()?);
         let (mut number, mut bytes): (u64, &[u8]) = (0, &[]);
         match kind {
-            WireType::Varint => number = decode_varint(&mut rest).ok()?,
+            WireType::Varint => number = varint(&mut rest)?,
             WireType::SixtyFourBit => {
                 let (bits, behind) = rest.split_first_chunk::<8>()?;
                 (number, rest) = (u64::from_le_bytes(*bits), behind);
             }
             WireType::LengthDelimited => {
-                let length = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
+                let length = usize::try_from(varint(&mut rest)?).ok()?;
                 (bytes, rest) = rest.split_at_checked(length)?;
             }
             // No message has floats, groups or numbers of a fixed length.
@@ -213,7 +230,11 @@ impl Form {
     }
 }
 
-fn quoted(text: &[u8], out: &mut Vec<u8>) -> Result<(), Error> {
+/// Writes a text with its quotes; what is not UTF-8 is replaced.
+///
+/// # Errors
+/// None that is known.
+pub fn quoted(text: &[u8], out: &mut Vec<u8>) -> Result<(), Error> {
     let plain = |byte: u8| (b' '..=b'~').contains(&byte) & (byte != b'"') & (byte != b'\\');
     // To look at all of it is quicker than to stop at the first that is not.
     if !text.iter().fold(true, |all, byte| all & plain(*byte)) {

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use crate::priority;
 
 /// The size of a piece, in bytes.
-const PIECE: usize = 64 << 10;
+const PIECE: usize = 256 << 10;
 /// Room for a piece and for what is written last, which goes beyond it.
 const ROOM: usize = PIECE + (8 << 10);
 /// Pieces that wait for the reader.
@@ -234,7 +234,7 @@ mod tests {
 
     use super::*;
 
-    const LINES: usize = 40_000;
+    const LINES: usize = 160_000;
 
     fn flows(readers: usize) -> Flows {
         Flows::new(1, readers, CancellationToken::new())

@@ -111,8 +111,8 @@ impl Stats {
     }
 
     /// Bytes of the Registry when it is written out, about as of now.
-    pub(crate) fn registry_bytes(&self, registry: &Registry, applied_index: u64) -> Option<u64> {
-        self.size.of(registry, applied_index)
+    pub(crate) fn registry_bytes(&self, registry: &Registry, applied_index: u64, term: u64) -> Option<u64> {
+        self.size.of(registry, applied_index, term)
     }
 
     /// Everything under its name.

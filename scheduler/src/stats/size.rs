@@ -36,8 +36,8 @@ struct Counted {
 
 impl Size {
     /// Bytes of a snapshot of this Registry. A large one is counted beside everything else, while whoever asks gets the last count, or
-    /// nothing if it is the first.
-    pub(super) fn of(&self, registry: &Registry, applied_index: u64) -> Option<u64> {
+    /// nothing if it is the first. `term` is that of Raft: the Registry learns of an election a moment later.
+    pub(super) fn of(&self, registry: &Registry, applied_index: u64, term: u64) -> Option<u64> {
         let ended: usize = registry.history.values().map(|ended| ended.len()).sum();
         let small = registry.tasks.len() + ended + registry.agents.len() <= SMALL;
         let mut known = self.known();
@@ -51,10 +51,9 @@ impl Size {
             known.last = count(registry, applied_index, Instant::now());
             return known.last.map(|last| last.bytes);
         }
-        let is_new = registry
-            .leader
-            .as_ref()
-            .is_some_and(|leader| wall_ms().abs_diff(leader.elected_wall_ms) < NEW_LEADER_MS);
+        let is_new = registry.leader.as_ref().is_some_and(|leader| {
+            leader.term < term || wall_ms().abs_diff(leader.elected_wall_ms) < NEW_LEADER_MS
+        });
         if !is_new && !std::mem::replace(&mut known.counting, true) {
             let (size, registry, at) = (self.clone(), registry.clone(), Instant::now());
             let thread = std::thread::Builder::new().name("size".to_owned()).spawn(move || {
@@ -108,26 +107,27 @@ mod tests {
         let mut registry = Registry::default();
         let mut bytes = Vec::new();
         registry.write_snapshot(&mut bytes).unwrap();
-        assert_eq!(size.of(&registry, 1), Some(bytes.len() as u64));
+        assert_eq!(size.of(&registry, 1, 0), Some(bytes.len() as u64));
         registry
             .agents
             .insert("a".into(), Arc::new(AgentRecord { ip: "x".repeat(999), ..Default::default() }));
-        assert_eq!(size.of(&registry, 1), Some(bytes.len() as u64), "nothing was applied");
-        let more = size.of(&registry, 2).unwrap();
+        assert_eq!(size.of(&registry, 1, 0), Some(bytes.len() as u64), "nothing was applied");
+        let more = size.of(&registry, 2, 0).unwrap();
         assert!(more > bytes.len() as u64 + 999);
         for agent in 0..=SMALL {
             registry.agents.insert(format!("a{agent}").as_str().into(), Arc::default());
         }
-        assert_eq!(size.of(&registry, 3), Some(more));
+        assert_eq!(size.of(&registry, 3, 0), Some(more));
         tokio::time::advance(REST).await;
         let leader = LeaderRecord { elected_wall_ms: wall_ms(), ..Default::default() };
-        size.of(&Registry { leader: Some(Arc::new(leader)), ..registry.clone() }, 3);
+        size.of(&Registry { leader: Some(Arc::new(leader)), ..registry.clone() }, 3, 0);
+        size.of(&Registry { leader: Some(Arc::default()), ..registry.clone() }, 3, 1);
         assert!(!size.known().counting, "a new leader has better things to do");
         // Nobody waits for the count.
-        assert_eq!(size.of(&registry, 3), Some(more));
-        while size.of(&registry, 3) == Some(more) {
+        assert_eq!(size.of(&registry, 3, 0), Some(more));
+        while size.of(&registry, 3, 0) == Some(more) {
             std::thread::yield_now();
         }
-        assert!(size.of(&registry, 3).unwrap() > more && !size.known().counting);
+        assert!(size.of(&registry, 3, 0).unwrap() > more && !size.known().counting);
     }
 }

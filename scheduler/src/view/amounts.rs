@@ -1,6 +1,7 @@
 //! Resource lists as they are shown: sums of scalars for people, flat lists for messages.
 
 use serde::Serialize;
+use tepui_proto::resources::{Amount, Resources};
 use tepui_proto::v1::{Resource, value};
 
 /// The scalars that every table shows.
@@ -33,8 +34,16 @@ pub(crate) fn scalars<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> 
 
 /// Returns what is revocable, and what is not: the former is there a second time, in the hands of others.
 pub(crate) fn split(resources: &[Resource]) -> (Scalars, Scalars) {
-    let (revocable, own): (Vec<_>, Vec<_>) = resources.iter().partition(|one| one.revocable.is_some());
-    (scalars(revocable), scalars(own))
+    let those =
+        |revocable: bool| scalars(resources.iter().filter(|one| one.revocable.is_some() == revocable));
+    (those(true), those(false))
+}
+
+/// Whether these are plain numbers, which can be added to those of other agents: no ranges or sets, no volumes, nothing revocable.
+pub(crate) fn are_numbers(resources: &Resources) -> bool {
+    resources.iter().all(|(identity, amount)| {
+        matches!(amount, Amount::Scalar(_)) && !identity.is_revocable() && identity.disk().is_none()
+    })
 }
 
 /// The amount of a scalar resource.

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use tepui_proto::resources::Resources;
 use tepui_proto::v1::TaskState;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::TaskRow;
 
 use crate::view::agents::{Standing, standing};
-use crate::view::amounts::{Scalars, round, split};
+use crate::view::amounts::{Scalars, are_numbers, round, split};
 use crate::view::tasks;
 
 /// The numbers.
@@ -52,12 +53,23 @@ pub(crate) fn count(registry: &Registry) -> Counts {
         let (revocable, own) = split(agent.total());
         add(&mut counts.total, &own);
         add(&mut counts.revocable_total, &revocable);
-        if let Some(charges) = registry.charges.get(&agent.id()) {
-            let (revocable, own) = split(&charges.total.to_proto());
-            add(&mut counts.allocated, &own);
-            add(&mut counts.revocable_allocated, &revocable);
+    }
+    let mut numbers = Resources::new();
+    let mut hold = |resources: &Resources| {
+        let (revocable, own) = split(&resources.to_proto());
+        add(&mut counts.allocated, &own);
+        add(&mut counts.revocable_allocated, &revocable);
+    };
+    for (_, charges) in
+        registry.charges.iter().filter(|(id, _)| !registry.agent_index.unreachable.contains(*id))
+    {
+        if are_numbers(&charges.total) {
+            numbers += &charges.total;
+        } else {
+            hold(&charges.total);
         }
     }
+    hold(&numbers);
     for framework in registry.frameworks.values() {
         if framework.internal || registry.framework_connected(framework) {
             counts.frameworks_connected += 1;

@@ -12,6 +12,7 @@ use tepui_scheduler_core::registry::FrameworkRecord;
 use tepui_scheduler_core::{LocalView, Registry};
 
 use crate::view::agents::in_role;
+use crate::view::amounts::are_numbers;
 use crate::view::instant;
 use crate::view::wanted::Wanted;
 
@@ -120,7 +121,12 @@ impl<'a> Held<'a> {
     pub(crate) fn in_registry(registry: &'a Registry) -> Held<'a> {
         let mut all = Held::default();
         let clients = registry.charges.values().flat_map(|charges| &charges.by_client);
+        let mut before: Option<&Resources> = None;
         for ((framework, role), resources) in clients {
+            // Equal amounts are compared while they are at hand: whoever goes through those of one framework finds few different ones.
+            let resources =
+                before.filter(|before| *before == resources && are_numbers(before)).unwrap_or(resources);
+            before = Some(resources);
             all.0.entry(framework).or_default().push((&**role, resources));
         }
         all

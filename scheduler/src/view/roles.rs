@@ -3,12 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tepui_proto::resources::Resources;
 use tepui_proto::v1::master::response::GetRoles;
 use tepui_proto::v1::{self, Resource};
 use tepui_scheduler_core::ids::FrameworkId;
+use tepui_scheduler_core::registry::Client;
 use tepui_scheduler_core::{LocalView, Registry};
 
-use crate::view::agents::allocated_to;
+use crate::view::agents::in_role;
+use crate::view::amounts::are_numbers;
 use crate::view::frameworks::reserved_role;
 
 /// One role. What is held below it counts for it, too; a shared volume that it holds several times counts once.
@@ -39,20 +42,29 @@ pub(crate) fn roles(registry: &Registry, local: Option<&LocalView>) -> BTreeMap<
         }
     }
     let mut seen = Seen::default();
+    let mut hold = |agent: &str, (framework, name): &Client, resources: &Resources| {
+        if !registry.frameworks.contains_key(framework) {
+            return;
+        }
+        add_framework(&mut all, name, framework);
+        let held: Vec<_> = in_role(resources, name).collect();
+        for above in with_ancestors(name) {
+            let new = seen.new_ones(above, agent, &held);
+            all.entry(above.to_owned()).or_default().allocated.extend(new);
+        }
+    };
+    // Monitors ask every few seconds: nearly everything is added up before it is made into messages.
+    let mut numbers: BTreeMap<&Client, Resources> = BTreeMap::new();
     for (agent, charges) in &registry.charges {
-        for ((framework, name), resources) in &charges.by_client {
-            if !registry.frameworks.contains_key(framework) {
-                continue;
-            }
-            add_framework(&mut all, name, framework);
-            let held = resources.to_proto().into_iter().map(|resource| allocated_to(resource, name));
-            let held: Vec<_> = held.collect();
-            for above in with_ancestors(name) {
-                let new = seen.new_ones(above, agent.as_str(), &held);
-                all.entry(above.to_owned()).or_default().allocated.extend(new);
+        for (client, resources) in &charges.by_client {
+            if are_numbers(resources) {
+                *numbers.entry(client).or_default() += resources;
+            } else {
+                hold(agent.as_str(), client, resources);
             }
         }
     }
+    numbers.iter().for_each(|(client, sum)| hold("", client, sum));
     for offer in local.into_iter().flat_map(|local| local.offers.values()) {
         let name = offer.allocation_info.as_ref().and_then(|info| info.role.as_deref());
         let name = name
@@ -141,7 +153,7 @@ fn summed<'a>(resources: impl Iterator<Item = &'a Resource>) -> Vec<Resource> {
     for resource in &mut plain {
         resource.allocation_info = None;
     }
-    match tepui_proto::resources::Resources::from_proto(&plain) {
+    match Resources::from_proto(&plain) {
         Ok(sum) => sum.to_proto(),
         Err(_) => plain,
     }
@@ -154,6 +166,7 @@ mod tests {
     use tepui_scheduler_core::registry::FrameworkRecord;
 
     use super::*;
+    use crate::view::agents::allocated_to;
 
     fn cpus(amount: f64) -> Resource {
         Resource {

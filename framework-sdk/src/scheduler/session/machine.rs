@@ -19,6 +19,8 @@ use crate::v1::scheduler::{Call, Event as WireEvent};
 
 /// Mesos' heartbeat interval, for masters that do not name theirs.
 const DEFAULT_HEARTBEAT_MS: u64 = 15_000;
+/// Between two parts of the questions about many tasks.
+const NEXT_PART_MS: u64 = 250;
 /// A subscription that lived this long ends a row of failures.
 const SETTLED_MS: u64 = 1_000;
 
@@ -176,9 +178,12 @@ impl Session {
             return;
         }
         if self.tasks.has_unanswered() {
-            self.reconcile_wait_ms = (self.reconcile_wait_ms * 2).min(self.config.reconcile_max_ms);
-            *ask_at_ms = Some(now_ms.saturating_add(self.reconcile_wait_ms));
+            if !self.tasks.is_in_a_round() {
+                self.reconcile_wait_ms = (self.reconcile_wait_ms * 2).min(self.config.reconcile_max_ms);
+            }
             let questions = self.tasks.questions();
+            let wait_ms = if self.tasks.is_in_a_round() { NEXT_PART_MS } else { self.reconcile_wait_ms };
+            *ask_at_ms = Some(now_ms.saturating_add(wait_ms));
             self.lane.push_first(questions.into_iter().map(Box::new));
         } else {
             *ask_at_ms = None;
@@ -246,7 +251,8 @@ impl Session {
         if self.subscription == 0 && self.inherits {
             questions.push(calls::reconcile(Vec::new()));
         }
-        let ask_at_ms = self.tasks.has_unanswered().then(|| now_ms.saturating_add(self.reconcile_wait_ms));
+        let wait_ms = if self.tasks.is_in_a_round() { NEXT_PART_MS } else { self.reconcile_wait_ms };
+        let ask_at_ms = self.tasks.has_unanswered().then(|| now_ms.saturating_add(wait_ms));
         self.lane.push_first(questions.into_iter().map(Box::new));
         let again = self.subscription > 0;
         self.subscription += 1;
@@ -287,7 +293,14 @@ impl Session {
         match kind {
             Type::Suppress => self.roles.suppress(call.suppress.as_ref().map_or(&[], |call| &call.roles)),
             Type::Revive => self.roles.revive(call.revive.as_ref().map_or(&[], |call| &call.roles)),
-            Type::Reconcile => self.tasks.framework_asks(&call),
+            Type::Reconcile => {
+                // Its question for all ends ours, and says nothing of tasks that the master does not know: the rest is asked at once.
+                let for_all = call.reconcile.as_ref().is_none_or(|reconcile| reconcile.tasks.is_empty());
+                while for_all && is_subscribed && self.tasks.is_in_a_round() {
+                    self.lane.push_first(self.tasks.questions().into_iter().map(Box::new));
+                }
+                self.tasks.framework_asks(&call);
+            }
             Type::Teardown => {
                 self.tearing_down = true;
                 if self.config.framework.id.is_none() && !is_subscribed {

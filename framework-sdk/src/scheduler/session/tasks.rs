@@ -4,6 +4,7 @@
 //! update is delivered once per process; after a restart of the framework it comes again.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
 
 use bytes::Bytes;
 
@@ -15,6 +16,8 @@ use crate::v1::scheduler::call::reconcile;
 
 /// Tasks asked about in one RECONCILE, so that no call grows without bound.
 const RECONCILE_CHUNK: usize = 500;
+/// Tasks asked about at once. Questions go before all other calls, and a master that has just been elected has its agents to see to.
+const PART: usize = 2 * RECONCILE_CHUNK;
 /// Taken updates remembered, so that a repetition is acknowledged again without troubling the framework.
 const TAKEN_LIMIT: usize = 4096;
 
@@ -23,6 +26,8 @@ pub(super) struct Tasks {
     known: BTreeMap<String, Known>,
     /// Asked about by the driver itself and not answered yet.
     unanswered: BTreeSet<String>,
+    /// The last that was asked about, while those behind it wait for their turn.
+    asked_up_to: Option<String>,
     in_hand: BTreeSet<Bytes>,
     taken: BTreeSet<Bytes>,
     taken_order: VecDeque<Bytes>,
@@ -109,6 +114,7 @@ impl Tasks {
     /// Begins to ask about every task that is not over.
     pub(super) fn ask_about_all(&mut self) {
         self.unanswered = self.known.keys().cloned().collect();
+        self.asked_up_to = None;
     }
 
     /// The framework asks by itself, and wants every answer.
@@ -125,11 +131,19 @@ impl Tasks {
         !self.unanswered.is_empty()
     }
 
-    /// Returns the questions that are still open, as calls.
-    pub(super) fn questions(&self) -> Vec<Call> {
-        let asked: Vec<_> = self
-            .unanswered
-            .iter()
+    /// Whether some have not had their turn since [`Self::questions`] began with the first.
+    pub(super) fn is_in_a_round(&self) -> bool {
+        self.asked_up_to.is_some()
+    }
+
+    /// Returns the next part of the questions that are still open, as calls.
+    pub(super) fn questions(&mut self) -> Vec<Call> {
+        let from = self.asked_up_to.take().map_or(Bound::Unbounded, Bound::Excluded);
+        let mut open = self.unanswered.range((from, Bound::Unbounded));
+        let part: Vec<&String> = open.by_ref().take(PART).collect();
+        self.asked_up_to = open.next().and(part.last().map(|last| (*last).clone()));
+        let asked: Vec<_> = part
+            .into_iter()
             .map(|task_id| reconcile::Task {
                 task_id: Some(v1::TaskId { value: Some(task_id.clone()) }),
                 agent_id: self.known.get(task_id).and_then(|known| known.agent_id.clone()),

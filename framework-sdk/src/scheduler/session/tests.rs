@@ -462,3 +462,32 @@ fn events_that_make_no_sense_change_nothing() {
     }
     assert_eq!(answered(&mut session, 2, 99, CallAnswer::Accepted), []);
 }
+
+#[test]
+fn many_tasks_are_asked_about_in_parts_and_none_is_left_out() {
+    for (asks_too, expected) in [(false, [1_000, 1_000, 500, 0]), (true, [2_500, 0, 0, 0])] {
+        let mut session = session(None);
+        subscribe(&mut session, 0);
+        for number in 0..2_500 {
+            session.handle(1, update(status(&format!("t{number}"), v1::TaskState::TaskRunning, None)));
+        }
+        session.handle(2, Input::StreamEnded { reason: "gone".into() });
+        let (mut asked, mut parts) = (std::collections::BTreeSet::new(), Vec::new());
+        let mut calls = subscribe(&mut session, 100);
+        if asks_too {
+            calls.extend(sent(&session.handle(100, command(calls::reconcile(Vec::new())))));
+        }
+        for now_ms in [100, 350, 600, 850] {
+            calls.extend(sent(&session.handle(now_ms, Input::Tick)));
+            let mut count = 0;
+            while let Some((token, call)) = calls.pop() {
+                let tasks = call.reconcile.unwrap().tasks;
+                count += tasks.len();
+                asked.extend(tasks.into_iter().map(|task| task.task_id.unwrap().value));
+                calls.extend(sent(&answered(&mut session, now_ms, token, CallAnswer::Accepted)));
+            }
+            parts.push(count);
+        }
+        assert_eq!((parts, asked.len()), (expected.to_vec(), 2_500));
+    }
+}

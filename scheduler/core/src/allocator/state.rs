@@ -187,6 +187,12 @@ impl Allocator {
         }
     }
 
+    /// It is back as it was.
+    pub fn activate_agent(&mut self, id: &AgentId) {
+        self.edit_agent(id, |agent| agent.active = true);
+        self.cycle.mark(id);
+    }
+
     /// The agent is unreachable or gone: with it go what was held on it and all refusals of it.
     pub fn remove_agent(&mut self, id: &AgentId) {
         let Some(agent) = self.agents.remove(id) else { return };

@@ -108,7 +108,7 @@ impl Master {
 
     /// Nothing of the agent is offered any more, and its absence is committed.
     pub(super) fn agent_is_away(&mut self, id: &AgentId) {
-        self.view.connected_agents.remove(id);
+        self.attachments.connected.remove(id);
         self.withdraw_offers_of_agent(id);
         self.rescind_inverse_of_agent(id);
         self.tell_allocator_agent(id);
@@ -212,7 +212,7 @@ impl Master {
             self.boots.retain(|_, agent| agent != id);
         }
         self.note(Level::Info, "agent lost", vec![("agent_id", id.to_string())]);
-        self.view.connected_agents.remove(id);
+        self.attachments.connected.remove(id);
         self.withdraw_offers_of_agent(id);
         self.rescind_inverse_of_agent(id);
         if let Some(session) = self.agents.remove(id) {

@@ -4,7 +4,7 @@
 //! Owns how many are confirmed in one turn, and that what can wait does: after a change of leader they all come at once. Also the list of
 //! masters' addresses, which agents are told when they come, and when it changes.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use tepui_proto::tepui::agent_link::{Call, Event, event};
@@ -16,12 +16,14 @@ use super::input::ConnectionId;
 use super::pipeline::Pending;
 use super::timers::Timer;
 use crate::ids::{self, AgentId};
-use crate::registry::{AttachAgent, AttachAgents, Operation, Outcome, Refusal, Reregistered};
+use crate::registry::{AttachAgent, AttachAgents, Operation, Outcome, Refusal};
 use crate::validation;
 
 /// Agents in one log entry: `apply` computes a digest for each.
-const AGENTS_PER_ENTRY: usize = 64;
-/// While at least as many more are missing, an entry waits so long to be full: each costs every master a write, however many are in it.
+const AGENTS_PER_ENTRY: usize = 256;
+const MANY: usize = 64;
+/// While many more are missing, an entry waits so long to be full: each costs every master a write, and a copy of much of its table of agents,
+/// however many are in it.
 const GATHER_MS: u64 = 20;
 /// And then the next ones are expected within this, with which offers and answers wait for them.
 const NEXT_WITHIN_MS: u64 = 100;
@@ -48,6 +50,10 @@ pub(super) struct Attachments {
     /// To be told where the masters are.
     untold: VecDeque<AgentId>,
     armed: bool,
+    /// All that are registered with this leader.
+    pub(super) connected: BTreeSet<AgentId>,
+    /// Those that may have tasks which were lost while their end was asked for; nothing before the first agent has come.
+    pub(super) may_have_lost: Option<BTreeSet<AgentId>>,
     /// `host:port` of all masters.
     pub(super) masters: Vec<String>,
 }
@@ -87,7 +93,10 @@ impl Master {
         }
         let standing = told.standing.unwrap_or_default();
         let stands = || self.registry.standing(&id).is_some_and(|known| known == standing);
-        if !self.digests_are_known() || !stands() {
+        // `apply` compares in any case. To do it here as well spares an agent that differs one entry, and costs all of them that time again.
+        let is_expected =
+            self.many_are_missing() && record.is_some_and(|known| known.accepted_launch_seq == accepted);
+        if !self.digests_are_known() || !(is_expected || stands()) {
             self.ask_for_everything(&id, connection);
             return Ok(());
         }
@@ -137,9 +146,8 @@ impl Master {
         any || (now_ms < last_ms.saturating_add(NEXT_WITHIN_MS) && self.many_are_missing())
     }
 
-    /// Whether more agents are awaited than one entry has room for.
     fn many_are_missing(&self) -> bool {
-        self.timers.agents_awaited().nth(AGENTS_PER_ENTRY).is_some()
+        self.timers.agents_awaited_count() > MANY
     }
 
     /// Has those that were compared confirmed, if their entry is full or need not wait for others.
@@ -157,7 +165,9 @@ impl Master {
         let attachments = &mut self.attachments;
         attachments.in_flight += 1;
         let count = attachments.open.len().min(AGENTS_PER_ENTRY);
-        let taken: Vec<_> = attachments.open.drain(..count).collect();
+        let mut taken: Vec<_> = attachments.open.drain(..count).collect();
+        // Neighbours in this order are neighbours in every table.
+        taken.sort_by(|one, other| one.0.cmp(&other.0));
         let agents = taken.iter().map(|(id, _, standing)| AttachAgent {
             agent_id: id.as_str().to_owned(),
             standing: standing.clone(),
@@ -204,7 +214,7 @@ impl Master {
         }
         for _ in 0..AGENTS_PER_TURN {
             if let Some((id, connection)) = self.attachments.back.pop_front() {
-                self.registered(&id, connection, Outcome::Reregistered(Reregistered::default()));
+                self.stands_as_known(&id, connection);
             } else if let Some(id) = self.attachments.untold.pop_front() {
                 self.send_masters(&id);
             } else {

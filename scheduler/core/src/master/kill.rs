@@ -1,5 +1,6 @@
 //! KILL: now, and again whenever the agent comes back.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tepui_proto::v1::{self, KillPolicy, TaskState, scheduler::call, task_status::Reason};
@@ -63,9 +64,22 @@ impl Master {
         self.send_to_agent(&record.agent_id(), kill_event(key, kill_policy));
     }
 
+    /// Returns the agents for which the history is worth reading: those that it names with a kill that nobody saw carried out, as this leader found it, and
+    /// those that have told of their tasks since. For ten thousand that come back with a digest it is read once.
+    pub(super) fn may_have_lost(&mut self) -> &mut BTreeSet<AgentId> {
+        self.attachments.may_have_lost.get_or_insert_with(|| {
+            let ended = self.registry.history.values().flatten();
+            let lost = ended.filter(|row| row.kill_asked && row.state() != TaskState::TaskKilled);
+            lost.map(|row| row.agent.clone()).collect()
+        })
+    }
+
     /// An agent is back, perhaps with tasks that were taken for lost while it was away. To the Registry they are new: that their frameworks
     /// were promised their end stands only in the history. It is read each time, since a leader may die before the promise is written anew.
     pub(super) fn kill_what_was_lost(&mut self, id: &AgentId) {
+        if !self.may_have_lost().contains(id) {
+            return;
+        }
         let mut frameworks: Vec<&FrameworkId> =
             self.registry.rows_on(id).map(|row| &row.key.framework).collect();
         // The keys are in order.

@@ -17,7 +17,6 @@ pub struct LocalView {
     pub serving: bool,
     pub offers: OrdMap<OfferId, Arc<v1::Offer>>,
     pub connected_frameworks: OrdSet<FrameworkId>,
-    pub connected_agents: OrdSet<AgentId>,
     pub inverse_offers: OrdMap<OfferId, Arc<v1::InverseOffer>>,
     /// What frameworks answered about scheduled agents.
     pub inverse_statuses: OrdMap<(AgentId, FrameworkId), Arc<v1::allocator::InverseOfferStatus>>,
@@ -35,7 +34,6 @@ impl LocalView {
         self.serving == other.serving
             && self.offers.ptr_eq(&other.offers)
             && self.connected_frameworks.ptr_eq(&other.connected_frameworks)
-            && self.connected_agents.ptr_eq(&other.connected_agents)
             && self.inverse_offers.ptr_eq(&other.inverse_offers)
             && self.inverse_statuses.ptr_eq(&other.inverse_statuses)
     }
@@ -47,11 +45,11 @@ mod tests {
 
     #[test]
     fn a_clone_shows_the_same_until_something_changes() {
-        let view = LocalView { connected_agents: OrdSet::unit("a".into()), ..LocalView::default() };
+        let view = LocalView { connected_frameworks: OrdSet::unit("a".into()), ..LocalView::default() };
         let mut other = view.clone();
         other.numbers.operations.clear();
         assert!(view.shows_the_same(&other));
-        other.connected_agents.insert("b".into());
+        other.connected_frameworks.insert("b".into());
         assert!(!view.shows_the_same(&other));
         assert!(!view.shows_the_same(&LocalView { serving: true, ..view.clone() }));
     }

@@ -1,7 +1,7 @@
 //! RECONCILE: what a framework was last told about its tasks, or what can be said about those that nobody knows. Owns the questions that wait:
 //! many are answered in several turns, and those about an agent that a new leader has not heard of yet are answered when it is back.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use tepui_proto::v1::scheduler::call;
 use tepui_proto::v1::{self, TaskState, task_status::Reason};
@@ -28,6 +28,9 @@ pub(super) struct Questions {
     open: BTreeMap<TaskKey, Question>,
     /// About agents that are not back yet. The last leader may have told frameworks more than it lived to commit, and only they know what.
     held: BTreeMap<AgentId, BTreeMap<TaskKey, Question>>,
+    /// Those of agents that are back by now, as they were held: to sort them in can wait like the answers.
+    released: VecDeque<BTreeMap<TaskKey, Question>>,
+    /// Of both.
     held_count: usize,
     /// Tasks of agents that are back and have an update which nobody has acknowledged, with what was asked about them since. They repeat it at
     /// once: until then it may be newer than what is known here.
@@ -145,8 +148,17 @@ impl Master {
     pub(super) fn answer_more(&mut self) {
         self.questions.armed = false;
         let count = if self.agents_come_first() { 0 } else { ANSWERS_PER_TURN };
+        while self.questions.open.len() < count
+            && let Some(released) = self.questions.released.pop_front()
+        {
+            self.questions.held_count -= released.len();
+            for (key, question) in released {
+                // One that is there was asked later.
+                self.questions.open.entry(key).or_insert(question);
+            }
+        }
         for _ in 0..count {
-            let Some((key, question)) = self.questions.open.pop_first() else { return };
+            let Some((key, question)) = self.questions.open.pop_first() else { break };
             // Without an answer it is asked again.
             self.answer_question(&key, question);
         }
@@ -154,7 +166,8 @@ impl Master {
     }
 
     fn arm_questions(&mut self) {
-        if !self.questions.open.is_empty() && !self.questions.armed {
+        let any = !self.questions.open.is_empty() || !self.questions.released.is_empty();
+        if any && !self.questions.armed {
             self.questions.armed = true;
             let pause_ms = if self.agents_come_first() { AGENTS_FIRST_PAUSE_MS } else { 1 };
             self.timers.arm(self.now.cluster_ms + pause_ms, Timer::Questions);
@@ -164,8 +177,7 @@ impl Master {
     /// An agent is back, or is given up: what was asked about it can be answered.
     pub(super) fn answer_held(&mut self, agent: &AgentId) {
         let Some(held) = self.questions.held.remove(agent) else { return };
-        self.questions.held_count -= held.len();
-        self.questions.open.extend(held);
+        self.questions.released.push_back(held);
         self.arm_questions();
     }
 

@@ -1,5 +1,7 @@
 //! REGISTER: an agent comes for the first time, or comes back with its tasks.
 
+use std::sync::Arc;
+
 use tepui_proto::tepui::agent_link::{Call, Event, call::Register, event};
 use tepui_proto::v1::{DomainInfo, TaskState, task_status::Reason};
 
@@ -11,7 +13,9 @@ use super::pipeline::Pending;
 use super::registration_parts;
 use super::timers::Timer;
 use crate::ids::{self, AgentId, FrameworkId, TaskKey};
-use crate::registry::{AdmitAgent, Operation, Outcome, ReregisterAgent, Reregistered, TaskRecord, TaskRow};
+use crate::registry::{
+    AdmitAgent, AgentRecord, Operation, Outcome, ReregisterAgent, Reregistered, TaskRecord, TaskRow,
+};
 use crate::validation;
 
 impl Master {
@@ -130,6 +134,9 @@ impl Master {
             task: ids::of(task.task.as_ref().and_then(|info| info.task_id.as_ref())),
         });
         self.questions.will_repeat(id, keys.collect());
+        if !told.tasks.is_empty() {
+            self.may_have_lost().insert(id.clone());
+        }
         let operations = match self.registration(id, fresh, accepted, told) {
             Ok(operations) => operations,
             Err(reason) => {
@@ -212,6 +219,16 @@ impl Master {
     }
 
     pub(super) fn registered(&mut self, id: &AgentId, connection: ConnectionId, outcome: Outcome) {
+        self.welcome(id, connection, outcome, false);
+    }
+
+    /// An agent is back whose digest was confirmed. What a standby has told its allocator of it still holds.
+    pub(super) fn stands_as_known(&mut self, id: &AgentId, connection: ConnectionId) {
+        let is_ready = !self.in_doubt && self.holdings.knows(id) && !self.warm.agents.contains(id);
+        self.welcome(id, connection, Outcome::Reregistered(Reregistered::default()), is_ready);
+    }
+
+    fn welcome(&mut self, id: &AgentId, connection: ConnectionId, outcome: Outcome, is_ready: bool) {
         let current = self.agents.get(id).is_some_and(|session| session.connection == connection);
         if let Outcome::Refused(refusal) = &outcome {
             self.note(Level::Warn, "agent refused", vec![("reason", refusal.to_string())]);
@@ -220,8 +237,10 @@ impl Master {
         }
         self.forget_boot(id);
         self.refresh_machine_of(id);
-        // Its word may have changed what is charged, whether or not it is still there.
-        self.holdings.touch(id);
+        if !is_ready {
+            // Its word may have changed what is charged, whether or not it is still there.
+            self.holdings.touch(id);
+        }
         if let Outcome::Reregistered(difference) = &outcome {
             // The only time that this is said: at a later registration these tasks were never away.
             for key in &difference.returned {
@@ -247,9 +266,14 @@ impl Master {
             Outcome::Reregistered(_) => self.view.counters.reregistrations += 1,
             _ => self.view.counters.registrations += 1,
         }
-        self.view.connected_agents.insert(id.clone());
+        self.attachments.connected.insert(id.clone());
         self.withdraw_offers_of_agent(id);
-        self.tell_allocator_agent(id);
+        let is_offered = |record: &Arc<AgentRecord>| !record.deactivated && record.unreachable_ms.is_none();
+        if is_ready && self.registry.agents.get(id).is_some_and(is_offered) {
+            self.allocator.activate_agent(id);
+        } else {
+            self.tell_allocator_agent(id);
+        }
         self.note(Level::Info, "agent registered", vec![("agent_id", id.to_string())]);
         self.changed(LocalChange::Agent(id.clone()));
         let former = self.registry.former_clusters.iter();
@@ -288,8 +312,8 @@ impl Master {
 
     /// A framework that only this agent remembered, or that has not come back yet, does not stay for ever.
     fn time_frameworks_on(&mut self, id: &AgentId) {
-        let mut frameworks: Vec<FrameworkId> =
-            self.registry.rows_on(id).map(|row| row.key.framework.clone()).collect();
+        let keys = self.registry.tasks_by_agent.get(id).into_iter().flat_map(|rows| rows.keys());
+        let mut frameworks: Vec<FrameworkId> = keys.map(|key| key.framework.clone()).collect();
         // The keys are in order.
         frameworks.dedup();
         for framework in frameworks {

@@ -263,7 +263,7 @@ impl Master {
         }
         let until_ms = self.lead_since_ms().saturating_add(self.config.quota_recovery_ms);
         let known = self.registry.reachable_agents();
-        let back = self.view.connected_agents.len();
+        let back = self.attachments.connected.len();
         self.now.cluster_ms < until_ms && back * 5 < known * 4
     }
 }

@@ -69,6 +69,8 @@ pub(super) struct Timers {
     single: BTreeMap<Timer, u64>,
     /// How many of them are deadlines of frameworks and agents: while there are any, cluster time must be committed.
     deadlines: usize,
+    /// Of those, of agents.
+    agents: usize,
 }
 
 impl Timers {
@@ -77,6 +79,7 @@ impl Timers {
             self.cancel(&timer);
             self.single.insert(timer.clone(), at_ms);
             self.deadlines += usize::from(timer.is_deadline());
+            self.agents += usize::from(matches!(timer, Timer::Agent(_)));
         }
         self.due.insert((at_ms, timer));
     }
@@ -85,6 +88,7 @@ impl Timers {
     pub(super) fn cancel(&mut self, timer: &Timer) {
         if let Some(at_ms) = self.single.remove(timer) {
             self.deadlines -= usize::from(timer.is_deadline());
+            self.agents -= usize::from(matches!(timer, Timer::Agent(_)));
             self.due.remove(&(at_ms, timer.clone()));
         }
     }
@@ -97,6 +101,7 @@ impl Timers {
         let (_, timer) = self.due.pop_first()?;
         if self.single.remove(&timer).is_some() {
             self.deadlines -= usize::from(timer.is_deadline());
+            self.agents -= usize::from(matches!(timer, Timer::Agent(_)));
         }
         Some(timer)
     }
@@ -108,6 +113,11 @@ impl Timers {
             Timer::Agent(id) => Some(id),
             _ => None,
         })
+    }
+
+    /// How many those are, in constant time.
+    pub(super) fn agents_awaited_count(&self) -> usize {
+        self.agents
     }
 
     pub(super) fn next_ms(&self) -> Option<u64> {

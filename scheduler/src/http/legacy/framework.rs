@@ -180,6 +180,7 @@ impl<'a> Framework<'a> {
         let tasks = |list| Tasks { registry, framework: id.clone(), list, wanted };
         let on_wanted =
             |offer: &&Offer| wanted.agent(text(offer.agent_id.as_ref().and_then(|id| id.value.as_deref())));
+        let resources = head.used_resources.clone().and(offered());
         Some(Framework {
             head,
             user: text(info.user.as_deref()),
@@ -192,7 +193,7 @@ impl<'a> Framework<'a> {
             principal: info.principal.as_deref(),
             role: (!multi_role).then(|| record.roles().pop().unwrap_or_default()),
             roles: multi_role.then(|| record.roles()),
-            resources: Amounts::held(held(shared, &id)).and(offered()),
+            resources,
             labels: info.labels.as_ref().map(|labels| labels.labels.as_slice()),
             tasks: tasks(List::There),
             unreachable_tasks: tasks(List::Away),

@@ -4,12 +4,12 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use serde::ser::{SerializeMap, SerializeSeq};
+use serde::ser::{Error as _, SerializeMap, SerializeSeq};
 use serde::{Serialize, Serializer};
-use serde_json::Value;
-use tepui_proto::json::packed::{Packed, fields};
+use serde_json::{Error, Value};
+use tepui_proto::json::packed::{Packed, fields, quoted};
 use tepui_proto::json::{self, Written};
-use tepui_proto::resources::{self, Resources};
+use tepui_proto::resources::Resources;
 use tepui_proto::v1::{self, Resource, TaskState};
 use tepui_scheduler_core::registry::TaskRow;
 
@@ -22,9 +22,10 @@ const ALWAYS: [&str; 4] = ["cpus", "disk", "gpus", "mem"];
 /// Resources by name: numbers for scalars, text for ranges and sets. The four that every tool reads are always there.
 ///
 /// There is one for each of many tasks, so that names which everybody uses are not copied.
+#[derive(Clone)]
 pub(super) struct Amounts(Vec<(Cow<'static, str>, Amount)>);
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Amount {
     number: f64,
     /// What a number cannot say; shown instead of it.
@@ -48,19 +49,17 @@ impl Amounts {
         Amounts::default().and(resources)
     }
 
-    /// Of what live tasks hold. Nearly all of that is numbers, which are added up without being made into messages.
+    /// Of what live tasks hold. Nearly all of that is numbers, which are added up without being made into messages; and often it is the same again.
     pub(super) fn held<'a>(all: impl IntoIterator<Item = &'a Resources>) -> Amounts {
-        let mut sums = Amounts::default();
-        for held in all {
-            let others = held.iter().any(|(identity, amount)| {
-                identity.is_revocable() || !matches!(amount, resources::Amount::Scalar(_))
-            });
-            if others {
+        let (mut sums, mut all) = (Amounts::default(), all.into_iter().peekable());
+        while let Some(held) = all.next() {
+            if !amounts::are_numbers(held) {
                 sums = sums.and(&held.to_proto());
                 continue;
             }
+            let times = 1 + std::iter::from_fn(|| all.next_if_eq(&held)).count();
             for (identity, amount) in held.iter() {
-                sums.slot(identity.name()).add(amount.total().to_f64());
+                sums.slot(identity.name()).add(amount.total().to_f64() * times as f64);
             }
         }
         sums
@@ -110,32 +109,6 @@ impl Serialize for Amounts {
     }
 }
 
-/// One task.
-#[derive(Default, Serialize)]
-struct Task<'a> {
-    id: &'a str,
-    name: &'a str,
-    framework_id: &'a str,
-    executor_id: &'a str,
-    slave_id: &'a str,
-    state: &'static str,
-    resources: Written<'a>,
-    role: &'a str,
-    statuses: Vec<Status<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    user: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    labels: Option<Vec<Packed<'a, v1::Label>>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    discovery: Option<Packed<'a, v1::DiscoveryInfo>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    container: Option<Packed<'a, v1::ContainerInfo>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    health_check: Option<Packed<'a, v1::HealthCheck>>,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    limits: BTreeMap<&'a str, Value>,
-}
-
 /// A list of tasks, made while it is written. There may be hundreds of thousands: each is shown from its bytes.
 pub(super) struct Tasks<F>(pub(super) F);
 
@@ -146,72 +119,111 @@ where
 {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let (mut list, mut before) = (serializer.serialize_seq(None)?, Before::default());
+        let (mut text, mut parts) = (Vec::new(), Parts::default());
         for row in (self.0)() {
-            if let Some(task) = Task::of(row, &mut before) {
-                list.serialize_element(&task)?;
-            }
+            let Some(lying) = Lying::of(row) else { continue };
+            parts.find(&lying);
+            before.update(row, &parts.resources);
+            text.clear();
+            parts.write(row.state(), &before.shown, &mut text).map_err(S::Error::custom)?;
+            list.serialize_element(&Written(&text))?;
         }
         list.end()
     }
 }
 
-/// The resources of the task before, as text: those of the next one are often the same.
+/// The resources and the role of the task before, as text: those of the next one are often the same.
 #[derive(Default)]
 struct Before<'a> {
     resources: Vec<&'a [u8]>,
     shown: Vec<u8>,
-    role: String,
 }
 
 impl<'a> Before<'a> {
-    fn update(&mut self, row: &TaskRow, resources: Vec<&'a [u8]>) {
+    fn update(&mut self, row: &TaskRow, resources: &[&'a [u8]]) {
         if self.resources == resources && !self.shown.is_empty() {
             return;
         }
         let task = row.read().task.unwrap_or_default();
         let role = task.resources.iter().find_map(|one| one.allocation_info.as_ref()?.role.as_deref());
-        self.role = role.unwrap_or("*").to_owned();
-        self.shown =
-            json::to_vec(&Amounts::of(&task.resources)).expect("names are text, and memory takes all");
-        self.resources = resources;
+        self.shown.clear();
+        member("resources", &Amounts::of(&task.resources), &mut self.shown)
+            .and_then(|()| member("role", &role.unwrap_or("*"), &mut self.shown))
+            .expect("names are text, and memory takes all");
+        self.resources = resources.to_vec();
     }
 }
 
-impl<'a> Task<'a> {
-    fn of<'row: 'a>(row: &'row TaskRow, before: &'a mut Before<'row>) -> Option<Task<'a>> {
-        let lying = Lying::of(row)?;
-        let mut task = Task { state: row.state().as_str_name(), ..Task::default() };
-        let mut resources = Vec::new();
-        // The numbers are those of `mesos.v1.Task`.
+/// The fields of one task, by their numbers in `mesos.v1.Task`. Written by hand: serde looks at each name for what has to be escaped, which was a
+/// quarter of the time for the whole state.
+#[derive(Default)]
+struct Parts<'a> {
+    single: [Option<&'a [u8]>; 16],
+    resources: Vec<&'a [u8]>,
+    statuses: Vec<&'a [u8]>,
+    limits: BTreeMap<&'a str, Value>,
+}
+
+impl<'a> Parts<'a> {
+    fn find(&mut self, lying: &Lying<'a>) {
+        self.single = [None; 16];
+        self.resources.clear();
+        self.statuses.clear();
+        self.limits.clear();
         for (number, value) in fields(lying.task) {
             match number {
-                1 => task.name = value.text(),
-                2 => task.id = id(value.bytes),
-                3 => task.framework_id = id(value.bytes),
-                4 => task.executor_id = id(value.bytes),
-                5 => task.slave_id = id(value.bytes),
-                7 => resources.push(value.bytes),
-                8 => task.statuses.push(Status::of(value.bytes)),
-                11 => task.labels = Some(labels(value.bytes)),
-                12 => task.discovery = Some(Packed::new(value.bytes)),
-                13 => task.container = Some(Packed::new(value.bytes)),
-                14 => task.user = Some(value.text()),
-                15 => task.health_check = Some(Packed::new(value.bytes)),
-                17 => task.limits.extend([limit(value.bytes)]),
+                7 => self.resources.push(value.bytes),
+                8 => self.statuses.push(value.bytes),
+                17 => self.limits.extend([limit(value.bytes)]),
+                ..=15 => self.single[number as usize] = Some(value.bytes),
                 _ => {}
             }
         }
-        task.statuses.extend(lying.last.map(Status::of));
-        before.update(row, resources);
-        task.resources = Written(&before.shown);
-        task.role = &before.role;
-        Some(task)
+        self.statuses.extend(lying.last);
+    }
+
+    fn write(&self, state: TaskState, resources: &[u8], out: &mut Vec<u8>) -> Result<(), Error> {
+        // The text of an id is its only field.
+        let id = |number: usize| self.single[number].and_then(|id| Some(fields(id).next()?.1.bytes));
+        for (key, text) in [
+            (r#"{"id":"#, id(2)),
+            (r#","name":"#, self.single[1]),
+            (r#","framework_id":"#, id(3)),
+            (r#","executor_id":"#, id(4)),
+            (r#","slave_id":"#, id(5)),
+            (r#","state":"#, Some(state.as_str_name().as_bytes())),
+        ] {
+            out.extend_from_slice(key.as_bytes());
+            quoted(text.unwrap_or_default(), out)?;
+        }
+        out.extend_from_slice(resources);
+        out.extend_from_slice(br#","statuses":["#);
+        for (place, one) in self.statuses.iter().enumerate() {
+            out.extend((place > 0).then_some(b','));
+            status(one, out)?;
+        }
+        out.push(b']');
+        optional("user", self.single[14].map(String::from_utf8_lossy), out)?;
+        optional("labels", self.single[11].map(labels), out)?;
+        optional("discovery", self.single[12].map(Packed::<v1::DiscoveryInfo>::new), out)?;
+        optional("container", self.single[13].map(Packed::<v1::ContainerInfo>::new), out)?;
+        optional("health_check", self.single[15].map(Packed::<v1::HealthCheck>::new), out)?;
+        optional("limits", Some(&self.limits).filter(|limits| !limits.is_empty()), out)?;
+        out.push(b'}');
+        Ok(())
     }
 }
 
-/// The text of an id, which is its only field.
-fn id(message: &[u8]) -> &str {
-    fields(message).next().map_or("", |(_, value)| value.text())
+/// Writes a member behind others. Its name needs no escapes.
+fn member(name: &str, value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), Error> {
+    for part in [",\"", name, "\":"] {
+        out.extend_from_slice(part.as_bytes());
+    }
+    json::to_writer(out, value)
+}
+
+fn optional(name: &str, value: Option<impl Serialize>, out: &mut Vec<u8>) -> Result<(), Error> {
+    value.map_or(Ok(()), |value| member(name, &value, out))
 }
 
 fn labels(message: &[u8]) -> Vec<Packed<'_, v1::Label>> {
@@ -230,34 +242,30 @@ fn limit(entry: &[u8]) -> (&str, Value) {
     (name, if limit.is_finite() { Value::from(limit) } else { Value::from("Infinity") })
 }
 
-#[derive(Default, Serialize)]
-struct Status<'a> {
-    state: Option<&'static str>,
-    timestamp: Option<f64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    labels: Option<Vec<Packed<'a, v1::Label>>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    container_status: Option<Packed<'a, v1::ContainerStatus>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    healthy: Option<bool>,
-}
-
-impl<'a> Status<'a> {
-    fn of(message: &'a [u8]) -> Status<'a> {
-        let mut status = Status::default();
-        // The numbers are those of `mesos.v1.TaskStatus`.
-        for (number, value) in fields(message) {
-            match number {
-                2 => status.state = TaskState::try_from(value.int()).ok().map(|state| state.as_str_name()),
-                6 => status.timestamp = Some(value.double()),
-                8 => status.healthy = Some(value.number != 0),
-                12 => status.labels = Some(labels(value.bytes)),
-                13 => status.container_status = Some(Packed::new(value.bytes)),
-                _ => {}
-            }
+fn status(message: &[u8], out: &mut Vec<u8>) -> Result<(), Error> {
+    let (mut state, mut timestamp, mut healthy, mut labelled, mut container) = (None, None, None, None, None);
+    // The numbers are those of `mesos.v1.TaskStatus`.
+    for (number, value) in fields(message) {
+        match number {
+            2 => state = TaskState::try_from(value.int()).ok(),
+            6 => timestamp = Some(value.double()),
+            8 => healthy = Some(value.number != 0),
+            12 => labelled = Some(labels(value.bytes)),
+            13 => container = Some(Packed::<v1::ContainerStatus>::new(value.bytes)),
+            _ => {}
         }
-        status
     }
+    out.extend_from_slice(br#"{"state":"#);
+    match state {
+        Some(state) => quoted(state.as_str_name().as_bytes(), out)?,
+        None => out.extend_from_slice(b"null"),
+    }
+    member("timestamp", &timestamp, out)?;
+    optional("labels", labelled, out)?;
+    optional("container_status", container, out)?;
+    optional("healthy", healthy, out)?;
+    out.push(b'}');
+    Ok(())
 }
 
 /// Absent text is empty text.
@@ -368,7 +376,7 @@ mod tests {
 
     #[test]
     fn what_is_held_adds_up_as_its_messages_do() {
-        let held = ["cpus:0.1;mem:32", "cpus:0.2;ports:[1-2,5-5]", "cpus:0.7;ports:[7-7]"];
+        let held = ["cpus:0.1;mem:32", "cpus:0.1;mem:32", "cpus:0.2;ports:[1-2,5-5]", "cpus:0.6;ports:[7-7]"];
         let held = held.map(|text| Resources::parse(text).unwrap());
         let messages: Vec<Resource> = held.iter().flat_map(Resources::to_proto).collect();
         let sum = json::to_string(&Amounts::held(&held)).unwrap();

@@ -92,7 +92,7 @@ fn registrar(app: &App, view: &ReadView, put: &mut impl FnMut(&str, f64)) {
     put("registrar/log/recovered", if status.applied_index.is_some() { 1.0 } else { 0.0 });
     put("registrar/log/ensemble_size", status.members.len() as f64);
     put("registrar/queued_operations", app.metrics.proposals_in_flight.get() as f64);
-    if let Some(bytes) = app.stats.registry_bytes(&view.registry, view.applied_index) {
+    if let Some(bytes) = app.stats.registry_bytes(&view.registry, view.applied_index, status.term) {
         put("registrar/registry_size_bytes", bytes as f64);
     }
 }

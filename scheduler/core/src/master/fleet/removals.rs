@@ -107,7 +107,7 @@ impl Master {
             return None;
         }
         if self.fleet.removals.hold_until_ms <= self.now.cluster_ms {
-            let missing = self.timers.agents_awaited().count() as u64 + 1;
+            let missing = self.timers.agents_awaited_count() as u64 + 1;
             let known = self.fleet.removals.recovered as u64;
             if missing.saturating_mul(100) <= limit.saturating_mul(known) {
                 return None;

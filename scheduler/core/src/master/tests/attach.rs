@@ -186,7 +186,7 @@ fn an_entry_that_fails_makes_agents_come_again() {
 #[test]
 fn a_storm_of_agents_takes_few_entries_and_no_turn_welcomes_many() {
     let mut harness = Harness::new();
-    let mut agents: Vec<AgentPeer> = (0..200).map(|_| harness.agent("cpus:1;mem:64")).collect();
+    let mut agents: Vec<AgentPeer> = (0..800).map(|_| harness.agent("cpus:1;mem:64")).collect();
     harness.elect();
     let before = returns(&harness).len();
     harness.hold();
@@ -209,7 +209,7 @@ fn a_storm_of_agents_takes_few_entries_and_no_turn_welcomes_many() {
     }
     assert!(longest <= 64, "{longest} in one turn");
     let counts: Vec<usize> = returns(&harness)[before..].iter().map(|(count, _)| *count).collect();
-    assert_eq!(counts.iter().filter(|count| **count == 64).count(), 3, "{counts:?}");
+    assert_eq!(counts.iter().filter(|count| **count == 256).count(), 3, "{counts:?}");
     assert!(counts.len() <= 5 && counts.iter().sum::<usize>() == agents.len(), "{counts:?}");
 }
 
@@ -320,4 +320,24 @@ fn a_launch_that_the_agent_took_and_nobody_heard_of_is_settled_by_its_standing()
     assert_eq!(harness.order_types(&agent), [Order::Registered], "it is not sent again");
     harness.advance(200);
     assert!(harness.registry.tasks.values().all(|row| !row.undelivered), "the agent has it");
+}
+
+#[test]
+fn among_many_one_that_stands_otherwise_is_found_out_by_the_log() {
+    let (mut harness, mut agent, peer) = running();
+    let mut others: Vec<AgentPeer> = (0..200).map(|_| harness.agent("cpus:1;mem:64")).collect();
+    harness.elect();
+    let peer = harness.resubscribe(&peer);
+    harness.advance(200);
+    let before = returns(&harness).len();
+    agent.tasks[0].state = Some(TaskState::TaskKilling as i32);
+    attach(&mut harness, &mut agent);
+    attach(&mut harness, &mut others[0]);
+    harness.advance(20);
+    assert_eq!(returns(&harness)[before..], [(2, false)]);
+    assert_eq!(harness.order_types(&agent), [Order::TellAll]);
+    assert_eq!(harness.order_types(&others[0]), [Order::Registered]);
+    harness.advance(200);
+    let offered: Vec<_> = harness.offers(&peer).into_iter().map(|offer| offer.agent_id).collect();
+    assert_eq!(offered, [Some(others[0].id.to_proto())]);
 }

@@ -98,25 +98,33 @@ fn a_marker_survives_the_leader() {
 /// Its machine was down while the agent was away, so that the task was taken for lost.
 #[test]
 fn a_task_that_was_lost_and_is_back_is_killed_as_promised() {
-    let (mut harness, mut agent, peer) = running();
-    harness.break_stream(agent.connection);
-    harness.kill(&peer, "t");
-    assert_eq!(schedule(&mut harness, &[&agent], 7), 200);
-    assert_eq!(start(&mut harness, &agent), 200);
-    assert_eq!(stop(&mut harness, &agent), 200);
-    assert!(harness.registry.tasks.is_empty(), "it is lost");
-    // The first leader that hears of the task dies before it has written down again that it is to be killed.
-    harness.hold();
-    harness.send_register(&mut agent);
-    harness.commit_first(1);
-    let asked =
-        |harness: &Harness| harness.registry.tasks.values().map(|row| row.kill_asked).collect::<Vec<_>>();
-    assert_eq!(asked(&harness), [false]);
-    harness.held = false;
-    harness.elect();
-    harness.register(&mut agent);
-    assert!(harness.order_types(&agent).contains(&Order::KillTask));
-    assert_eq!(asked(&harness), [true]);
+    for by_digest in [false, true] {
+        let (mut harness, mut agent, peer) = running();
+        harness.break_stream(agent.connection);
+        harness.kill(&peer, "t");
+        assert_eq!(schedule(&mut harness, &[&agent], 7), 200);
+        assert_eq!(start(&mut harness, &agent), 200);
+        assert_eq!(stop(&mut harness, &agent), 200);
+        assert!(harness.registry.tasks.is_empty(), "it is lost");
+        // The first leader that hears of the task dies before it has written down again that it is to be killed.
+        harness.hold();
+        harness.send_register(&mut agent);
+        harness.commit_first(1);
+        let asked =
+            |harness: &Harness| harness.registry.tasks.values().map(|row| row.kill_asked).collect::<Vec<_>>();
+        assert_eq!(asked(&harness), [false]);
+        harness.held = false;
+        harness.elect();
+        if by_digest {
+            // As if both knew the same of its last update.
+            let standing = harness.registry.standing(&agent.id).unwrap();
+            harness.attach(&mut agent, standing);
+        } else {
+            harness.register(&mut agent);
+        }
+        assert!(harness.order_types(&agent).contains(&Order::KillTask));
+        assert_eq!(asked(&harness), [true]);
+    }
 }
 
 #[test]
