@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::path::Path;
 
 use nix::unistd::Uid;
+use rustix::fs::{FallocateFlags, fallocate};
 use rustix::process::{Resource, getrlimit};
 use serde::Serialize;
 use tepui_proto::resources::Resources;
@@ -49,7 +50,7 @@ impl Finding {
 /// Looks at this host as an agent with this work folder would. Blocking.
 #[must_use]
 pub fn examine(work_dir: &Path) -> Vec<Finding> {
-    let mut findings = vec![user(), folder(work_dir), offer(work_dir), files()];
+    let mut findings = vec![user(), folder(work_dir), output(work_dir), offer(work_dir), files()];
     findings.extend(limits(work_dir));
     findings.push(views());
     findings
@@ -85,6 +86,25 @@ fn folder(work_dir: &Path) -> Finding {
             found: shown,
             advice: format!("write in {}: {error}; choose another with --work-dir", parent.display()),
         },
+    }
+}
+
+/// Long output of tasks is bounded by giving the room of its beginning back.
+fn output(work_dir: &Path) -> Finding {
+    let parent = work_dir.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("/"));
+    let probe = parent.join(format!(".tepui-doctor-{}", std::process::id()));
+    let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    let tried = File::create(&probe).and_then(|file| Ok(fallocate(file, hole, 0, 4096)?));
+    let _gone = fs::remove_file(&probe);
+    match tried {
+        Ok(()) => Finding::good("output limits", "by holes in files"),
+        Err(error) => {
+            let advice = format!(
+                "a task can fill the disk with its output: no holes in files of {}: {error}",
+                parent.display()
+            );
+            Finding::less("output limits", "none", advice)
+        }
     }
 }
 
@@ -153,7 +173,7 @@ mod tests {
         let of = |what: &str| findings.iter().find(|finding| finding.what == what).unwrap();
         assert_eq!(of("work folder").fitness, Fitness::Good, "{findings:?}");
         assert!(of("offer").found.contains("cpus"), "{findings:?}");
-        assert_eq!(findings.len(), 8);
+        assert_eq!(findings.len(), 9);
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
     }
 
@@ -162,5 +182,6 @@ mod tests {
         let finding = super::folder(Path::new("/proc/self/work"));
         assert_eq!(finding.fitness, Fitness::Bad);
         assert!(finding.advice.contains("/proc/self"), "{finding:?}");
+        assert_eq!(output(Path::new("/proc/self/work")).fitness, Fitness::Less);
     }
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use tepui_agent_core::Input;
 use tepui_proto::tepui::agent_link::{Event, event};
 
 use crate::Error;
@@ -15,7 +16,7 @@ use crate::Error;
 const VARIABLE: &str = "TEPUI_FAIL_POINT";
 
 /// All points, in the order in which a task comes by them.
-pub const FAIL_POINTS: [&str; 17] = [
+pub const FAIL_POINTS: [&str; 22] = [
     "containers-recovered",
     "recovery-handled",
     "master-reached",
@@ -25,6 +26,10 @@ pub const FAIL_POINTS: [&str; 17] = [
     "launch-begins",
     "container-prepared",
     "command-started",
+    "executor-begins",
+    "executor-subscribes",
+    "executor-told",
+    "executor-update-heard",
     "update-sent",
     "acknowledgement-heard",
     "kill-heard",
@@ -33,6 +38,7 @@ pub const FAIL_POINTS: [&str; 17] = [
     "kill-told",
     "end-seen",
     "task-forgotten",
+    "executor-forgotten",
 ];
 
 struct Wanted {
@@ -79,6 +85,15 @@ pub(crate) fn pass_event(event: &Event) {
         event::Type::RunTask => pass("launch-heard"),
         event::Type::Acknowledge => pass("acknowledgement-heard"),
         event::Type::KillTask => pass("kill-heard"),
+        _other => {}
+    }
+}
+
+/// Likewise for what an executor says.
+pub(crate) fn pass_input(input: &Input) {
+    match input {
+        Input::ExecutorSubscribed { .. } => pass("executor-subscribes"),
+        Input::ExecutorUpdate { .. } => pass("executor-update-heard"),
         _other => {}
     }
 }

@@ -13,12 +13,15 @@ use nix::fcntl::OFlag;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::images::Images;
 use crate::layout::Layout;
 use crate::runtime::{Count, Handle, Observed};
 
 /// What decides when a sandbox goes.
 pub(crate) struct Sweeper {
     pub(crate) layout: Layout,
+    /// Those that nobody uses go at the same age.
+    pub(crate) images: Option<Images>,
     /// Age at which one goes from an empty disk.
     pub(crate) delay: Duration,
     pub(crate) interval: Duration,
@@ -46,8 +49,10 @@ impl Sweeper {
             let looked_at = SystemTime::now() - Duration::from_secs(1);
             let Some(known) = known.await else { return };
             let (layout, delay, headroom) = (self.layout.clone(), self.delay, self.headroom);
+            let images = self.images.clone();
             let swept = tokio::task::spawn_blocking(move || {
                 let delay = allowed_age(delay, used_share(layout.work_dir()), headroom);
+                images.inspect(|images| images.sweep(delay));
                 sweep(&layout, &known, looked_at, delay)
             });
             let Ok(Swept { removed, stuck }) = swept.await else { continue };

@@ -31,7 +31,7 @@ pub struct Isolation {
     pub own_tmp: bool,
     /// Containers see no processes but their own.
     pub own_processes: bool,
-    /// End commands that listen on ports that their tasks do not have.
+    /// End containers that listen on ports of the agent that their tasks do not have.
     pub own_ports: bool,
     pub bounds: Bounds,
     /// Commands run as the user that they or their framework name, if the agent runs as root.

@@ -140,7 +140,7 @@ impl Server {
         }
         let fetcher = fetcher(&config, &layout)?;
         let images = config.image_dir.clone();
-        let images = images.map(|folder| Images::new(folder, layout.clone(), config.timers.gc_delay));
+        let images = images.map(|folder| Images::new(folder, layout.clone()));
         let nested = NestedContainers::new(
             settings.clone(),
             cgroups.clone(),
@@ -154,7 +154,7 @@ impl Server {
             &config.isolation,
             cgroups,
             fetcher,
-            images,
+            images.clone(),
             handle.clone(),
             tracker.clone(),
             stop.clone(),
@@ -187,6 +187,7 @@ impl Server {
         tracker.spawn(streams.watch(ended_streams, handle.clone(), stop_outside.clone()));
         let sweeper = gc::Sweeper {
             layout,
+            images,
             delay: config.timers.gc_delay,
             interval: config.timers.gc_interval,
             headroom: config.gc_disk_headroom,

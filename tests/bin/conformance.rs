@@ -22,6 +22,9 @@ struct Arguments {
     /// Run these; without numbers all, as without the flag.
     #[arg(long, value_name = "N", num_args = 0..)]
     run: Option<Vec<String>>,
+    /// Give all masters the timers that users have, instead of the slow ones of tests: for timings, in a release build.
+    #[arg(long)]
+    default_timers: bool,
     /// One line of JSON a scenario and encoding, and one with the count.
     #[arg(long)]
     json: bool,
@@ -50,8 +53,11 @@ fn main() -> ExitCode {
 }
 
 fn carry_out(arguments: &Arguments) -> anyhow::Result<bool> {
-    let settings =
-        Settings { executable: std::env::current_exe()?, numbers: arguments.run.clone().unwrap_or_default() };
+    let settings = Settings {
+        executable: std::env::current_exe()?,
+        numbers: arguments.run.clone().unwrap_or_default(),
+        default_timers: arguments.default_timers,
+    };
     let runtime = tokio::runtime::Runtime::new()?;
     let json = arguments.json;
     let campaign = Box::pin(conformance::run(&settings, |report| show(report, json)));

@@ -18,7 +18,7 @@ use super::scenarios;
 use super::wire::messages::{Named, reactivate, subscribe};
 use super::wire::operations::undo;
 use super::wire::{Answer, Framework, Http, SCHEDULER, Stream, next_in_time};
-use super::{Needs, PATIENCE};
+use super::{Needs, PATIENCE, Settings};
 use crate::chaos::gateways::Gateways;
 
 /// Heartbeats of the masters under test come this often.
@@ -40,6 +40,9 @@ pub(crate) const QUIET: Duration = Duration::from_millis(1_200);
 pub(crate) const SUBSCRIBERS: usize = 4;
 /// So much may wait there for one reader of a stream.
 pub(crate) const STREAM_BYTES: usize = 1 << 20;
+
+/// What each agent of the calm cluster keeps of fetched files.
+pub(crate) const CACHE_BYTES: usize = 100_000;
 
 /// CPUs and megabytes of memory of each agent.
 pub(crate) const AGENT: (f64, f64) = (2.0, 1024.0);
@@ -103,16 +106,16 @@ impl Context {
     ///
     /// # Errors
     /// When it does not come up.
-    pub async fn start(needs: Needs, executable: &Path) -> anyhow::Result<Self> {
+    pub async fn start(needs: Needs, settings: &Settings) -> anyhow::Result<Self> {
         let http = Http::new(MediaType::Json)?;
         let folder = tempfile::Builder::new().prefix("tepui-conformance-").tempdir()?;
-        let mut options = Options::new(executable, folder.path().join("cluster"));
+        let mut options = Options::new(&settings.executable, folder.path().join("cluster"));
         let trio = matches!(needs, Needs::Trio | Needs::Swift);
         options.masters = if trio { 3 } else { 1 };
         options.agents = if matches!(needs, Needs::Limited | Needs::Swift) { 3 } else { 2 };
         options.distinct_hosts = true;
         options.resources = format!("cpus:{};mem:{};disk:1024;ports:[31000-31009]", AGENT.0, AGENT.1);
-        if needs != Needs::Swift {
+        if needs != Needs::Swift && !settings.default_timers {
             options.master_args = crate::harness::slow_timers();
         }
         let mut flag = |name: &str, value: String| options.master_args.extend([name.to_owned(), value]);
@@ -124,6 +127,7 @@ impl Context {
                     ["--enforce-container-disk-quota", "--container-disk-watch-interval", "200ms"]
                         .map(str::to_owned)
                         .to_vec();
+                options.agent_args.push(format!("--fetcher-cache-size={CACHE_BYTES}B"));
                 // Where its output goes anyway, so that it can be read over HTTP, too.
                 let log = folder.path().join("cluster/logs/master-1.log");
                 flag("--log-file", log.display().to_string());

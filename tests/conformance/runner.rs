@@ -21,6 +21,8 @@ pub struct Settings {
     pub executable: PathBuf,
     /// Numbers of scenarios; empty for all.
     pub numbers: Vec<String>,
+    /// All masters have the timers that users have. In a debug build on two cores they then elect needlessly, and scenarios fail for that.
+    pub default_timers: bool,
 }
 
 /// How one run of one scenario ended.
@@ -97,7 +99,7 @@ pub async fn run(settings: &Settings, mut tell: impl FnMut(&Report)) -> anyhow::
             for media in built.encodings.list() {
                 let mut cluster = match context.take() {
                     Some(context) => context,
-                    None => Box::pin(Context::start(needs, &settings.executable)).await?,
+                    None => Box::pin(Context::start(needs, settings)).await?,
                 };
                 let began = Instant::now();
                 let mut outcome = Box::pin(attempt(built, &mut cluster, *media)).await;

@@ -22,6 +22,8 @@ enum Kind {
 
 struct Entry {
     kind: Kind,
+    /// It has an executor.
+    in_group: bool,
     /// Each update once, in the order in which they came first.
     heard: Vec<v1::TaskStatus>,
 }
@@ -36,11 +38,14 @@ impl Entry {
         self.heard.last().is_some_and(|status| status.state().is_terminal())
     }
 
-    /// It did not run, and its framework was told so: the offer was void, or its agent away when the launch came to the master.
+    /// It did not run, and its framework was told so: the offer was void, or its agent away when the launch came to the master; or, as in
+    /// Mesos, the agent died before its executor had it.
     fn was_dropped(&self) -> bool {
         let [status] = &self.heard[..] else { return false };
         let reasons = [Reason::InvalidOffers, Reason::AgentDisconnected, Reason::AgentRemoved];
-        status.state().is_terminal() && reasons.contains(&status.reason())
+        let never_got =
+            self.in_group && [Reason::AgentRestarted, Reason::ExecutorTerminated].contains(&status.reason());
+        status.state().is_terminal() && (reasons.contains(&status.reason()) || never_got)
     }
 
     fn loss(&self, starts: usize) -> Option<String> {
@@ -65,7 +70,7 @@ impl Book {
     }
 
     /// Thinks of a new task.
-    pub(super) fn write(&mut self, random: &mut StdRng) -> v1::TaskInfo {
+    pub(super) fn write(&mut self, in_group: bool, random: &mut StdRng) -> v1::TaskInfo {
         let id = format!("t{}", self.entries.len());
         let (kind, rest) = match random.random_range(0..5) {
             0 => (Kind::Ends, "exit 0"),
@@ -75,7 +80,7 @@ impl Book {
             _ => (Kind::Stays, "exec sleep 1000"),
         };
         let command = format!("echo {id} >> {}; {rest}", self.marks.display());
-        self.entries.insert(id.clone(), Entry { kind, heard: Vec::new() });
+        self.entries.insert(id.clone(), Entry { kind, in_group, heard: Vec::new() });
         task(&id, &command)
     }
 
@@ -116,7 +121,9 @@ impl Book {
                 0 if entry.was_dropped() => dropped += 1,
                 starts => {
                     ran += 1;
-                    losses.extend(entry.loss(starts).map(|loss| format!("{id} ({:?}): {loss}", entry.kind)));
+                    losses.extend(entry.loss(starts).map(|loss| {
+                        format!("{id} ({:?}, in a group: {}): {loss}", entry.kind, entry.in_group)
+                    }));
                 }
             }
         }
@@ -145,7 +152,7 @@ mod tests {
         let judge = |starts: usize, told: &[(v1::TaskState, u8)]| {
             let folder = tempfile::tempdir().unwrap();
             let mut book = Book::new(folder.path());
-            book.write(&mut StdRng::seed_from_u64(1));
+            book.write(false, &mut StdRng::seed_from_u64(1));
             book.entries.get_mut("t0").unwrap().kind = Kind::Fails;
             std::fs::write(&book.marks, "t0\n".repeat(starts)).unwrap();
             for (state, uuid) in told {

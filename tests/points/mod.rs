@@ -1,5 +1,5 @@
-//! One agent that is killed at named points, again and again, while a framework launches and kills commands on it. Owns what must be
-//! true in the end: each command was started once, and its framework heard the whole of its story, in order.
+//! One agent that is killed at named points, again and again, while a framework launches and kills commands and groups on it. Owns what must be
+//! true in the end: each task was started once, and its framework heard the whole of its story, in order.
 
 mod book;
 
@@ -12,13 +12,14 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tepui_agent::FAIL_POINTS;
 use tepui_proto::v1;
+use tepui_scheduler_core::testing::{launch, launch_group, resources};
 use tepui_sdk::scheduler::Event;
 
 use crate::harness::{self, PATIENCE, TestCluster, TestFramework};
 use book::Book;
 
 const VARIABLE: &str = "TEPUI_FAIL_POINT";
-/// Commands that are under way at once.
+/// Tasks that are under way at once.
 const TOGETHER: usize = 6;
 /// At most so many passes are let by before the agent is killed.
 const PASSES_MAX: u32 = 5;
@@ -65,6 +66,8 @@ pub async fn run(settings: &Settings) -> anyhow::Result<Report> {
     let executable = settings.executable.to_str().context("the executable's path is text")?;
     let mut options = harness::options(executable, 1, 1);
     options.resources = "cpus:64;mem:65536;disk:65536".to_owned();
+    // The agent is away most of the time, and no executor is to be given up for that.
+    options.agent_args.push("--executor-reregistration-timeout=15secs".to_owned());
     let test = harness::start(options).await?;
     let framework = TestFramework::subscribe(test.cluster.masters(), "fail points").await?;
     let mut campaign = Campaign {
@@ -89,6 +92,14 @@ pub async fn run(settings: &Settings) -> anyhow::Result<Report> {
     campaign.settle().await?;
     (report.ran, report.dropped, report.losses) = campaign.book.judge();
     Ok(report)
+}
+
+/// The others are of what a task has just given back.
+fn is_large(offer: &v1::Offer) -> bool {
+    offer
+        .resources
+        .iter()
+        .any(|one| one.name() == "cpus" && one.scalar.is_some_and(|cpus| cpus.value() > 8.0))
 }
 
 impl Campaign {
@@ -127,7 +138,7 @@ impl Campaign {
     }
 
     /// Hears one thing, if there is any, and does what a framework would.
-    async fn work(&mut self, launch: bool) -> anyhow::Result<()> {
+    async fn work(&mut self, launches: bool) -> anyhow::Result<()> {
         if let Ok(event) = tokio::time::timeout(Duration::from_millis(10), self.framework.next()).await {
             match event? {
                 Event::Offers(offers) => self.offers.extend(offers),
@@ -137,18 +148,31 @@ impl Campaign {
                 _other => {}
             }
         }
-        if launch
+        if launches
             && self.book.under_way() < TOGETHER
-            && let Some(offer) = self.offers.pop()
+            && let Some(offer) = self.offers.iter().find(|offer| is_large(offer)).cloned()
         {
+            let mut write = |in_group: bool, random: &mut StdRng| v1::TaskInfo {
+                agent_id: offer.agent_id.clone(),
+                ..self.book.write(in_group, random)
+            };
             let count = self.random.random_range(1..=3);
-            let mut tasks = Vec::new();
-            for _task in 0..count {
-                let mut task = self.book.write(&mut self.random);
-                task.agent_id = offer.agent_id.clone();
-                tasks.push(task);
+            let mut operations = vec![launch((0..count).map(|_| write(false, &mut self.random)).collect())];
+            if self.random.random_bool(0.5) {
+                // Alone in its group: the end of one task would be that of the others.
+                let task = write(true, &mut self.random);
+                let executor = v1::ExecutorInfo {
+                    r#type: Some(v1::executor_info::Type::Default as i32),
+                    executor_id: Some(v1::ExecutorId { value: Some(format!("of-{}", task.name())) }),
+                    framework_id: Some(self.framework.id.clone()),
+                    resources: resources("cpus:0.1;mem:128;disk:16"),
+                    ..Default::default()
+                };
+                operations.push(launch_group(vec![v1::TaskInfo { executor: Some(executor), ..task }]));
             }
-            self.framework.handle.launch(offer.id.into_iter().collect(), tasks).await?;
+            let all = self.offers.drain(..).filter_map(|offer| offer.id).collect();
+            let at_once = Some(v1::Filters { refuse_seconds: Some(0.0) });
+            self.framework.handle.accept(all, operations, at_once).await?;
         }
         if Instant::now() > self.kill_again_at {
             self.kill_again_at = Instant::now() + KILL_AGAIN;

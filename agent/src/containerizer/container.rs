@@ -16,7 +16,7 @@ use super::isolators::{self, Isolator, ROOT};
 use super::lineage::with_inner;
 use super::nameless::Nameless;
 use super::nursery::{Failure, Nursery, Supervisor};
-use super::ports::Listeners;
+use super::ports::{Claims, Listeners};
 use super::recovery::Adopted;
 use super::start::{Owner, Start, wanted_image};
 use super::watched::Watched;
@@ -34,9 +34,12 @@ use crate::supervise::processes::{self, OVERDUE, STOPPED_OVERDUE};
 use crate::supervise::records::{self, Excess, Kill, Spec, Started};
 use crate::volumes;
 
-/// Starts under way at once; more would only compete for the disk. As many containers are cleaned up at once: the ends of hundreds are
-/// acknowledged together, and a thread for each would stay long after.
+/// Starts under way at once; more would only compete for the disk.
 const STARTS_MAX: usize = 16;
+/// Containers whose end is made sure of at once, and those that are cleaned up: hundreds end together, and a thread for each would stay for as
+/// long as there is work.
+const ENDS_MAX: usize = 8;
+const REMOVALS_MAX: usize = 4;
 const UNRECORDED: &str = "supervising process ended without an exit record";
 
 /// What containers need to know of their agent.
@@ -66,6 +69,7 @@ struct Shared {
     /// The agent stops: containers are left to themselves.
     stop: CancellationToken,
     starts: Semaphore,
+    ends: Semaphore,
     removals: Semaphore,
     live: Mutex<BTreeMap<Owner, Live>>,
     /// Starts that can be broken off, by container.
@@ -112,7 +116,8 @@ impl Containerizer {
             tracker,
             stop,
             starts: Semaphore::new(STARTS_MAX),
-            removals: Semaphore::new(STARTS_MAX),
+            ends: Semaphore::new(ENDS_MAX),
+            removals: Semaphore::new(REMOVALS_MAX),
             live: Mutex::default(),
             starting: Mutex::default(),
             fetcher,
@@ -129,11 +134,7 @@ impl Containerizer {
             shared.tracker.spawn(shared.clone().watch_all(timers.disk_watch, look));
         }
         if isolation.own_ports {
-            let look = || {
-                let listeners = Listeners::look();
-                move |owner: &Owner, live: &Live, spec: &Spec| live.end_if_it_listens(owner, spec, &listeners)
-            };
-            shared.tracker.spawn(shared.clone().watch_all(timers.ports_watch, look));
+            shared.tracker.spawn(shared.clone().watch_ports());
         }
         if let Some(bytes_max) = isolation.output_bytes_max {
             let look = move || {
@@ -303,14 +304,11 @@ impl Live {
         });
     }
 
-    /// Ends it if it listens on a port that is not its own, which somebody else may have been promised. Blocking.
-    fn end_if_it_listens(&self, owner: &Owner, spec: &Spec, listeners: &Listeners) {
-        let Some(allowed) = &spec.ports else { return };
-        if let Some(port) = listeners.strange(self.started.pid, allowed) {
-            tracing::info!(%owner, port, "it listens on a port that is not its own");
-            let excess = Excess { port: Some(port), disk: false, used_bytes: 0, allowed_bytes: 0 };
-            self.end(owner, Kill { grace_ms: 0, excess: Some(excess) });
-        }
+    /// Returns the ports on which it listens, with the containers inside it. Blocking.
+    fn ports(&self, listeners: &Listeners) -> Vec<u16> {
+        let supervisors = with_inner(self.folder.clone()).into_iter();
+        let supervisors = supervisors.filter_map(|folder| records::read_started(&folder).ok()?);
+        supervisors.filter(|one| processes::is_alive(*one)).flat_map(|one| listeners.below(one.pid)).collect()
     }
 
     /// Ends it if its sandbox takes more than it may. Blocking.
@@ -352,6 +350,34 @@ impl Shared {
             };
             if self.blocking(look_at_all).await.is_none() {
                 return;
+            }
+        }
+    }
+
+    /// Ends, again and again, the containers that listen on a port which somebody else may have been promised.
+    async fn watch_ports(self: Arc<Self>) -> Option<()> {
+        loop {
+            tokio::select! {
+                () = tokio::time::sleep(self.settings.timers.ports_watch) => {}
+                () = self.stop.cancelled() => return None,
+            }
+            // Tasks come and go during the look: a port is forbidden if it was so before it and is so after it.
+            let (before, all) = (self.handle.look(Claims::of).await?, self.live().clone());
+            let look = move || {
+                let listeners = Listeners::look();
+                all.into_iter().map(|(owner, live)| (live.ports(&listeners), owner, live)).collect::<Vec<_>>()
+            };
+            let seen = self.blocking(look).await?;
+            let after = self.handle.look(Claims::of).await?;
+            for (ports, owner, live) in seen {
+                let id = live.folder.file_name().unwrap_or_default().to_string_lossy();
+                let port =
+                    ports.into_iter().find(|port| before.forbid(&id, *port) && after.forbid(&id, *port));
+                if port.is_some() {
+                    tracing::info!(%owner, port, "it listens on a port that is not its own");
+                    let excess = Excess { port, disk: false, used_bytes: 0, allowed_bytes: 0 };
+                    live.end(&owner, Kill { grace_ms: 0, excess: Some(excess) });
+                }
             }
         }
     }
@@ -510,9 +536,12 @@ impl Shared {
 
     async fn conclude(self: Arc<Self>, owner: Owner, container_id: String, what: String) {
         let folder = self.settings.layout.container(&container_id);
+        // Whatever has to be killed first may take long, and nobody waits behind that.
+        let permit = if watch::is_quick(&folder) { Some(self.ends.acquire().await) } else { None };
         let Some(exit) = self.blocking(move || watch::conclude(&folder, &container_id, &what)).await else {
             return;
         };
+        drop(permit);
         fail_point::pass("end-seen");
         if let Some(live) = self.live().remove(&owner) {
             live.ended.cancel();

@@ -7,19 +7,22 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::time::Duration;
 
+use tepui_proto::v1;
+
 use super::cgroups::{self, Cgroups};
 use super::environment::{TOKEN, marks};
-use super::isolators::{rlimits, user};
+use super::isolators::{Source, refuse, rlimits, source, user};
 use super::launcher::{command_in, command_line};
 use super::lineage;
 use super::nested::Wanted;
 use super::session::Line;
 use super::{Settings, rooted};
 use crate::images::Image;
+use crate::supervise::confinement::Confinement;
 use crate::supervise::processes;
 use crate::supervise::records::{self, Groups, Spec};
 use crate::supervise::streams::Streams;
-use crate::supervise::view::View;
+use crate::supervise::view::{self, View};
 
 /// In one container. More than that is a mistake of whoever starts them.
 const CONTAINERS_MAX: usize = 1024;
@@ -36,6 +39,8 @@ pub(super) struct LaidOut {
     pub(super) give: bool,
     /// Folders that it needs, as the container around it sees them.
     pub(super) places: Vec<String>,
+    /// Links that it needs, likewise: to what, and where.
+    pub(super) links: Vec<(String, String)>,
 }
 
 /// Returns whether there is a container in this folder. One that an agent before this one did not come to start makes way. Blocking.
@@ -124,6 +129,7 @@ fn specify(
     // As the container around it sees it: its commands may begin elsewhere.
     let place = seen(&around, &sandbox);
     let mut places = vec![place.clone()];
+    let (mut links, mut read_only) = (Vec::new(), Vec::new());
     let view = match image {
         Some(image) => {
             let (view, more) = rooted::lay_out(&settings.layout, wanted, image, &around, &sandbox)?;
@@ -131,9 +137,25 @@ fn specify(
             Some(view)
         }
         // That of the container around it, from where it begins.
-        None => around.view.map(|view| View { folder: place, around: None, ..view }),
+        None => {
+            let shared = shared(wanted, &around, &place)?;
+            for (from, at, _) in &shared {
+                places.push(from.clone());
+                places.extend(at.rsplit_once('/').map(|(above, _)| above.to_owned()));
+                links.push((from.clone(), at.clone()));
+            }
+            // A folder is protected as a whole, so not if something of it is shown for writing as well.
+            let is_written = |folder: &String| {
+                shared.iter().any(|(from, _, fixed)| Path::new(from).starts_with(folder) && !fixed)
+            };
+            read_only.clone_from(&around.confinement.read_only);
+            read_only.extend(links.iter().map(|(from, _)| from.clone()).filter(|from| !is_written(from)));
+            // An agent without the right to make mounts protects nothing, as for commands.
+            read_only.retain(|_| view::is_possible());
+            around.view.map(|view| View { folder: place, around: None, ..view })
+        }
     };
-    let mut confinement = around.confinement;
+    let mut confinement = Confinement { read_only, ..around.confinement };
     // What is done to the whole of a group is for whoever it was made for.
     confinement.groups = Groups { enter: confinement.groups.enter, ..Groups::default() };
     confinement.rlimits.extend(rlimits(wanted.container.as_ref()));
@@ -167,12 +189,28 @@ fn specify(
         ends_with_agent: in_session,
         confinement,
         disk_bytes: None,
-        ports: None,
         view,
         streams,
         outer: Some(outer),
     };
-    Ok(LaidOut { spec, give, places })
+    Ok(LaidOut { spec, give, places, links })
+}
+
+/// Returns the volumes of a container without an image: a folder of the sandbox around its own, where that is to be shown, and whether only for
+/// reading. Paths are as the container around it sees them.
+fn shared(wanted: &Wanted, around: &Spec, sandbox: &str) -> io::Result<Vec<(String, String, bool)>> {
+    let one = |volume: &v1::Volume| match (source(volume)?, volume.container_path()) {
+        (Source::Around(path), at) if !at.starts_with('/') => Ok((
+            seen(around, &format!("{}/{path}", around.sandbox)),
+            format!("{sandbox}/{}", at.trim_end_matches('/')),
+            volume.mode() == v1::volume::Mode::Ro,
+        )),
+        _ => refuse(
+            volume,
+            "without an image, only folders of the sandbox around can be shown, and in its own",
+        ),
+    };
+    wanted.container.iter().flat_map(|container| &container.volumes).map(one).collect()
 }
 
 /// Removes sessions that have ended, if there are many of them.

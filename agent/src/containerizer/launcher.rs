@@ -49,7 +49,6 @@ pub(super) fn prepare(
         ends_with_agent: start.ends_with_agent(),
         confinement: Confinement::default(),
         disk_bytes: start.allowance.disk_bytes,
-        ports: None,
         view: None,
         streams: Streams::wanted(start.container.as_ref()),
         outer: None,

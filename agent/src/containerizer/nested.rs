@@ -325,11 +325,16 @@ impl NestedContainers {
         let work = move || lay_out(&settings, cgroups.as_ref(), &own, image.as_ref(), streams);
         let laid_out = self.blocking(work).await;
         let laid_out = laid_out.ok_or(STOPPING)?.map_err(|error| error.to_string())?;
-        let Some(LaidOut { spec, give, places }) = laid_out else { return Ok(None) };
+        let Some(LaidOut { spec, give, places, links }) = laid_out else { return Ok(None) };
         if in_sandbox {
             let line: Vec<&str> =
                 ["mkdir", "-p", "--"].into_iter().chain(places.iter().map(String::as_str)).collect();
-            let made = self.inside(&wanted.id.outer(), &line).await;
+            let mut made = self.inside(&wanted.id.outer(), &line).await;
+            for (from, at) in &links {
+                if made.is_ok() {
+                    made = self.inside(&wanted.id.outer(), &["ln", "-sfnT", "--", from, at]).await;
+                }
+            }
             let made = made.and_then(|()| match give {
                 true => spec.confinement.give(Path::new(&spec.sandbox)).map_err(|error| error.to_string()),
                 false => Ok(()),

@@ -1,12 +1,51 @@
 //! Ports that containers listen on, and may not: they share the network of their host, so only looking tells. Owns whose sockets are whose.
+//!
+//! Only ports that the agent offers are anybody's: on others, such as those that the kernel chooses, every container may listen.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+
+use tepui_agent_core::Agent;
+use tepui_proto::v1;
 
 use crate::supervise::processes::Family;
 
 /// What Linux calls a listening socket, in hexadecimal digits.
 const LISTENS: &str = "0A";
+
+/// First and last of each range.
+type Ranges = Vec<(u64, u64)>;
+
+fn ranges(resources: &[v1::Resource]) -> impl Iterator<Item = (u64, u64)> {
+    let own = resources.iter().filter(|one| one.name() == "ports");
+    let ranges = own.filter_map(|one| one.ranges.as_ref()).flat_map(|ranges| &ranges.range);
+    ranges.map(|range| (range.begin(), range.end()))
+}
+
+/// Who has which ports at one moment: those of an executor change with its tasks.
+pub(super) struct Claims {
+    offered: Ranges,
+    by_container: BTreeMap<String, Ranges>,
+}
+
+impl Claims {
+    pub(super) fn of(agent: &Agent) -> Self {
+        let tasks = agent.tasks().filter(|task| !task.state.is_terminal());
+        let tasks = tasks.map(|task| (task.container_id, &task.info.resources));
+        let executors = agent.executors().map(|executor| (executor.container_id, &executor.info.resources));
+        let mut by_container: BTreeMap<String, Ranges> = BTreeMap::new();
+        for (container, resources) in tasks.chain(executors) {
+            by_container.entry(container.to_owned()).or_default().extend(ranges(resources));
+        }
+        Self { offered: ranges(&agent.config().agent_info.resources).collect(), by_container }
+    }
+
+    /// Whether the port is one for others. Of a container that is not known nothing can be said.
+    pub(super) fn forbid(&self, container: &str, port: u16) -> bool {
+        let has = |all: &Ranges| all.iter().any(|(first, last)| (*first..=*last).contains(&port.into()));
+        has(&self.offered) && self.by_container.get(container).is_some_and(|own| !has(own))
+    }
+}
 
 /// One look at a host.
 pub(super) struct Listeners {
@@ -24,10 +63,9 @@ impl Listeners {
         Self { ports, processes: Family::look() }
     }
 
-    /// Returns a port on which something below this supervising process listens although it is in none of the ranges. Blocking.
-    pub(super) fn strange(&self, supervisor: i32, allowed: &[(u16, u16)]) -> Option<u16> {
-        let own: BTreeSet<u16> = self
-            .processes
+    /// Returns the ports on which something below this supervising process listens. Blocking.
+    pub(super) fn below(&self, supervisor: i32) -> BTreeSet<u16> {
+        self.processes
             .descendants(supervisor)
             .into_iter()
             .flat_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten())
@@ -36,8 +74,7 @@ impl Listeners {
                 let inode = target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()?;
                 self.ports.get(&inode).copied()
             })
-            .collect();
-        own.into_iter().find(|port| !allowed.iter().any(|(first, last)| (first..=last).contains(&port)))
+            .collect()
     }
 }
 
@@ -66,8 +103,8 @@ mod tests {
         let mut child = std::process::Command::new("sleep").arg("60").stdin(input).spawn().unwrap();
         let listeners = Listeners::look();
         let own = std::process::id().cast_signed();
-        assert_eq!(listeners.strange(own, &[]), Some(port));
-        assert_eq!(listeners.strange(own, &[(port, port)]), None);
+        assert!(listeners.below(own).contains(&port));
+        assert!(listeners.below(child.id().cast_signed()).is_empty());
         child.kill().unwrap();
         child.wait().unwrap();
     }

@@ -78,6 +78,11 @@ impl Cache {
         Ok(Self { folder, bytes_max, entries: Mutex::default() })
     }
 
+    /// What all files may take, beside those that are being fetched or used.
+    pub(crate) fn bytes_max(&self) -> u64 {
+        self.bytes_max
+    }
+
     /// Returns the file, or the place for it if nobody is fetching it.
     ///
     /// # Errors

@@ -16,7 +16,8 @@ use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 
 use self::cache::{Cache, Found, Kept};
-use crate::supervise::fetch::{Item, Job};
+use crate::supervise::confinement::Confinement;
+use crate::supervise::fetch::{Item, Job, TOO_LARGE};
 use crate::supervise::records::Spec;
 
 /// What a failure says is for people.
@@ -56,6 +57,7 @@ impl Fetcher {
 
     async fn fetch_all(&self, uris: &[Uri], spec: &Spec, helper: impl Fn() -> Command) -> Result<(), String> {
         let uid = spec.confinement.user.as_ref().map_or_else(|| Uid::effective().as_raw(), |user| user.uid);
+        let disk_bytes = spec.disk_bytes.filter(|_| self.limits_disk);
         let mut items = Vec::new();
         let mut kept: Vec<Kept> = Vec::new();
         for uri in uris {
@@ -68,8 +70,16 @@ impl Fetcher {
                     Found::Vacant(vacant) => {
                         let target = vacant.path.display().to_string();
                         let plain = Item { target, executable: false, extract: false, ..item.clone() };
-                        self.run(vec![plain], spec, &helper).await?;
-                        vacant.keep()
+                        let most = disk_bytes.unwrap_or(u64::MAX).min(cache.bytes_max());
+                        match self.run(vec![plain], spec, Some(most), &helper).await {
+                            Ok(()) => vacant.keep(),
+                            // As in Mesos, what has no room in the cache goes past it.
+                            Err(reason) if reason.ends_with(TOO_LARGE) && disk_bytes != Some(most) => {
+                                items.push(item);
+                                continue;
+                            }
+                            Err(reason) => return Err(reason),
+                        }
                     }
                 };
                 item.source = file.path.display().to_string();
@@ -78,7 +88,7 @@ impl Fetcher {
             }
             items.push(item);
         }
-        self.run(items, spec, &helper).await
+        self.run(items, spec, disk_bytes, &helper).await
     }
 
     fn item(&self, uri: &Uri) -> Result<Item, String> {
@@ -128,19 +138,21 @@ impl Fetcher {
         }
     }
 
-    async fn run(&self, items: Vec<Item>, spec: &Spec, helper: impl Fn() -> Command) -> Result<(), String> {
+    async fn run(
+        &self,
+        items: Vec<Item>,
+        spec: &Spec,
+        bytes_max: Option<u64>,
+        helper: impl Fn() -> Command,
+    ) -> Result<(), String> {
         if items.is_empty() {
             return Ok(());
         }
         let stall_ms = u64::try_from(self.stall_timeout.as_millis()).unwrap_or(u64::MAX);
-        let (confinement, sandbox) = (spec.confinement.clone(), spec.sandbox.clone());
-        let job = Job {
-            confinement,
-            sandbox,
-            items,
-            stall_ms,
-            bytes_max: spec.disk_bytes.filter(|_| self.limits_disk),
-        };
+        // It sees the host, where those folders may have other names.
+        let confinement = Confinement { read_only: Vec::new(), ..spec.confinement.clone() };
+        let sandbox = spec.sandbox.clone();
+        let job = Job { confinement, sandbox, items, stall_ms, bytes_max };
         let job = serde_json::to_vec(&job).map_err(|error| format!("describe what to fetch: {error}"))?;
         let failed = |error: std::io::Error| format!("run the fetcher: {error}");
         let mut child = helper()

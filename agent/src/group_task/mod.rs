@@ -2,7 +2,7 @@
 //!
 //! Owns the life of that task, from its files to its last update: the same supervising process, fetcher, checks and words as for a command
 //! that an agent runs itself. Which tasks belong together, and what the agent hears, is the executor's business. A task that wants an image,
-//! or limits of its own, is run by the agent, inside the container of the executor, which seldom has the rights to make them.
+//! limits of its own, or a volume that it may only read, is run by the agent, inside the container of the executor, which seldom has the rights to make them.
 
 mod container;
 mod process;
@@ -219,7 +219,8 @@ impl GroupTask {
     fn container(&self) -> Result<Option<Container>, String> {
         let container = self.info.container.as_ref();
         check_parts(&self.info.command.clone().unwrap_or_default(), container)?;
-        let by_agent = self.has_image() || has_own_limits(container);
+        let by_agent =
+            self.has_image() || has_own_limits(container) || self.volumes().iter().any(is_read_only);
         by_agent.then(|| Container::new(&self.agent, self.container_id.clone())).transpose()
     }
 
@@ -272,27 +273,49 @@ impl GroupTask {
         disks.filter(|disk| disk.persistence.is_some()).filter_map(|disk| disk.volume.as_ref())
     }
 
+    /// Returns all its volumes as the agent is told of them: persistent ones are folders of the executor's sandbox.
+    fn volumes(&self) -> Vec<v1::Volume> {
+        let persistent = self.persistent().map(|volume| {
+            let (kind, path) = (Some(PathType::Parent.into()), volume.container_path.clone());
+            let sandbox_path = Some(SandboxPath { r#type: kind, path });
+            let r#type = Some(SourceType::SandboxPath.into());
+            let source = Some(v1::volume::Source { r#type, sandbox_path, ..Default::default() });
+            v1::Volume { host_path: None, source, ..volume.clone() }
+        });
+        self.info
+            .container
+            .iter()
+            .flat_map(|container| &container.volumes)
+            .cloned()
+            .chain(persistent)
+            .collect()
+    }
+
     /// Lays out the sandbox, and returns what the agent is to run.
     fn prepare_for_agent(&self) -> io::Result<(v1::CommandInfo, v1::ContainerInfo)> {
         let mut command = self.info.command.clone().unwrap_or_default();
-        let mut container = self.info.container.clone().unwrap_or_default();
+        let plain = || v1::ContainerInfo {
+            r#type: Some(v1::container_info::Type::Mesos.into()),
+            ..Default::default()
+        };
+        let mut container = self.info.container.clone().unwrap_or_else(plain);
         let confinement = self.lay_out(&command)?;
-        let has_image = self.has_image();
+        let (has_image, volumes) = (self.has_image(), self.volumes());
+        let is_protected = |path: &str| {
+            volumes.iter().any(|one| {
+                is_read_only(one) && path_around(one).is_some_and(|above| Path::new(path).starts_with(above))
+            })
+        };
+        let named = std::mem::replace(&mut container.volumes, volumes.clone());
         if has_image {
             // Links out of a root of its own lead nowhere: the agent shows the folders of the executor's sandbox there.
-            for path in container.volumes.iter().filter_map(path_around) {
+            for path in named.iter().filter_map(path_around) {
                 self.shared(path, &confinement)?;
             }
-            container.volumes.extend(self.persistent().map(|volume| {
-                let (kind, path) = (Some(PathType::Parent.into()), volume.container_path.clone());
-                let sandbox_path = Some(SandboxPath { r#type: kind, path });
-                let r#type = Some(SourceType::SandboxPath.into());
-                let source = Some(v1::volume::Source { r#type, sandbox_path, ..Default::default() });
-                v1::Volume { host_path: None, source, ..volume.clone() }
-            }));
         } else {
             self.link_volumes(&confinement)?;
-            container.volumes.clear();
+            // Links are all that the others need.
+            container.volumes.retain(|volume| path_around(volume).is_some_and(is_protected));
             if confinement.user.is_none() {
                 // An executor that cannot become anybody else runs its tasks as itself, whether or not they share its limits.
                 command.user = None;
@@ -342,7 +365,6 @@ impl GroupTask {
             ends_with_agent: true,
             confinement,
             disk_bytes: None,
-            ports: None,
             view: None,
             streams: Streams::wanted(self.info.container.as_ref()),
             outer: None,
@@ -393,6 +415,10 @@ impl GroupTask {
             _ => Ok(()),
         }
     }
+}
+
+fn is_read_only(volume: &v1::Volume) -> bool {
+    volume.mode() == v1::volume::Mode::Ro
 }
 
 /// Returns what a volume shows of the executor's sandbox, if it comes from there.

@@ -78,11 +78,6 @@ async fn wanted(
         return Err(Refusal::bad_request(reason));
     }
     if let Some(info) = &container {
-        if image.is_none() && !info.volumes.is_empty() {
-            let reason =
-                "'container.volumes' without an image are not supported for a container inside another";
-            return Err(Refusal::bad_request(reason));
-        }
         check_host_paths(app, &id, info).await?;
     }
     let around = container_id.and_then(|id| id.parent.as_deref());

@@ -34,6 +34,9 @@ pub(crate) const MISSING: &str = "this agent has no folder with images (--image-
 /// Longer than any image takes.
 const UNPACK_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
+/// An image that was just asked for stays for so long, however full the disk is: its container may still wait for its turn.
+const AGE_MIN: Duration = Duration::from_secs(10 * 60);
+
 /// What an image says about the command in it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
@@ -65,15 +68,13 @@ pub(crate) struct Image {
 pub(crate) struct Images {
     folder: PathBuf,
     layout: Layout,
-    /// Unused ones go at this age.
-    delay: Duration,
     /// One is unpacked at a time: several would only compete for the disk.
     unpacking: Arc<Mutex<()>>,
 }
 
 impl Images {
-    pub(crate) fn new(folder: PathBuf, layout: Layout, delay: Duration) -> Self {
-        Self { folder, layout, delay, unpacking: Arc::default() }
+    pub(crate) fn new(folder: PathBuf, layout: Layout) -> Self {
+        Self { folder, layout, unpacking: Arc::default() }
     }
 
     /// Returns an image, unpacking it if that was not done yet.
@@ -85,14 +86,20 @@ impl Images {
         got.unwrap_or_else(|_| Err(format!("image '{name}' was not unpacked within {UNPACK_TIMEOUT:?}")))
     }
 
+    /// Removes those that no container has and none was started with for so long; nothing while one is being unpacked. Blocking.
+    pub(crate) fn sweep(&self, delay: Duration) {
+        if let Ok(_alone) = self.unpacking.try_lock() {
+            sweep(&self.layout, delay.max(AGE_MIN));
+        }
+    }
+
     async fn unpacked(&self, name: &str) -> Result<Image, String> {
         // Kept until the work is done, also if nobody waits for it any more.
         let alone = self.unpacking.clone().lock_owned().await;
-        let (folder, layout, delay, image) =
-            (self.folder.clone(), self.layout.clone(), self.delay, name.to_owned());
+        let (folder, layout, image) = (self.folder.clone(), self.layout.clone(), name.to_owned());
         let work = move || {
             let _alone = alone;
-            get(&folder, &layout, delay, &image)
+            get(&folder, &layout, &image)
         };
         let got = tokio::task::spawn_blocking(work).await;
         let got = got.map_err(|_| "the agent is stopping".to_owned())?;
@@ -112,14 +119,13 @@ fn whole(error: &io::Error) -> String {
 }
 
 /// Blocking.
-fn get(folder: &Path, layout: &Layout, delay: Duration, name: &str) -> io::Result<Image> {
+fn get(folder: &Path, layout: &Layout, name: &str) -> io::Result<Image> {
     let source = find(folder, name)?;
     let store = layout.images();
     let home = store.join(key(&source)?);
     if !home.exists() {
         // What runs with more rights than whoever starts it is in there as well: nobody gets at it from outside of a container.
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&store)?;
-        sweep(layout, delay);
         let draft = store.join(format!("draft-{}", uuid::Uuid::new_v4()));
         let made = unpack(&source, &draft).and_then(|()| fs::rename(&draft, &home));
         if let Err(error) = made {
@@ -185,21 +191,43 @@ fn key(source: &Source) -> io::Result<String> {
     Ok(digest.iter().take(16).map(|byte| format!("{byte:02x}")).collect())
 }
 
+/// Returns the roots of the images that containers have. Blocking.
+fn used(layout: &Layout) -> io::Result<BTreeSet<PathBuf>> {
+    let mut used = BTreeSet::new();
+    for entry in fs::read_dir(layout.containers())? {
+        for folder in with_inner(entry?.path()) {
+            match records::read_spec(&folder) {
+                Ok(spec) => {
+                    used.extend(spec.view.and_then(|view| view.root).map(|root| PathBuf::from(root.image)))
+                }
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+    Ok(used)
+}
+
 /// Removes images that nobody has used for long, and what was left of unpacking. Blocking.
 fn sweep(layout: &Layout, delay: Duration) {
-    let containers = fs::read_dir(layout.containers()).into_iter().flatten().flatten();
-    let folders = containers.flat_map(|entry| with_inner(entry.path()));
-    let specs = folders.filter_map(|folder| records::read_spec(&folder).ok());
-    let used: BTreeSet<PathBuf> =
-        specs.filter_map(|spec| Some(PathBuf::from(spec.view?.root?.image))).collect();
-    for entry in fs::read_dir(layout.images()).into_iter().flatten().flatten() {
+    let unpacked: Vec<_> = fs::read_dir(layout.images()).into_iter().flatten().flatten().collect();
+    if unpacked.is_empty() {
+        return;
+    }
+    let used = match used(layout) {
+        Ok(used) => used,
+        Err(error) => return tracing::warn!(%error, "all images stay: it is not known which are used"),
+    };
+    for entry in unpacked {
         let path = entry.path();
         let modified = entry.metadata().and_then(|found| found.modified());
         let age = modified.ok().and_then(|at| SystemTime::now().duration_since(at).ok()).unwrap_or_default();
         let is_draft = entry.file_name().to_string_lossy().starts_with("draft-");
         if is_draft || (age > delay && !used.contains(&path.join("root"))) {
             tracing::info!(path = %path.display(), "removing an image that nobody uses");
-            if let Err(error) = fs::remove_dir_all(&path) {
+            // Half an image must not be taken for a whole one.
+            let draft = layout.images().join(format!("draft-{}", uuid::Uuid::new_v4()));
+            if let Err(error) = fs::rename(&path, &draft).and_then(|()| fs::remove_dir_all(&draft)) {
                 tracing::warn!(path = %path.display(), %error, "failed to remove an image");
             }
         }

@@ -50,7 +50,10 @@ impl EventLoop {
                 self.containers.kill(&Owner::Task(task), grace_ms);
             }
             Effect::Volumes { destroy, create } => self.containers.volumes(&destroy, &create),
-            Effect::LaunchExecutor(launch) => self.containers.launch(*launch),
+            Effect::LaunchExecutor(launch) => {
+                fail_point::pass("executor-begins");
+                self.containers.launch(*launch);
+            }
             Effect::KillExecutor { executor, grace_ms } => {
                 self.containers.kill(&Owner::Executor(executor), grace_ms);
             }
@@ -58,8 +61,12 @@ impl EventLoop {
             Effect::ExecutorForgotten { executor, container_id } => {
                 tracing::debug!(%executor, container_id, "executor forgotten");
                 self.containers.forget(container_id);
+                fail_point::pass("executor-forgotten");
             }
-            Effect::ToExecutor { connection, event } => self.executors.push(connection, &event),
+            Effect::ToExecutor { connection, event } => {
+                self.executors.push(connection, &event);
+                fail_point::pass("executor-told");
+            }
             Effect::CloseExecutor { connection } => self.executors.close(connection),
             Effect::Forgotten { task, container_id } => {
                 tracing::debug!(%task, container_id, "task forgotten");

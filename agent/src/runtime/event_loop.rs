@@ -123,7 +123,10 @@ impl EventLoop {
 
     async fn take(&mut self, message: Message) -> Result<(), Error> {
         match message {
-            Message::Input(input) => self.handle(input).await,
+            Message::Input(input) => {
+                fail_point::pass_input(&input);
+                self.handle(input).await
+            }
             Message::Look(look) => {
                 look(&self.agent);
                 Ok(())

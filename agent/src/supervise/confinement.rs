@@ -1,6 +1,7 @@
 //! What a process takes on just before it becomes the program of a task: its groups, limits, capabilities and user. Owns their order: what
 //! needs the rights of the agent comes first, and after the last step there is no way back.
 
+use std::ffi::CString;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsFd;
@@ -14,6 +15,7 @@ use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 use serde::{Deserialize, Serialize};
 
 use super::records::Groups;
+use super::view;
 
 /// As it stands in a specification.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -28,6 +30,9 @@ pub(crate) struct Confinement {
     /// Capabilities that no program of the container can ever get, a bit for each number.
     #[serde(default)]
     pub(crate) without: u64,
+    /// Folders that it sees like the container around it, by these paths, and may not write to.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) read_only: Vec<String>,
 }
 
 /// Somebody that a command runs as.
@@ -53,6 +58,7 @@ pub(super) struct Ready {
     groups: Vec<File>,
     rlimits: Vec<(Resource, u64, u64)>,
     without: u64,
+    read_only: Vec<CString>,
     user: Option<(Uid, Gid, Vec<Gid>)>,
 }
 
@@ -77,6 +83,11 @@ impl Confinement {
             groups: self.groups.enter.iter().map(open).collect::<io::Result<_>>()?,
             rlimits: self.rlimits.iter().map(rlimit).collect::<io::Result<_>>()?,
             without: self.without,
+            read_only: self
+                .read_only
+                .iter()
+                .map(|path| CString::new(path.as_str()))
+                .collect::<Result<_, _>>()?,
             user: self.user.as_ref().map(|user| {
                 let groups = user.groups.iter().copied().map(Gid::from_raw).collect();
                 (Uid::from_raw(user.uid), Gid::from_raw(user.gid), groups)
@@ -118,6 +129,7 @@ impl Ready {
         for group in &self.groups {
             write(group.as_fd(), b"0")?;
         }
+        view::protect(&self.read_only)?;
         for (resource, soft, hard) in &self.rlimits {
             setrlimit(*resource, *soft, *hard)?;
         }

@@ -22,6 +22,9 @@ const JOB_BYTES: u32 = 64 << 20;
 const EXECUTABLE: u32 = 0o755;
 const PIECE_BYTES: usize = 64 << 10;
 
+/// Ends the reason where a file is longer than [`Job::bytes_max`].
+pub(crate) const TOO_LARGE: &str = "it is larger than the task's disk";
+
 /// All files of one command.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Job {
@@ -126,7 +129,7 @@ fn copy(source: &str, target: &Path, stall: Duration, bytes_max: Option<u64>) ->
     let mut digest = Sha256::new();
     let mut room = bytes_max.unwrap_or(u64::MAX);
     let mut put = |piece: &[u8]| {
-        room = room.checked_sub(piece.len() as u64).ok_or("it is larger than the task's disk")?;
+        room = room.checked_sub(piece.len() as u64).ok_or(TOO_LARGE)?;
         digest.update(piece);
         file.write_all(piece).map_err(|error| format!("write {}: {error}", target.display()))
     };

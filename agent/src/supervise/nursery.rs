@@ -56,6 +56,8 @@ fn serve() -> io::Result<Option<Request>> {
     // Once for all that it forks.
     descriptors::keep_from_children()?;
     command::heed_signals()?;
+    // The first checksum of a process asks the processor what it can do, which a virtual machine takes long to answer.
+    std::hint::black_box(crc32c::crc32c(NAME.as_bytes()));
     let name = std::ffi::CString::new(NAME)?;
     prctl::set_name(&name)?;
     let mut children_end = SigSet::empty();

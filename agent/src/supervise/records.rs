@@ -46,9 +46,6 @@ pub(crate) struct Spec {
     /// What the sandbox may take, if its agent minds.
     #[serde(default)]
     pub(crate) disk_bytes: Option<u64>,
-    /// First and last of the ports that it may listen on, if its agent minds.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) ports: Option<Vec<(u16, u16)>>,
     /// What the command sees of its host, if that is not all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) view: Option<View>,
@@ -236,6 +233,10 @@ pub(crate) fn write_reserved_exit(folder: &Path, lock: &File, exit: &ExitRecord)
     })
 }
 
+pub(crate) fn has_exit(folder: &Path) -> bool {
+    folder.join(EXIT).exists()
+}
+
 pub(crate) fn read_exit(folder: &Path) -> io::Result<Option<ExitRecord>> {
     read(&folder.join(EXIT))
 }
@@ -339,7 +340,6 @@ mod tests {
             ends_with_agent: false,
             confinement: Confinement::default(),
             disk_bytes: None,
-            ports: None,
             view: None,
             streams: None,
             outer: None,

@@ -219,6 +219,20 @@ async fn a_cached_file_is_fetched_once_for_all_who_want_it() {
     assert_eq!(files.requests.load(Ordering::Relaxed), 1);
 }
 
+#[tokio::test]
+async fn a_file_that_is_larger_than_the_cache_goes_past_it() {
+    let files = Files::start(archive()).await;
+    let master = Master::start().await;
+    let rig = Rig::start_with(vec![master.address.clone()], |config| config.fetcher_cache_bytes = 10).await;
+    master.registration(1).await;
+    let cached = vec![Uri { cache: Some(true), ..uri(format!("{}/a.tar.gz", files.address)) }];
+    // Of an archive in the cache only the contents come into the sandbox.
+    master.run(with(shell("t", "cat in/file a.tar.gz"), cached), 1).await;
+    master.update("t", State::TaskFinished).await;
+    let users = fs::read_dir(rig.work_dir().join("cache")).unwrap();
+    assert_eq!(users.flat_map(|user| fs::read_dir(user.unwrap().path()).unwrap()).count(), 0);
+}
+
 /// A task writes with its own rights, also when something lies in the place of its output before it starts.
 #[tokio::test]
 async fn a_link_in_place_of_the_output_opens_no_file_of_others() {

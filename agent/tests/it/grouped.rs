@@ -272,6 +272,48 @@ async fn a_check_that_ends_with_its_task_is_no_failure() {
     task.reaches(State::TaskFinished).await;
 }
 
+#[tokio::test]
+async fn a_task_of_a_group_cannot_write_to_a_volume_that_it_may_only_read() {
+    if !is_root() {
+        return;
+    }
+    let pod = Pod::start_for(executor::task("first", "pod", "exec sleep 1000")).await;
+    let kept = pod.rig.work_dir().join("kept");
+    for folder in [&kept, &pod.sandbox.join("shared")] {
+        fs::create_dir(folder).unwrap();
+        fs::set_permissions(folder, fs::Permissions::from_mode(0o777)).unwrap();
+    }
+    // As the agent shows a persistent volume to an executor that has subscribed.
+    std::os::unix::fs::symlink(&kept, pod.sandbox.join("data")).unwrap();
+    let writes = "echo word > in/file && echo word > data/file";
+    let reads =
+        "grep word in/file && grep word data/file && ! touch in/file && ! touch data/file && touch own";
+    for (name, mode, line) in
+        [("writes", Mode::Rw, writes), ("reads", Mode::Ro, reads), ("again", Mode::Rw, writes)]
+    {
+        let mut resource = crate::shown::volume("v", "data");
+        resource.disk.as_mut().unwrap().volume.as_mut().unwrap().set_mode(mode);
+        let container = Some(crate::views::container(vec![shared("in", mode)]));
+        let info = v1::TaskInfo { resources: vec![resource], container, ..shell(name, line) };
+        pod.run_task(info).reaches(State::TaskFinished).await;
+    }
+    let mut below = shared("out", Mode::Rw);
+    below.source.as_mut().unwrap().sandbox_path.as_mut().unwrap().path = Some("shared/out".to_owned());
+    let container = Some(crate::views::container(vec![shared("in", Mode::Ro), below]));
+    pod.run_task(v1::TaskInfo { container, ..shell("both", "touch out/file") })
+        .reaches(State::TaskFinished)
+        .await;
+    // Other executors lay no links.
+    let container = crate::views::container(vec![shared("deep/in", Mode::Ro)]);
+    let command = json!({"value": "grep word deep/in/file && ! touch deep/in/file"});
+    std::os::unix::fs::chown(pod.sandbox.join("containers"), Some(65534), Some(65534)).unwrap();
+    let launch = json!({"container_id": pod.id("t"), "command": command, "container": container});
+    let (status, answer) = call(&pod.rig, "launch_container", launch).await;
+    assert_eq!(status, 200, "{answer}");
+    let (_, ended) = call(&pod.rig, "wait_container", json!({"container_id": pod.id("t")})).await;
+    assert_eq!(ended["wait_container"]["exit_status"], 0, "{ended}");
+}
+
 /// Who lays it sees the root of an image, and who would follow it sees the host.
 #[tokio::test]
 async fn no_link_leads_what_is_said_in_an_image_out_of_it() {

@@ -333,40 +333,52 @@ async fn who_deletes_its_sandbox_or_writes_without_end_harms_nobody() {
 
 #[tokio::test]
 async fn who_listens_on_a_port_of_others_is_ended() {
-    let free = || std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let (own, strange) = (free(), free());
+    if std::process::Command::new("python3").arg("--version").output().is_err() {
+        skipped("needs python3");
+        return;
+    }
+    let held = [(); 4].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let [own, of_task, strange, stranger] = held.map(|socket| socket.local_addr().unwrap().port());
     let master = Master::start().await;
     let rig = Rig::start_with(vec![master.address.clone()], |config| {
+        let ports = [own, of_task, strange, stranger].map(|port| format!("{port}-{port}")).join(",");
+        config.resources = Some(format!("cpus:4;mem:1024;disk:1024;ports:[{ports}]"));
         config.isolation.set("network/ports").unwrap();
         config.timers.ports_watch = Duration::from_millis(50);
     })
     .await;
     master.registration(1).await;
-    let listen = |task: &str, port: u16| {
-        let line = format!(
-            "exec python3 -c 'import socket, time; s = socket.create_server((\"127.0.0.1\", {port})); print(1, flush=True); time.sleep(1000)'"
-        );
-        let range = v1::value::Range { begin: Some(own.into()), end: Some(own.into()) };
-        let ports = v1::Resource {
-            name: Some("ports".to_owned()),
-            r#type: Some(v1::value::Type::Ranges.into()),
-            ranges: Some(v1::value::Ranges { range: vec![range] }),
-            ..Default::default()
-        };
-        v1::TaskInfo { resources: vec![ports], ..shell(task, &line) }
+    // Each listens on one that the kernel chooses, too, as drivers of streams do.
+    let listen = |port: u16| {
+        format!(
+            "exec python3 -c 'import socket, time; s = [socket.create_server((\"127.0.0.1\", p)) for p in ({port}, 0)]; print(1, flush=True); time.sleep(1000)'"
+        )
     };
-    if std::process::Command::new("python3").arg("--version").output().is_err() {
-        skipped("needs python3");
-        return;
+    let with = |port: u16, task: v1::TaskInfo| {
+        let resources = tepui_proto::resources::Resources::parse(&format!("ports:[{port}-{port}]")).unwrap();
+        v1::TaskInfo { resources: resources.to_proto(), ..task }
+    };
+    master.run(with(own, shell("good", &listen(own))), 1).await;
+    master.run(with(of_task, crate::executor::task("served", "fair", &listen(of_task))), 2).await;
+    for sandbox in ["good", "fair"] {
+        let said = rig.sandbox(sandbox).join("stdout");
+        wait_for("a listener", || fs::read_to_string(&said).ok().filter(|text| text.contains('1'))).await;
     }
-    master.run(listen("good", own), 1).await;
-    let said = rig.sandbox("good").join("stdout");
-    wait_for("a listener", || fs::read_to_string(&said).ok().filter(|text| text.contains('1'))).await;
-    master.run(listen("bad", strange), 2).await;
-    let ended = master.update("bad", State::TaskFailed).await;
-    assert_eq!(ended.reason(), Reason::ContainerLimitation, "{ended:?}");
-    let limitation = &ended.limitation.as_ref().unwrap().resources[0];
-    assert_eq!(limitation.ranges.as_ref().unwrap().range[0].begin(), u64::from(strange));
+    let bad = [
+        (shell("bad", &listen(strange)), strange),
+        (crate::executor::task("worse", "e", &listen(stranger)), stranger),
+    ];
+    for ((task, port), launch_seq) in bad.into_iter().zip(3..) {
+        let id = task.task_id.clone().unwrap();
+        master.run(task, launch_seq).await;
+        let ended = master.update(id.value(), State::TaskFailed).await;
+        assert_eq!(ended.reason(), Reason::ContainerLimitation, "{ended:?}");
+        let limitation = &ended.limitation.as_ref().unwrap().resources[0];
+        assert_eq!(limitation.ranges.as_ref().unwrap().range[0].begin(), u64::from(port));
+    }
+    for port in [own, of_task] {
+        std::net::TcpStream::connect(("127.0.0.1", port)).expect("who has the port goes on");
+    }
     master.kill("good", 0).await;
     master.update("good", State::TaskKilled).await;
 }

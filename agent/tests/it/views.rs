@@ -31,7 +31,7 @@ pub(crate) fn volume(host_path: &Path, at: &str, mode: Mode) -> v1::Volume {
     }
 }
 
-fn container(volumes: Vec<v1::Volume>) -> v1::ContainerInfo {
+pub(crate) fn container(volumes: Vec<v1::Volume>) -> v1::ContainerInfo {
     let kind = Some(v1::container_info::Type::Mesos.into());
     v1::ContainerInfo { r#type: kind, volumes, ..Default::default() }
 }
@@ -240,4 +240,39 @@ async fn a_command_cannot_write_to_a_persistent_volume_that_it_may_only_read() {
         master.run(task, number).await;
         master.update(mode.as_str_name(), State::TaskFinished).await;
     }
+}
+
+#[tokio::test]
+async fn on_a_full_disk_images_go_that_nobody_uses() {
+    if !is_root() {
+        return;
+    }
+    let images = tempfile::tempdir().unwrap();
+    let master = Master::start().await;
+    let rig = Rig::start_with(vec![master.address.clone()], |config| {
+        config.image_dir = Some(images.path().to_owned());
+        (config.gc_disk_headroom, config.timers.gc_interval) = (1.0, std::time::Duration::from_millis(20));
+    })
+    .await;
+    master.registration(1).await;
+    let unpacked = || fs::read_dir(rig.work_dir().join("images")).unwrap().map(|entry| entry.unwrap().path());
+    for (launch_seq, line, state) in
+        [(1, "exec sleep 1000", State::TaskRunning), (2, "true", State::TaskFinished)]
+    {
+        let name = format!("tool:{launch_seq}");
+        save_image(&images.path().join(format!("{name}.tar")));
+        let (id, container) = (format!("t{launch_seq}"), Some(of_image(&name, programs())));
+        master.run(v1::TaskInfo { container, ..shell(&id, line) }, launch_seq).await;
+        master.update(&id, state).await;
+    }
+    let both: Vec<_> = unpacked().collect();
+    assert_eq!(both.len(), 2, "what was just used stays");
+    for image in &both {
+        let hour_ago = std::time::SystemTime::now() - std::time::Duration::from_secs(3_600);
+        fs::File::open(image).unwrap().set_modified(hour_ago).unwrap();
+    }
+    wait_for("one image", || (unpacked().count() == 1).then_some(())).await;
+    master.kill("t1", 0).await;
+    master.update("t1", State::TaskKilled).await;
+    wait_for("no image", || (unpacked().count() == 0).then_some(())).await;
 }

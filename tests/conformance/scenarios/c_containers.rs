@@ -14,6 +14,7 @@ use tepui_proto::v1::volume;
 use tokio::net::TcpListener;
 
 use super::c_executors::group;
+use crate::conformance::context::CACHE_BYTES;
 use crate::conformance::wire::messages::{
     Named, accept, executor_id, info, lasting, scalar, shell, sized, task,
 };
@@ -282,7 +283,8 @@ pub(crate) async fn fetcher(cx: &mut Context) -> anyhow::Result<()> {
     let serve = async |State(requests): State<Arc<AtomicUsize>>, request: Request| {
         requests.fetch_add(1, Ordering::Relaxed);
         match request.uri().path() {
-            "/script" => Ok("#!/bin/sh\necho \"$1\" > word\n"),
+            "/script" => Ok("#!/bin/sh\necho \"$1\" > word\n".to_owned()),
+            "/one" | "/two" => Ok("x".repeat(CACHE_BYTES * 2 / 3)),
             _ => Err(StatusCode::NOT_FOUND),
         }
     };
@@ -326,6 +328,16 @@ pub(crate) async fn fetcher(cx: &mut Context) -> anyhow::Result<()> {
     anyhow::ensure!(failed.message().contains("404"), "{failed:?}");
     let asked = requests.load(Ordering::Relaxed);
     anyhow::ensure!(asked == 3, "a cached file is fetched once: {asked} requests");
+    // There is room for one of the two.
+    for (step, (name, fetched)) in [("one", 1), ("one", 0), ("two", 1), ("one", 1)].into_iter().enumerate() {
+        let (id, before) = (format!("step{step}"), requests.load(Ordering::Relaxed));
+        let here = framework.offer_of(offer.agent_id.named()).await?;
+        let cached = Uri { cache: Some(true), ..uri(format!("{root}/{name}")) };
+        framework.launch_on(&here, vec![with(&id, &format!("test -s {name}"), vec![cached])]).await?;
+        framework.state(&id, TaskState::TaskFinished).await?;
+        let asked = requests.load(Ordering::Relaxed) - before;
+        anyhow::ensure!(asked == fetched, "{id} fetched '{name}' {asked} times");
+    }
     serving.abort();
     Ok(())
 }

@@ -50,9 +50,8 @@ pub(crate) fn all(isolation: &Isolation, cgroups: Option<Cgroups>) -> Result<Vec
         switch_user: isolation.switch_user,
         forbidden_capabilities: isolation.forbidden_capabilities()?,
     };
-    let (own_tmp, own_processes, own_ports) =
-        (isolation.own_tmp, isolation.own_processes, isolation.own_ports);
-    let views = views::Views { own_tmp, own_processes, own_ports, are_possible: view::is_possible() };
+    let (own_tmp, own_processes) = (isolation.own_tmp, isolation.own_processes);
+    let views = views::Views { own_tmp, own_processes, are_possible: view::is_possible() };
     let mut all: Vec<Box<dyn Isolator>> =
         vec![Box::new(posix::Posix), Box::new(volumes::Volumes), Box::new(rights), Box::new(views)];
     all.extend(cgroups.map(|cgroups| Box::new(groups::Groups(cgroups)) as Box<dyn Isolator>));

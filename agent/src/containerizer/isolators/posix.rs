@@ -84,7 +84,6 @@ mod tests {
                     ends_with_agent: false,
                     confinement: Default::default(),
                     disk_bytes: None,
-                    ports: None,
                     view: None,
                     streams: None,
                     outer: None,

@@ -25,17 +25,12 @@ pub(super) struct Views {
     /// Each container has a `/tmp` of its own, in its sandbox.
     pub(super) own_tmp: bool,
     pub(super) own_processes: bool,
-    pub(super) own_ports: bool,
     /// This agent may make mounts.
     pub(super) are_possible: bool,
 }
 
 impl Isolator for Views {
     fn prepare(&self, layout: &Layout, start: &Start, spec: &mut Spec) -> io::Result<()> {
-        // Those of executors change with their tasks, and are their own to keep apart.
-        if self.own_ports && matches!(start.owner, Owner::Task(_)) {
-            spec.ports = Some(ports(&start.resources));
-        }
         let container = start.container.as_ref();
         let mut view = View {
             own_processes: self.own_processes || start.image.is_some(),
@@ -79,13 +74,6 @@ fn persistent(resources: &[v1::Resource]) -> BTreeMap<VolumeName, bool> {
             volume.is_some_and(|volume| volume.mode() == v1::volume::Mode::Ro);
     }
     all
-}
-
-fn ports(resources: &[v1::Resource]) -> Vec<(u16, u16)> {
-    let own = resources.iter().filter(|one| one.name() == "ports");
-    let ranges = own.filter_map(|one| one.ranges.as_ref()).flat_map(|ranges| &ranges.range);
-    let number = |port: u64| u16::try_from(port).unwrap_or(u16::MAX);
-    ranges.map(|range| (number(range.begin()), number(range.end()))).collect()
 }
 
 /// Returns the root that a container has of an image, and the folder in which its command begins.

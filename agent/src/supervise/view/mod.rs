@@ -10,6 +10,7 @@ mod around;
 mod first;
 mod join;
 mod places;
+mod read_only;
 
 use std::ffi::CString;
 use std::fs::File;
@@ -18,7 +19,6 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, open, openat2};
-use nix::libc;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::stat::Mode;
@@ -26,6 +26,8 @@ use nix::unistd::{chdir, fchdir, pipe2, pivot_root, sethostname, write};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use join::Joined;
+pub(super) use read_only::protect;
+use read_only::remount_read_only;
 
 /// Where the sandbox is in a root of its own; as in Mesos.
 pub(crate) const SANDBOX: &str = "/mnt/mesos/sandbox";
@@ -232,8 +234,7 @@ impl Ready {
         if let Some(hostname) = &self.hostname {
             sethostname(hostname)?;
         }
-        // What is mounted here is not to appear on the host.
-        mount(None::<&str>, c"/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)?;
+        keep_mounts_here()?;
         for (place, step) in self.steps.iter().enumerate() {
             if let Err(error) = step.carry_out() {
                 let place = i32::try_from(place).unwrap_or(i32::MAX - 1);
@@ -285,43 +286,14 @@ impl Step {
     }
 }
 
+/// What is mounted from now on does not appear on the host.
+fn keep_mounts_here() -> nix::Result<()> {
+    mount(None::<&str>, c"/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)
+}
+
 fn bind(from: &std::ffi::CStr, at: &std::ffi::CStr, read_only: bool) -> nix::Result<()> {
     mount(Some(from), at, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)?;
     if read_only { remount_read_only(at) } else { Ok(()) }
-}
-
-/// With all that is mounted below; Linux before 5.12 can do it for the place itself only.
-#[expect(unsafe_code, reason = "no library has this call yet")]
-fn remount_read_only(at: &std::ffi::CStr) -> nix::Result<()> {
-    /// `struct mount_attr` of mount_setattr(2).
-    #[repr(C)]
-    struct Attributes {
-        set: u64,
-        clear: u64,
-        propagation: u64,
-        user_name_space: u64,
-    }
-    const READ_ONLY: u64 = 1;
-    const RECURSIVE: libc::c_uint = 0x8000;
-    let attributes = Attributes { set: READ_ONLY, clear: 0, propagation: 0, user_name_space: 0 };
-    // SAFETY: the kernel reads a path that ends with a zero and a structure of the size that is given, and writes nothing.
-    let done = unsafe {
-        libc::syscall(
-            libc::SYS_mount_setattr,
-            libc::AT_FDCWD,
-            at.as_ptr(),
-            RECURSIVE,
-            &raw const attributes,
-            size_of::<Attributes>(),
-        )
-    };
-    match nix::errno::Errno::result(done) {
-        Err(nix::errno::Errno::ENOSYS) => {
-            let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
-            mount(None::<&str>, at, None::<&str>, flags, None::<&str>)
-        }
-        done => done.map(drop),
-    }
 }
 
 impl Voice {
