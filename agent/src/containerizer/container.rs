@@ -34,12 +34,9 @@ use crate::supervise::processes::{self, OVERDUE, STOPPED_OVERDUE};
 use crate::supervise::records::{self, Excess, Kill, Spec, Started};
 use crate::volumes;
 
-/// Starts under way at once; more would only compete for the disk.
+/// Starts under way at once; more would only compete for the disk. As many ends are read, and containers cleaned up: hundreds end together, and
+/// with fewer than that the cleaning falls behind the starts.
 const STARTS_MAX: usize = 16;
-/// Containers whose end is made sure of at once, and those that are cleaned up: hundreds end together, and a thread for each would stay for as
-/// long as there is work.
-const ENDS_MAX: usize = 8;
-const REMOVALS_MAX: usize = 4;
 const UNRECORDED: &str = "supervising process ended without an exit record";
 
 /// What containers need to know of their agent.
@@ -116,8 +113,8 @@ impl Containerizer {
             tracker,
             stop,
             starts: Semaphore::new(STARTS_MAX),
-            ends: Semaphore::new(ENDS_MAX),
-            removals: Semaphore::new(REMOVALS_MAX),
+            ends: Semaphore::new(STARTS_MAX),
+            removals: Semaphore::new(STARTS_MAX),
             live: Mutex::default(),
             starting: Mutex::default(),
             fetcher,
