@@ -1,6 +1,7 @@
 //! What this host offers an agent, before there is one. Owns what is looked at and what follows from it; leaves nothing behind.
 
 use std::fs::{self, File};
+use std::io;
 use std::path::Path;
 
 use nix::unistd::Uid;
@@ -68,15 +69,20 @@ fn user() -> Finding {
     }
 }
 
-/// The nearest folder that exists decides, as the rest would be made in it.
-fn folder(work_dir: &Path) -> Finding {
+/// Tries something with a new file in the nearest folder that exists, as the rest would be made in it. The error names that folder.
+fn try_file(work_dir: &Path, work: impl FnOnce(File) -> io::Result<()>) -> Result<(), String> {
     let parent = work_dir.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("/"));
     let probe = parent.join(format!(".tepui-doctor-{}", std::process::id()));
-    let tried = File::create(&probe).and_then(|file| {
-        file.try_lock().map_err(std::io::Error::from)?;
+    let tried = File::create(&probe).and_then(work);
+    let _gone = fs::remove_file(&probe);
+    tried.map_err(|error| format!("{}: {error}", parent.display()))
+}
+
+fn folder(work_dir: &Path) -> Finding {
+    let tried = try_file(work_dir, |file| {
+        file.try_lock()?;
         file.sync_all()
     });
-    let _gone = fs::remove_file(&probe);
     let shown = work_dir.display().to_string();
     match tried {
         Ok(()) => Finding::good("work folder", shown),
@@ -84,25 +90,18 @@ fn folder(work_dir: &Path) -> Finding {
             what: "work folder",
             fitness: Fitness::Bad,
             found: shown,
-            advice: format!("write in {}: {error}; choose another with --work-dir", parent.display()),
+            advice: format!("write in {error}; choose another with --work-dir"),
         },
     }
 }
 
 /// Long output of tasks is bounded by giving the room of its beginning back.
 fn output(work_dir: &Path) -> Finding {
-    let parent = work_dir.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("/"));
-    let probe = parent.join(format!(".tepui-doctor-{}", std::process::id()));
     let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-    let tried = File::create(&probe).and_then(|file| Ok(fallocate(file, hole, 0, 4096)?));
-    let _gone = fs::remove_file(&probe);
-    match tried {
+    match try_file(work_dir, |file| Ok(fallocate(file, hole, 0, 4096)?)) {
         Ok(()) => Finding::good("output limits", "by holes in files"),
         Err(error) => {
-            let advice = format!(
-                "a task can fill the disk with its output: no holes in files of {}: {error}",
-                parent.display()
-            );
+            let advice = format!("a task can fill the disk with its output: no holes in files of {error}");
             Finding::less("output limits", "none", advice)
         }
     }

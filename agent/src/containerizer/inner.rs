@@ -151,7 +151,9 @@ fn specify(
             read_only.clone_from(&around.confinement.read_only);
             read_only.extend(links.iter().map(|(from, _)| from.clone()).filter(|from| !is_written(from)));
             // An agent without the right to make mounts protects nothing, as for commands.
-            read_only.retain(|_| view::is_possible());
+            if !read_only.is_empty() && !view::is_possible() {
+                read_only.clear();
+            }
             around.view.map(|view| View { folder: place, around: None, ..view })
         }
     };

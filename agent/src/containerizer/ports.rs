@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
 use tepui_agent_core::Agent;
+use tepui_proto::resources::{Ranges, Resources};
 use tepui_proto::v1;
 
 use crate::supervise::processes::Family;
@@ -13,13 +14,9 @@ use crate::supervise::processes::Family;
 /// What Linux calls a listening socket, in hexadecimal digits.
 const LISTENS: &str = "0A";
 
-/// First and last of each range.
-type Ranges = Vec<(u64, u64)>;
-
-fn ranges(resources: &[v1::Resource]) -> impl Iterator<Item = (u64, u64)> {
-    let own = resources.iter().filter(|one| one.name() == "ports");
-    let ranges = own.filter_map(|one| one.ranges.as_ref()).flat_map(|ranges| &ranges.range);
-    ranges.map(|range| (range.begin(), range.end()))
+fn ports(resources: &[v1::Resource]) -> Ranges {
+    // The master has checked them.
+    Resources::from_proto(resources).unwrap_or_default().ports()
 }
 
 /// Who has which ports at one moment: those of an executor change with its tasks.
@@ -35,15 +32,17 @@ impl Claims {
         let executors = agent.executors().map(|executor| (executor.container_id, &executor.info.resources));
         let mut by_container: BTreeMap<String, Ranges> = BTreeMap::new();
         for (container, resources) in tasks.chain(executors) {
-            by_container.entry(container.to_owned()).or_default().extend(ranges(resources));
+            let own = by_container.entry(container.to_owned()).or_default();
+            *own = own.union(&ports(resources));
         }
-        Self { offered: ranges(&agent.config().agent_info.resources).collect(), by_container }
+        Self { offered: ports(&agent.config().agent_info.resources), by_container }
     }
 
     /// Whether the port is one for others. Of a container that is not known nothing can be said.
     pub(super) fn forbid(&self, container: &str, port: u16) -> bool {
-        let has = |all: &Ranges| all.iter().any(|(first, last)| (*first..=*last).contains(&port.into()));
-        has(&self.offered) && self.by_container.get(container).is_some_and(|own| !has(own))
+        let port = Ranges::new([(port.into(), port.into())]);
+        self.offered.contains(&port)
+            && self.by_container.get(container).is_some_and(|own| !own.contains(&port))
     }
 }
 

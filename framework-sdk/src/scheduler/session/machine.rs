@@ -19,8 +19,6 @@ use crate::v1::scheduler::{Call, Event as WireEvent};
 
 /// Mesos' heartbeat interval, for masters that do not name theirs.
 const DEFAULT_HEARTBEAT_MS: u64 = 15_000;
-/// Between two parts of the questions about many tasks.
-const NEXT_PART_MS: u64 = 250;
 /// A subscription that lived this long ends a row of failures.
 const SETTLED_MS: u64 = 1_000;
 
@@ -182,8 +180,7 @@ impl Session {
                 self.reconcile_wait_ms = (self.reconcile_wait_ms * 2).min(self.config.reconcile_max_ms);
             }
             let questions = self.tasks.questions();
-            let wait_ms = if self.tasks.is_in_a_round() { NEXT_PART_MS } else { self.reconcile_wait_ms };
-            *ask_at_ms = Some(now_ms.saturating_add(wait_ms));
+            *ask_at_ms = self.tasks.ask_at_ms(now_ms, self.reconcile_wait_ms);
             self.lane.push_first(questions.into_iter().map(Box::new));
         } else {
             *ask_at_ms = None;
@@ -251,8 +248,7 @@ impl Session {
         if self.subscription == 0 && self.inherits {
             questions.push(calls::reconcile(Vec::new()));
         }
-        let wait_ms = if self.tasks.is_in_a_round() { NEXT_PART_MS } else { self.reconcile_wait_ms };
-        let ask_at_ms = self.tasks.has_unanswered().then(|| now_ms.saturating_add(wait_ms));
+        let ask_at_ms = self.tasks.ask_at_ms(now_ms, self.reconcile_wait_ms);
         self.lane.push_first(questions.into_iter().map(Box::new));
         let again = self.subscription > 0;
         self.subscription += 1;

@@ -18,6 +18,8 @@ use crate::v1::scheduler::call::reconcile;
 const RECONCILE_CHUNK: usize = 500;
 /// Tasks asked about at once. Questions go before all other calls, and a master that has just been elected has its agents to see to.
 const PART: usize = 2 * RECONCILE_CHUNK;
+/// Between two parts of the questions about many tasks.
+const NEXT_PART_MS: u64 = 250;
 /// Taken updates remembered, so that a repetition is acknowledged again without troubling the framework.
 const TAKEN_LIMIT: usize = 4096;
 
@@ -134,6 +136,12 @@ impl Tasks {
     /// Whether some have not had their turn since [`Self::questions`] began with the first.
     pub(super) fn is_in_a_round(&self) -> bool {
         self.asked_up_to.is_some()
+    }
+
+    /// Returns when to ask next, if anything is open: the next part soon, and all of them again after `again_ms`.
+    pub(super) fn ask_at_ms(&self, now_ms: u64, again_ms: u64) -> Option<u64> {
+        let wait_ms = if self.is_in_a_round() { NEXT_PART_MS } else { again_ms };
+        self.has_unanswered().then(|| now_ms.saturating_add(wait_ms))
     }
 
     /// Returns the next part of the questions that are still open, as calls.
