@@ -58,7 +58,7 @@ pub(super) struct Session<'a> {
 
 /// How an attempt ended.
 pub(super) enum Ended {
-    /// There was a stream.
+    /// There was a stream, and something on it.
     Served {
         reason: String,
         /// The highest that was seen.
@@ -97,7 +97,15 @@ impl Session<'_> {
                     leader = self.outranked(&here) => format!("{leader} leads now"),
                 };
                 self.observed.set_master(None);
-                Ended::Served { reason, epoch: self.epoch.load(Ordering::Relaxed) }
+                match self.epoch.load(Ordering::Relaxed) {
+                    // That is how a master refuses an agent, and it will do so again.
+                    0 => Ended::Failed {
+                        reason: format!(
+                            "{reason} before any event; if it refused this agent, its log says why"
+                        ),
+                    },
+                    epoch => Ended::Served { reason, epoch },
+                }
             }
             Err(reason) => Ended::Failed { reason },
         };

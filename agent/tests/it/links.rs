@@ -159,3 +159,18 @@ async fn calls_that_wait_for_one_another_travel_together() {
         assert!(sizes.iter().sum::<usize>() >= 12, "{sizes:?}");
     }
 }
+
+#[tokio::test]
+async fn an_agent_that_is_refused_asks_less_and_less_often() {
+    let master = Master::start().await;
+    master.refuse();
+    let began = std::time::Instant::now();
+    let _rig = Rig::start_with(vec![master.address.clone()], |config| {
+        config.timers.reconnect_min = Duration::from_millis(1);
+        config.timers.reconnect_max = Duration::from_millis(128);
+    })
+    .await;
+    wait_for("many attempts", || (master.registrations().len() >= 40).then_some(())).await;
+    // More than thirty pauses are drawn from up to 128 ms: 2 s, give or take 0.2. A slow machine only adds to that.
+    assert!(began.elapsed() > Duration::from_millis(800), "{:?}", began.elapsed());
+}

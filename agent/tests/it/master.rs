@@ -56,6 +56,8 @@ struct Inner {
     believes: bool,
     /// How many calls it takes in one request; 0: it does not say so.
     together: u32,
+    /// Ends each stream before its first event.
+    refuses: bool,
     /// Requests on a stream wait.
     waits: bool,
     /// How many calls came in each request on a stream.
@@ -81,6 +83,7 @@ impl Master {
             masters: Vec::new(),
             believes: false,
             together: 0,
+            refuses: false,
             waits: false,
             sizes: Vec::new(),
         };
@@ -135,6 +138,10 @@ impl Master {
 
     pub(crate) fn name_masters(&self, masters: Vec<String>) {
         self.state().masters = masters;
+    }
+
+    pub(crate) fn refuse(&self) {
+        self.state().refuses = true;
     }
 
     pub(crate) fn believe(&self) {
@@ -351,7 +358,11 @@ fn answer(inner: &mut Inner, headers: &HeaderMap, call: Call) -> Response {
 fn register(inner: &mut Inner, call: Call) -> Response {
     inner.registrations.push(call.register.unwrap());
     let response = open(inner);
-    welcome(inner);
+    if inner.refuses {
+        inner.stream = None;
+    } else {
+        welcome(inner);
+    }
     response
 }
 
