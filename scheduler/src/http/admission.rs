@@ -107,8 +107,9 @@ pub(crate) fn header(headers: &HeaderMap, name: &str) -> Option<String> {
     headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned)
 }
 
-/// Whether the client wants what this master knows, leading or not.
+/// Whether the client wants this master's answer, leading or not: what it knows, or what it can prove to be current.
 pub(crate) fn wants_local(parts_headers: &HeaderMap, query: Option<&str>) -> bool {
     let by_header = parts_headers.get("tepui-read").is_some_and(|value| value.as_bytes() == b"local");
-    by_header || query.is_some_and(|query| query.split('&').any(|pair| pair == "tepui_read=local"))
+    let asks = |pair: &str| matches!(pair, "tepui_read=local" | "consistent=true");
+    by_header || query.is_some_and(|query| query.split('&').any(asks))
 }

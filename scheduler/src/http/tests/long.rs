@@ -237,6 +237,9 @@ async fn a_proof_is_given_by_any_master_or_the_read_is_refused() {
         ("/api/v1?tepui_read=local&consistent=true", Some(r#"{"type":"GET_AGENTS"}"#)),
         ("/tepui/v1/operator?consistent=true", Some(r#"{"type":"GET_DRIVERS"}"#)),
         ("/tepui/v1/operator?consistent=true", Some(get)),
+        ("/state?consistent=true", None),
+        ("/weights?consistent=true", None),
+        ("/api/v1?consistent=true", Some(r#"{"type":"GET_AGENTS"}"#)),
     ];
     for (proven, status) in [(true, StatusCode::OK), (false, StatusCode::SERVICE_UNAVAILABLE)] {
         standby.current.send_replace(proven);
@@ -248,7 +251,7 @@ async fn a_proof_is_given_by_any_master_or_the_read_is_refused() {
             assert_eq!(answer.status(), status, "{path} {body:?}");
         }
         assert_eq!(standby.get("/state?tepui_read=local").await.status(), StatusCode::OK, "needs no proof");
-        assert_eq!(standby.get("/state?consistent=true").await.status(), StatusCode::TEMPORARY_REDIRECT);
+        assert_eq!(standby.get("/state?consistent=false").await.status(), StatusCode::TEMPORARY_REDIRECT);
     }
 }
 
