@@ -134,7 +134,12 @@ impl View {
                 row.note(),
             ]);
         }
+        let voters = || self.masters.iter().filter(|row| row.vote == Some("voter"));
+        let missed = voters().filter(|row| row.silent).count();
         let state = match (self.leader, self.changing) {
+            (Some(_), _) if 2 * missed >= voters().count() => {
+                "NO MAJORITY: the leader misses too many voters, and nothing can be decided"
+            }
             (_, true) => {
                 "a change of masters is half done: the old and the new majority are needed until it is finished"
             }
@@ -159,7 +164,8 @@ impl Row {
     fn note(&self) -> String {
         let unanswered = self.status.is_none();
         let missed = (self.silent && !unanswered).then(|| "the leader misses it".to_owned());
-        let log = self.matched_index.filter(|_| unanswered).map(|at| format!("has the log up to {at}"));
+        let log =
+            self.matched_index.filter(|_| unanswered).map(|at| format!("has the log at least up to {at}"));
         let stranger = self.vote.is_none().then(|| "no member".to_owned());
         let notes: Vec<String> = [stranger, missed, log, self.error.clone()].into_iter().flatten().collect();
         notes.join("; ")
@@ -234,7 +240,7 @@ mod tests {
         };
         has(1, &["h1:5050", "h1:5060", "leader", "voter", "49"]);
         has(2, &["h2:5050", "follower", "voter", "12 ms ago"]);
-        has(3, &["h3:5050", "silent", "voter", "61 s ago", "has the log up to 43", "refused"]);
+        has(3, &["h3:5050", "silent", "voter", "61 s ago", "has the log at least up to 43", "refused"]);
         has(4, &["h4:5050", "silent", "learner", "never"]);
         has(5, &["old:5050", "no member", "refused"]);
         has(6, &["no change of masters is under way"]);
@@ -253,5 +259,14 @@ mod tests {
             status.changing = Some(true);
         }
         assert!(text(&report).contains("half done"), "{}", text(&report));
+    }
+
+    #[test]
+    fn a_leader_without_a_majority_does_not_look_well() {
+        let own = RaftMember { silent: None, ..member(1, true, None) };
+        let members =
+            [own, member(2, true, Some(2_000)), member(3, true, Some(61_000)), member(4, false, Some(1))];
+        let text = View::of(vec![says(1, "leader", &members)]).text();
+        assert!(text.lines().last().unwrap().starts_with("NO MAJORITY"), "{text}");
     }
 }
