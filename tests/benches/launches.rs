@@ -12,6 +12,7 @@ use tepui_proto::recordio::Decoder;
 use tepui_proto::tepui::agent_link::{self, Call, call, event};
 use tepui_proto::v1;
 use tepui_proto::wire;
+use tepui_scheduler_core::testing::agent_info;
 use tepui_sdk::scheduler::Event;
 use tokio::task::JoinSet;
 
@@ -48,18 +49,7 @@ impl Agent {
 
     /// Registers and answers launches until the stream ends.
     async fn live(self) -> anyhow::Result<()> {
-        let scalar = |name: &str, value: f64| v1::Resource {
-            name: Some(name.to_owned()),
-            r#type: Some(v1::value::Type::Scalar as i32),
-            scalar: Some(v1::value::Scalar { value: Some(value) }),
-            ..v1::Resource::default()
-        };
-        let info = v1::AgentInfo {
-            hostname: Some(format!("simulated-{}", self.number)),
-            port: Some(5051),
-            resources: vec![scalar("cpus", 100_000.0), scalar("mem", 100_000_000.0)],
-            ..v1::AgentInfo::default()
-        };
+        let info = agent_info(&format!("simulated-{}", self.number), "cpus:100000;mem:100000000");
         let register = Call {
             format: Some(1),
             r#type: Some(call::Type::Register as i32),

@@ -234,6 +234,9 @@ impl Campaign {
             }
             _other => {}
         }
+        if matches!(fault, Fault::FullDisk(_)) {
+            self.ends_or_goes_on(self.reach.masters - 1).await?;
+        }
         for master in 0..self.reach.masters {
             if self.cluster.master_has_ended(master) {
                 let may = fault.may_end_a_master() && !Mind::is_odd(&self.cluster, master);
@@ -241,6 +244,22 @@ impl Campaign {
                 self.ended.push(format!("{}: a master ended and was started again", fault.kind()));
                 self.cluster.start_master(master)?;
             }
+        }
+        Ok(())
+    }
+
+    /// Waits until a master has ended, or applies what it did not have before. One whose log has failed takes a while to end, and is not far behind
+    /// meanwhile: it would be taken for healthy, and never be started again.
+    async fn ends_or_goes_on(&mut self, master: usize) -> anyhow::Result<()> {
+        let (address, began, mut had) = (self.cluster.masters().swap_remove(master), Instant::now(), None);
+        while !self.cluster.master_has_ended(master) {
+            if let Ok(raft) = self.operator.get_raft(&address).await
+                && raft.applied_index() > *had.get_or_insert(raft.last_log_index())
+            {
+                break;
+            }
+            anyhow::ensure!(began.elapsed() < PATIENCE, "master {} neither ends nor goes on", master + 1);
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
         Ok(())
     }

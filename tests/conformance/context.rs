@@ -347,12 +347,13 @@ impl Context {
     /// Waits until some master other than `former` serves; returns its address.
     pub(crate) async fn new_leader(&self, former: &str) -> anyhow::Result<String> {
         self.eventually("a new leading master", async || {
-            let index = self.cluster.leader().await?;
-            let address = self.cluster.masters()[index].clone();
-            // One that is paused would not answer.
-            (address != former).then_some(())?;
-            let serves = self.http.get(&address, "/state").await.is_ok_and(|answer| answer.status == 200);
-            serves.then_some(address)
+            // One that is paused would not answer, and is not waited for.
+            for address in self.cluster.masters().into_iter().filter(|address| address != former) {
+                if self.http.get(&address, "/state").await.is_ok_and(|answer| answer.status == 200) {
+                    return Some(address);
+                }
+            }
+            None
         })
         .await
     }

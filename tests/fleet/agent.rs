@@ -11,15 +11,14 @@ use tepui_agent_core::checkpoint::State;
 use tepui_agent_core::{Agent, Config, Effect, Exit, Input, Note, Now};
 use tepui_proto::tepui::agent_link::{Call, call::Type};
 use tepui_proto::tepui::masters::News;
-use tepui_proto::v1;
+use tepui_scheduler_core::testing::agent_info;
 use tokio::time::Instant;
 
 use crate::Fleet;
 use crate::talk::Talk;
 
 /// What each of them has: more than the benchmark uses.
-const CPUS: f64 = 64.0;
-const MEM: f64 = 65_536.0;
+const RESOURCES: &str = "cpus:64;mem:65536";
 const RETRY: Duration = Duration::from_millis(200);
 
 /// What it has of one master while it is connected.
@@ -48,18 +47,7 @@ pub(crate) struct Simulated {
 
 impl Simulated {
     pub(crate) fn new(fleet: Rc<Fleet>, number: usize, place: usize) -> Self {
-        let scalar = |name: &str, value: f64| v1::Resource {
-            name: Some(name.to_owned()),
-            r#type: Some(v1::value::Type::Scalar as i32),
-            scalar: Some(v1::value::Scalar { value: Some(value) }),
-            ..v1::Resource::default()
-        };
-        let info = v1::AgentInfo {
-            hostname: Some(format!("simulated-{number}")),
-            port: Some(5051),
-            resources: vec![scalar("cpus", CPUS), scalar("mem", MEM)],
-            ..v1::AgentInfo::default()
-        };
+        let info = agent_info(&format!("simulated-{number}"), RESOURCES);
         let mut config = Config::new(info, "127.0.0.1", rand::rng().random());
         config.boot_id = uuid::Uuid::new_v4().to_string();
         Self {
