@@ -157,6 +157,10 @@ pub(crate) fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
         // Stands beside its tasks for as long as they run, and waits most of the time.
         runtime.worker_threads(1);
     }
+    if matches!(cli.command, Command::Agent(_)) {
+        // Threads for blocking work take turns, so with tokio's ten seconds none of a busy agent's ever ends: each burst would add some for good.
+        runtime.thread_keep_alive(Duration::from_millis(10));
+    }
     let runtime = runtime.enable_all().build().context("start the asynchronous runtime")?;
     let result = runtime.block_on(perform(cli.command, cli.config));
     // Reads of standard input and the like may never end.

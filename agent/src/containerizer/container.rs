@@ -34,8 +34,7 @@ use crate::supervise::processes::{self, OVERDUE, STOPPED_OVERDUE};
 use crate::supervise::records::{self, Excess, Kill, Spec, Started};
 use crate::volumes;
 
-/// Starts under way at once; more would only compete for the disk. As many ends are read, and containers cleaned up: hundreds end together, and
-/// with fewer than that the cleaning falls behind the starts.
+/// Starts under way at once; more would only compete for the disk. As many containers are cleaned up at once: with fewer, that falls behind.
 const STARTS_MAX: usize = 16;
 const UNRECORDED: &str = "supervising process ended without an exit record";
 
@@ -66,7 +65,6 @@ struct Shared {
     /// The agent stops: containers are left to themselves.
     stop: CancellationToken,
     starts: Semaphore,
-    ends: Semaphore,
     removals: Semaphore,
     live: Mutex<BTreeMap<Owner, Live>>,
     /// Starts that can be broken off, by container.
@@ -113,7 +111,6 @@ impl Containerizer {
             tracker,
             stop,
             starts: Semaphore::new(STARTS_MAX),
-            ends: Semaphore::new(STARTS_MAX),
             removals: Semaphore::new(STARTS_MAX),
             live: Mutex::default(),
             starting: Mutex::default(),
@@ -533,12 +530,9 @@ impl Shared {
 
     async fn conclude(self: Arc<Self>, owner: Owner, container_id: String, what: String) {
         let folder = self.settings.layout.container(&container_id);
-        // Whatever has to be killed first may take long, and nobody waits behind that.
-        let permit = if watch::is_quick(&folder) { Some(self.ends.acquire().await) } else { None };
         let Some(exit) = self.blocking(move || watch::conclude(&folder, &container_id, &what)).await else {
             return;
         };
-        drop(permit);
         fail_point::pass("end-seen");
         if let Some(live) = self.live().remove(&owner) {
             live.ended.cancel();

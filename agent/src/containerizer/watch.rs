@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use tepui_agent_core::{Bounded, Excess, Exit};
 
-use super::lineage::{INNER, inner_folders};
+use super::lineage::inner_folders;
 use crate::gc;
 use crate::supervise::records::{self, ExitRecord, Started};
 use crate::supervise::{kill_group, processes};
@@ -27,12 +27,7 @@ pub(crate) fn conclude(folder: &Path, container_id: &str, what_happened: &str) -
     }
 }
 
-/// Whether [`conclude`] has only a record to read.
-pub(super) fn is_quick(folder: &Path) -> bool {
-    records::has_exit(folder) && !folder.join(INNER).exists()
-}
-
-/// Like [`conclude`] for a container whose start went wrong: its supervising process may still come, hang, or just begin. Blocking.
+/// Likewise for a container whose start went wrong: its supervising process may still come, hang, or just begin. Blocking.
 pub(super) fn break_off(folder: &Path, container_id: &str, what_happened: &str) -> Exit {
     let deadline = Instant::now() + END_TIMEOUT;
     let held = loop {

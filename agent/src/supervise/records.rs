@@ -233,10 +233,6 @@ pub(crate) fn write_reserved_exit(folder: &Path, lock: &File, exit: &ExitRecord)
     })
 }
 
-pub(crate) fn has_exit(folder: &Path) -> bool {
-    folder.join(EXIT).exists()
-}
-
 pub(crate) fn read_exit(folder: &Path) -> io::Result<Option<ExitRecord>> {
     read(&folder.join(EXIT))
 }
