@@ -234,7 +234,7 @@ async fn a_backup_of_a_standby_begins_a_new_cluster() -> anyhow::Result<()> {
         fs::rename(test.cluster.master_dir(master), test.cluster.dir().join(format!("former-{master}")))?;
     }
     fs::remove_dir_all(&restored)?;
-    page.succeed(RESTORE, &[])?;
+    let first = page.json(RESTORE, &["--output", "json"])?;
     fs::rename(&restored, test.cluster.master_dir(0))?;
     test.cluster.start_master(0)?;
     subscribed_again(&mut framework).await?;
@@ -242,6 +242,20 @@ async fn a_backup_of_a_standby_begins_a_new_cluster() -> anyhow::Result<()> {
     only_run(&test, &["kept", "later"]).await?;
     framework.launch(vec![task("after", "true")]).await?;
     framework.wait_state("after", TaskFinished).await?;
+
+    // That cluster is lost too, before it had a backup of its own.
+    test.cluster.kill_master(0);
+    fs::remove_dir_all(test.cluster.master_dir(0))?;
+    let said = page.fail(RESTORE, &["--after", "yesterday's"])?;
+    assert!(said.contains("is no id of a cluster"), "{said}");
+    let lost = first["cluster_id"].as_str().unwrap_or_default();
+    let second = page.json(RESTORE, &["--after", lost, "--output", "json"])?;
+    assert_eq!(second["epoch"].as_u64(), first["epoch"].as_u64().map(|epoch| epoch + 1_000_000));
+    fs::rename(&restored, test.cluster.master_dir(0))?;
+    test.cluster.start_master(0)?;
+    subscribed_again(&mut framework).await?;
+    test.wait_for_agents(1).await?;
+    only_run(&test, &["kept", "later"]).await?;
     fs::write(folder.path().join("gate"), "")?;
     for id in ["kept", "later"] {
         framework.wait_state(id, TaskFinished).await?;

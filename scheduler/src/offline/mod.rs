@@ -32,6 +32,8 @@ pub enum OfflineError {
     /// The folder for the new cluster has something in it.
     #[error("{} is not empty: a cluster is founded where nothing is", .0.display())]
     NotEmpty(PathBuf),
+    #[error("{0:?} is no id of a cluster: those look like 3f2b8c1e-7a41-4d0e-9c55-0b6d2e8f4a17")]
+    ClusterId(String),
     /// What was read is no state that a cluster could begin with.
     #[error("{}: {reason}", path.display())]
     State { path: PathBuf, reason: String },
@@ -191,16 +193,20 @@ pub struct Founded {
 }
 
 /// Founds a cluster from a copy of the state. `work_dir` becomes the folder of its first master, which is `node_id` and reached
-/// as `me`.
+/// as `me`. `since` are the ids of all clusters that were founded after the copy was taken, whose agents are to come over as well.
 ///
 /// # Errors
-/// When the copy is not whole, or the folder is not empty.
+/// When the copy is not whole, the folder is not empty, or an id is none.
 pub async fn restore(
     file: &Path,
     work_dir: &Path,
     node_id: NodeId,
     me: Peer,
+    since: &[String],
 ) -> Result<Founded, OfflineError> {
+    if let Some(id) = since.iter().find(|id| !is_cluster_id(id)) {
+        return Err(OfflineError::ClusterId(id.clone()));
+    }
     let path = file.to_owned();
     let read = tokio::task::spawn_blocking(move || {
         let (info, registry) = read_backup(&path)?;
@@ -212,8 +218,13 @@ pub async fn restore(
             return Err(OfflineError::State { path: file.to_owned(), reason: error.to_string() });
         }
     };
-    let state = State { former: info.cluster_id, last, term: 0, registry };
+    let state = State { former: info.cluster_id, since: since.to_vec(), last, term: 0, registry };
     found(work_dir, node_id, me, state).await
+}
+
+/// Ids are compared as texts, so another spelling of the same would name nobody.
+fn is_cluster_id(id: &str) -> bool {
+    id.parse::<uuid::Uuid>().is_ok_and(|parsed| parsed.to_string() == id)
 }
 
 /// Founds a cluster from what a master's folder has, in another folder; the survivor's is left as it is. Without `me` its
@@ -227,13 +238,15 @@ pub async fn recover(survivor: &Path, work_dir: &Path, me: Option<Peer>) -> Resu
     let known = read.members.get(&read.node_id).map(|(peer, _)| peer.clone());
     let me = me.or(known).ok_or_else(|| wrong("it does not know its own address: name it"))?;
     let last = read.last.ok_or_else(|| wrong("its log is empty"))?;
-    let state = State { former: report.cluster_id, last, term: read.term, registry };
+    let state = State { former: report.cluster_id, since: Vec::new(), last, term: read.term, registry };
     found(work_dir, read.node_id, me, state).await
 }
 
 /// What a cluster begins with.
 struct State {
     former: String,
+    /// Clusters that have continued `former` since the state was kept.
+    since: Vec<String>,
     last: Position,
     /// The highest term that was voted in, as far as known.
     term: u64,
@@ -241,26 +254,31 @@ struct State {
 }
 
 async fn found(work_dir: &Path, node_id: NodeId, me: Peer, state: State) -> Result<Founded, OfflineError> {
-    let State { former, last, term, mut registry } = state;
+    let State { former, since, last, term, mut registry } = state;
     let file = |source| OfflineError::File { path: work_dir.to_owned(), source };
     if work_dir.exists() && fs::read_dir(work_dir).map_err(file)?.next().is_some() {
         return Err(OfflineError::NotEmpty(work_dir.to_owned()));
     }
     fs::create_dir_all(work_dir).map_err(file)?;
     let cluster_id = uuid::Uuid::new_v4().to_string();
-    let operation = Operation::Refound(Refound { cluster_id: cluster_id.clone() });
-    let envelope = Envelope {
-        epoch: registry.epoch,
-        cluster_ms: registry.cluster_ms,
-        wall_ms: timers::wall_ms(),
-        proposal: 0,
-        node_id,
-        operation: Some(operation),
-    };
-    let (outcome, _) = registry.apply(&envelope);
-    if outcome != Outcome::Done {
-        let reason = format!("its state cannot begin a cluster: {outcome:?}");
-        return Err(OfflineError::State { path: work_dir.to_owned(), reason });
+    // As if each of them had been founded from this state: epoch and generations get one margin for each, as theirs did.
+    for id in since.iter().chain([&cluster_id]) {
+        if registry.continues(id) {
+            continue;
+        }
+        let envelope = Envelope {
+            epoch: registry.epoch,
+            cluster_ms: registry.cluster_ms,
+            wall_ms: timers::wall_ms(),
+            proposal: 0,
+            node_id,
+            operation: Some(Operation::Refound(Refound { cluster_id: id.clone() })),
+        };
+        let (outcome, _) = registry.apply(&envelope);
+        if outcome != Outcome::Done {
+            let reason = format!("its state cannot begin a cluster: {outcome:?}");
+            return Err(OfflineError::State { path: work_dir.to_owned(), reason });
+        }
     }
     let founding = Founding { cluster_id: cluster_id.clone(), node_id, me, after: Some(last), term };
     let contents = Contents::of(&registry);

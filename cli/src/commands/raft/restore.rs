@@ -25,6 +25,9 @@ pub(crate) struct RestoreArgs {
     /// The first master, as in --masters.
     #[arg(long, value_name = "ID=HOST:PEER_PORT/API_PORT")]
     master: MasterAddress,
+    /// A cluster that `restore` or `recover` has founded since the backup was taken: its agents come over as well. Name each one.
+    #[arg(long, value_name = "CLUSTER_ID")]
+    after: Vec<String>,
     /// What to print.
     #[arg(long, short, value_enum, default_value_t = Format::Table)]
     output: Format,
@@ -36,7 +39,7 @@ pub(crate) struct RestoreArgs {
 /// When the backup is not whole or the folder is not empty.
 pub(crate) async fn run(args: RestoreArgs) -> anyhow::Result<ExitCode> {
     let me = args.master.peer();
-    let founded = offline::restore(&args.file, &args.work_dir, args.master.node_id, me).await?;
+    let founded = offline::restore(&args.file, &args.work_dir, args.master.node_id, me, &args.after).await?;
     told(args.output, &founded)?;
     Ok(ExitCode::SUCCESS)
 }
@@ -63,7 +66,7 @@ pub(super) fn told(format: Format, founded: &Founded) -> anyhow::Result<()> {
     })?;
     let (id, folder) = (founded.node_id, founded.folder.display());
     output::note(&format!(
-        "Start it with: tepui master --node-id {id} --work-dir {folder} …\nNever start a master of the former cluster again."
+        "Start it with: tepui master --node-id {id} --work-dir {folder} …\nNever start a master of the former cluster again, and take a new backup soon."
     ));
     Ok(())
 }
