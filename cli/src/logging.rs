@@ -9,8 +9,9 @@ use anyhow::Context;
 use tracing_subscriber::EnvFilter;
 
 /// What servers log unless told otherwise. The replication library warns about every heartbeat that is a little late, which is
-/// no news on a busy host.
-pub const SERVER_LOG: &str = "info,openraft=error";
+/// no news on a busy host. Its `raft_inner` has an error for each call that is under way when Raft stops, on purpose too; the store tells of
+/// a stop that was not meant.
+pub const SERVER_LOG: &str = "info,openraft=error,openraft::raft::raft_inner=off";
 
 /// Flags about the log.
 #[derive(Clone, Debug, Default, clap::Args)]

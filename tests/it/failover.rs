@@ -150,12 +150,15 @@ async fn a_leader_without_its_peers_steps_down_and_clients_find_the_new_one() ->
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_is_told_to_stop_hands_over() -> anyhow::Result<()> {
-    let mut test = harness::start(harness::options(TEPUI, 3, 1)).await?;
+    let mut options = harness::options(TEPUI, 3, 1);
+    options.log = tepui::logging::SERVER_LOG.to_owned();
+    let mut test = harness::start(options).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "hand-over").await?;
     let leader = test.cluster.wait_for_leader(PATIENCE).await?;
     test.cluster.stop_master(leader, PATIENCE).await?;
     let log = test.cluster.log(&format!("master-{}", leader + 1));
     assert!(log.contains("handed the leadership over"), "the log tells of it:\n{log}");
+    assert!(!log.contains("error: raft stopped"), "and does not call it an error:\n{log}");
     subscribed_again(&mut framework).await?;
     framework.launch(vec![task("after", "true")]).await?;
     framework.wait_state("after", TaskFinished).await?;
