@@ -62,7 +62,13 @@ pub enum ServerError {
     #[error("cannot listen on {address}: {source}")]
     Listen { address: SocketAddr, source: std::io::Error },
     #[error("open the replicated store: {0}")]
-    Open(#[from] OpenError),
+    Open(OpenError),
+    /// Starting again does not help.
+    #[error(
+        "{0}. Nothing repairs that. While most masters are well: `tepui raft remove` this one, move its --work-dir away, and start it with --join and without --node-id. \
+         Otherwise: `tepui raft recover` from another master's folder, or `tepui raft restore`"
+    )]
+    Damaged(OpenError),
     #[error("join the cluster: {0}")]
     Join(#[from] JoinError),
     #[error("bootstrap the cluster: {0}")]
@@ -70,6 +76,15 @@ pub enum ServerError {
     /// This replica cannot go on; a restart alone will not help.
     #[error("{0}")]
     Fatal(String),
+}
+
+impl From<OpenError> for ServerError {
+    fn from(error: OpenError) -> ServerError {
+        match error {
+            OpenError::Damaged { .. } => ServerError::Damaged(error),
+            _ => ServerError::Open(error),
+        }
+    }
 }
 
 /// Where a master can be reached.
@@ -105,7 +120,7 @@ impl Server {
         config.check()?;
         warn_of_exposure(&config);
         prepare_folder(&config)?;
-        let listener = listen(SocketAddr::new(config.ip, config.port)).await?;
+        let listener = listen(SocketAddr::new(config.ip, config.port))?;
         let api = listener.local_addr().map_err(|source| ServerError::Listen {
             address: SocketAddr::new(config.ip, config.port),
             source,
@@ -455,8 +470,8 @@ fn prepare_folder(config: &Config) -> Result<(), ServerError> {
     }
 }
 
-async fn listen(address: SocketAddr) -> Result<TcpListener, ServerError> {
-    TcpListener::bind(address).await.map_err(|source| ServerError::Listen { address, source })
+fn listen(address: SocketAddr) -> Result<TcpListener, ServerError> {
+    http::listener::bind(address).map_err(|source| ServerError::Listen { address, source })
 }
 
 /// Tells other processes on this host where this one listens. They never see half a file.

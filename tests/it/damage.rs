@@ -50,6 +50,7 @@ async fn refuses(word: &str, damage: impl Fn(&Path) -> anyhow::Result<()>) -> an
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default().to_owned();
     let log = refusal(&test, victim).await?;
     assert!(log.contains(&name), "the message names {name}:\n{log}");
+    assert!(log.contains("`tepui raft remove`"), "and the next step:\n{log}");
     framework.launch(vec![task("after", "true")]).await?;
     framework.wait_state("after", TaskFinished).await?;
 

@@ -3,6 +3,8 @@
 //! Owns the connections: their number is bounded, each is a tracked task, those that do nothing for too long are ended, small writes
 //! leave at once, and all end when the master stops. Looks into no request.
 
+use std::io;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,7 +15,7 @@ use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
 use tepui_proto::connections::{Bounds, Watch};
 use tepui_proto::lines::Lines;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -24,6 +26,21 @@ use crate::http::metrics::Metrics;
 const REST: Duration = Duration::from_millis(50);
 /// Whoever floods the port must not flood the log.
 const LINES_PER_SECOND: u32 = 1;
+/// Connections that wait to be accepted; the kernel allows `net.core.somaxconn` at most. All agents come to a master that has just started,
+/// and who finds no place tries again a second later at best: with the usual 128, ten thousand took up to 25 s.
+const BACKLOG: u32 = 65_535;
+
+/// Begins to listen.
+///
+/// # Errors
+/// Whatever the operating system refuses.
+pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    // What is left of the last run's connections must not keep a master from its port.
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
 
 /// Serves `router` on `listener` until `stop`; open connections may finish what they have begun.
 pub(crate) async fn serve(
@@ -96,8 +113,6 @@ async fn connection(stream: TcpStream, router: Router, bounds: Bounds, stop: Can
 
 #[cfg(test)]
 mod tests {
-    use std::net::SocketAddr;
-
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
@@ -147,6 +162,18 @@ mod tests {
         match read.expect("an answer, or the end") {
             Ok(length) => answer[..length].starts_with(b"HTTP/1.1 200"),
             Err(_) => false,
+        }
+    }
+
+    #[tokio::test]
+    async fn hundreds_may_wait_for_a_master_that_does_not_accept_yet() {
+        let allowed = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
+        let listener = bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut waiting = Vec::new();
+        for number in 0..allowed.trim().parse::<usize>().unwrap().min(300) {
+            let connected = tokio::time::timeout(PATIENCE, TcpStream::connect(address)).await;
+            waiting.push(connected.unwrap_or_else(|_| panic!("no place for number {number}")).unwrap());
         }
     }
 
