@@ -126,6 +126,7 @@ pub(super) async fn storm(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
         figure("before the first kill: all tasks launched at once, until all run", "s", "", vec![launched]),
         of("leader kill -9 to the first answer of the next one", "", figures.served),
         of("leader kill -9 to half of the agents back", "", figures.half),
+        of("leader kill -9 to 99 of 100 agents back", "", figures.most),
         of("leader kill -9 to all agents back", "<= 2000", figures.agents),
         of("leader kill -9 to all frameworks resubscribed", "<= 2000", figures.frameworks),
         used("the living masters together", figures.masters_used),
@@ -137,6 +138,7 @@ pub(super) async fn storm(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
 struct Samples {
     served: Vec<f64>,
     half: Vec<f64>,
+    most: Vec<f64>,
     agents: Vec<f64>,
     frameworks: Vec<f64>,
     /// Seconds of the processor.
@@ -168,11 +170,12 @@ async fn round(
     let at = cluster.kill_master(leader);
     let reader = read(cluster, size, whole);
     let mut frameworks = Vec::new();
-    let (mut agents, mut half) = ([None; PROCESSES], [None; PROCESSES]);
+    let [mut agents, mut half, mut most] = [[None; PROCESSES]; 3];
     let all = wait(heard, "everybody back", |said| {
         match said {
             Said::Subscribed { again: true, at } => frameworks.push(*at),
             Said::Part { process, percent: 100, at, .. } => agents[*process] = Some(*at),
+            Said::Part { process, percent: 99, at, .. } => most[*process] = Some(*at),
             Said::Part { process, percent: 50, at, .. } => half[*process] = Some(*at),
             _other => {}
         }
@@ -187,6 +190,7 @@ async fn round(
     samples.served.push(ms(served.with_context(|| cluster.tails())?));
     samples.agents.extend(agents.into_iter().flatten().max().map(ms));
     samples.half.extend(half.into_iter().flatten().max().map(ms));
+    samples.most.extend(most.into_iter().flatten().max().map(ms));
     samples.frameworks.extend(frameworks.into_iter().max().map(ms));
     let (masters_used, agents_used) = after.context("not all agents came back")??;
     samples.masters_used.push(masters_used - before.0);

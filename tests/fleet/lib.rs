@@ -62,7 +62,7 @@ impl Fleet {
         let mut registered = self.registered.borrow_mut();
         let count = registered.entry(epoch).or_default();
         *count += 1;
-        for part in [10, 50, 90, 100] {
+        for part in [10, 50, 99, 100] {
             if *count == (self.total * part).div_ceil(100) {
                 println!("{part} {epoch}");
             }

@@ -154,7 +154,8 @@ impl Whole<'_> {
         in_parts(agents::there(&view.registry, view.local.as_deref(), wanted), |part| {
             put(GetAgents { agents: part, ..GetAgents::default() })
         })?;
-        let recovered = agents::recovered(&view.registry, wanted).filter_map(|record| record.info.clone());
+        let recovered =
+            agents::recovered(&view.registry, wanted).filter_map(|record| record.info.as_deref().cloned());
         in_parts(recovered, |part| put(GetAgents { recovered_agents: part, ..GetAgents::default() }))
     }
 }
@@ -278,7 +279,7 @@ impl Serialize for Agents<'_> {
             map.serialize_entry("agents", &Each(|| holders::agents(registry, local, wanted)))?;
         }
         entry(&mut map, "recovered_agents", || {
-            agents::recovered(registry, wanted).filter_map(|record| record.info.as_ref())
+            agents::recovered(registry, wanted).filter_map(|record| record.info.as_deref())
         })?;
         map.end()
     }

@@ -46,7 +46,9 @@ pub(crate) fn get_agents(registry: &Registry, local: Option<&LocalView>) -> GetA
     let all = Wanted::default();
     GetAgents {
         agents: there(registry, local, &all).collect(),
-        recovered_agents: recovered(registry, &all).filter_map(|record| record.info.clone()).collect(),
+        recovered_agents: recovered(registry, &all)
+            .filter_map(|record| record.info.as_deref().cloned())
+            .collect(),
     }
 }
 
@@ -95,7 +97,7 @@ pub(crate) fn agent(registry: &Registry, offered: &Offered, record: &Arc<AgentRe
 /// The same without what live tasks hold on it.
 pub(crate) fn unallocated(registry: &Registry, offered: &Offered, record: &Arc<AgentRecord>) -> Agent {
     Agent {
-        agent_info: record.info.clone(),
+        agent_info: record.info.as_deref().cloned(),
         active: Some(registry.agent_connected(record) && !record.deactivated),
         version: Some(record.version.clone()),
         pid: pid(record),
@@ -154,7 +156,7 @@ pub(crate) fn offered(local: Option<&LocalView>) -> Offered {
 
 /// The address in the form that clients of Mesos take apart.
 pub(crate) fn pid(record: &AgentRecord) -> Option<String> {
-    let info = record.info.as_ref()?;
+    let info = record.info.as_deref()?;
     let host = ip(record).or(info.hostname.as_deref())?;
     Some(format!("slave(1)@{host}:{}", info.port.unwrap_or(5051)))
 }

@@ -94,7 +94,7 @@ pub(crate) struct Constraints {
 /// The same for all frameworks, by their ids; agents that are given up are not looked at.
 pub(crate) fn constraints(registry: &Registry) -> BTreeMap<String, Constraints> {
     let there = registry.agents.values().filter(|record| record.unreachable_ms.is_none());
-    let agents: Vec<&AgentInfo> = there.filter_map(|record| record.info.as_ref()).collect();
+    let agents: Vec<&AgentInfo> = there.filter_map(|record| record.info.as_deref()).collect();
     let of = |record: &FrameworkRecord| {
         let excluded = excluded_by_constraints(
             record.offer_constraints.as_ref(),

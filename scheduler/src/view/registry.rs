@@ -15,7 +15,7 @@ pub(crate) fn registry(view: &ReadView) -> Value {
         .values()
         .filter(|record| record.unreachable_ms.is_none())
         .map(|record| {
-            let mut slave = json!({ "info": record.info });
+            let mut slave = json!({ "info": record.info.as_deref() });
             if record.deactivated || record.draining() {
                 slave["deactivated"] = json!(true);
             }

@@ -44,7 +44,7 @@ pub fn master_info(leader: &LeaderRecord) -> v1::MasterInfo {
 
 /// Returns where the agent's own endpoints are.
 pub fn agent_url(agent: &AgentRecord) -> v1::Url {
-    let info = agent.info.as_ref();
+    let info = agent.info.as_deref();
     let hostname = info.and_then(|info| info.hostname.clone()).unwrap_or_default();
     let ip = if agent.ip.is_empty() { hostname.clone() } else { agent.ip.clone() };
     v1::Url {
@@ -178,7 +178,7 @@ pub fn agent(
     let url = agent_url(record);
     let address = url.address.unwrap_or_default();
     response::get_agents::Agent {
-        agent_info: record.info.clone(),
+        agent_info: record.info.as_deref().cloned(),
         active: Some(registry.agent_connected(record) && !record.deactivated),
         version: Some(record.version.clone()),
         pid: Some(format!("slave(1)@{}:{}", address.ip(), address.port())),

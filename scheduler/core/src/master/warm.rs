@@ -119,7 +119,9 @@ impl Warm {
 
 /// Whether two records of an agent are the same to an allocator that offers nothing.
 fn only_came_or_went(old: &AgentRecord, new: &AgentRecord) -> bool {
-    old.unreachable_ms == new.unreachable_ms && old.info == new.info && old.total() == new.total()
+    // Without a conversion, what it has is in its `info`.
+    let has_the_same = (old.resources_version, new.resources_version) == (0, 0) || old.total() == new.total();
+    old.unreachable_ms == new.unreachable_ms && old.info == new.info && has_the_same
 }
 
 impl Master {

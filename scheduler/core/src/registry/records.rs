@@ -8,6 +8,7 @@ use tepui_proto::tepui::{agent_link, operator};
 use tepui_proto::v1;
 
 use super::fleet::DrainRecord;
+use super::shared::Shared;
 use crate::ids::{self, AgentId, ExecutorKey, FrameworkId, TaskKey};
 
 /// Who leads, since when.
@@ -42,9 +43,9 @@ pub struct LeaderRecord {
 /// An agent: connected, disconnected or unreachable.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct AgentRecord {
-    /// With its id.
+    /// With its id. Each change of leader changes the records of all agents, and none of this.
     #[prost(message, optional, tag = "1")]
-    pub info: Option<v1::AgentInfo>,
+    pub info: Option<Shared<v1::AgentInfo>>,
     #[prost(string, tag = "2")]
     pub version: String,
     #[prost(string, tag = "3")]

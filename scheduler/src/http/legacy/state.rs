@@ -199,7 +199,7 @@ fn agents_that<'a>(
     let records = registry.agents.iter().filter(|(id, _)| wanted.agent(id.as_str()));
     let records = records.map(|(_, record)| record).filter(move |record| there(standing(registry, record)));
     records.filter_map(move |record| {
-        let info = record.info.as_ref()?;
+        let info = record.info.as_deref()?;
         let id = record.id();
         let held = held(registry, &id).map(|(_, resources)| resources);
         let active = is_active(registry, record);

@@ -68,7 +68,7 @@ fn big() -> Registry {
         };
         // One in four has not come back yet.
         let connected_epoch = if number % 4 == 0 { 2 } else { 3 };
-        let record = AgentRecord { info: Some(info), connected_epoch, ..Default::default() };
+        let record = AgentRecord { info: Some(info.into()), connected_epoch, ..Default::default() };
         let mut charges = AgentCharges::default();
         for (framework, role) in [("f-1", "eng"), ("f-2", "*"), ("f-3", "eng")] {
             let amount = Millis(if number % 5 == 0 { 200 } else { 100 });

@@ -26,17 +26,20 @@ pub(super) fn registry() -> Registry {
         ..Default::default()
     };
     let agent = AgentRecord {
-        info: Some(v1::AgentInfo {
-            id: agent_id.clone(),
-            hostname: Some("h".into()),
-            resources: vec![v1::Resource {
-                name: Some("cpus".into()),
-                r#type: Some(v1::value::Type::Scalar as i32),
-                scalar: Some(v1::value::Scalar { value: Some(4.0) }),
+        info: Some(
+            v1::AgentInfo {
+                id: agent_id.clone(),
+                hostname: Some("h".into()),
+                resources: vec![v1::Resource {
+                    name: Some("cpus".into()),
+                    r#type: Some(v1::value::Type::Scalar as i32),
+                    scalar: Some(v1::value::Scalar { value: Some(4.0) }),
+                    ..Default::default()
+                }],
                 ..Default::default()
-            }],
-            ..Default::default()
-        }),
+            }
+            .into(),
+        ),
         connected_epoch: 1,
         ..Default::default()
     };

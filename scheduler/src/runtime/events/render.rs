@@ -71,7 +71,7 @@ pub(super) fn change(registry: &Registry, change: &Change) -> Option<Bytes> {
 }
 
 fn agent<'a>(registry: &Registry, id: &'a str, record: &'a AgentRecord) -> objects::Agent<'a> {
-    let info = record.info.as_ref();
+    let info = record.info.as_deref();
     let key = record.id();
     let held = registry.charges.get(&key).map(|charges| charges.total.to_proto()).unwrap_or_default();
     objects::Agent {

@@ -34,7 +34,7 @@ impl Step<'_> {
         self.put_agent(
             id,
             AgentRecord {
-                info: admit.info.clone(),
+                info: admit.info.clone().map(Into::into),
                 version: admit.version.clone(),
                 boot_id: admit.boot_id.clone(),
                 ip: admit.ip.clone(),
@@ -67,7 +67,7 @@ impl Step<'_> {
             orphaned: &word.orphaned_volumes,
         };
         let mut record = AgentRecord {
-            info: word.info.clone(),
+            info: word.info.clone().map(Into::into),
             version: word.version.clone(),
             boot_id: word.boot_id.clone(),
             ip: word.ip.clone(),

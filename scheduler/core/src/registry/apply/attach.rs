@@ -18,7 +18,7 @@ impl Step<'_> {
             return Err(Refusal::AgentRemoved);
         }
         let old = self.agent(&id)?;
-        self.refuse_down(old.info.as_ref(), &old.ip)?;
+        self.refuse_down(old.info.as_deref(), &old.ip)?;
         if self.tables.standing(&id).is_none_or(|known| known != attach.standing) {
             return Err(Refusal::StandsOtherwise);
         }

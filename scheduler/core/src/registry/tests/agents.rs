@@ -51,7 +51,7 @@ fn admitted_once() {
     story.agent("a", "cpus:1");
     let record = story.registry.agents.get("a").unwrap().clone();
     assert!(story.registry.agent_connected(&record));
-    let admit = AdmitAgent { info: record.info.clone(), ..Default::default() };
+    let admit = AdmitAgent { info: record.info.as_deref().cloned(), ..Default::default() };
     let again = story.apply(Operation::AdmitAgent(admit));
     assert_eq!(again, Outcome::Refused(Refusal::AgentExists));
     let nameless = story.apply(Operation::AdmitAgent(AdmitAgent::default()));

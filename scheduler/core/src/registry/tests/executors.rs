@@ -112,7 +112,7 @@ fn a_port_that_a_task_holds_as_well_stays_held_when_an_executor_ends() {
         ..Default::default()
     };
     story.apply(Operation::ReregisterAgent(ReregisterAgent {
-        info: story.registry.agents.get("a").unwrap().info.clone(),
+        info: story.registry.agents.get("a").unwrap().info.as_deref().cloned(),
         accepted_launch_seq: 1,
         tasks: vec![task],
         executors: vec![AgentExecutor { framework_id, executor: Some(executor), container_id: None }],

@@ -95,7 +95,7 @@ fn a_drain_survives_the_agents_absence() {
     story.apply(drain("a", true));
     story.apply(Operation::DisconnectAgent(DisconnectAgent { agent_id: "a".to_owned() }));
     story.apply(Operation::MarkUnreachable(MarkUnreachable { agent_id: "a".to_owned() }));
-    let info = story.registry.agents.get("a").unwrap().info.clone();
+    let info = story.registry.agents.get("a").unwrap().info.as_deref().cloned();
     story.apply(Operation::ReregisterAgent(ReregisterAgent { info, ..Default::default() }));
     let record = story.registry.agents.get("a").unwrap();
     assert!(record.deactivated && record.drain.as_ref().is_some_and(|drain| drain.mark_gone));
@@ -162,10 +162,10 @@ fn machines_go_down_and_come_up() {
     }
     assert!(!story.registry.is_gone(&"a".into()));
     assert_eq!(story.apply(start(&["a"])), Outcome::Refused(Refusal::WrongMachineMode), "it is down");
-    let word = ReregisterAgent { info: agent.info.clone(), ..Default::default() };
+    let word = ReregisterAgent { info: agent.info.as_deref().cloned(), ..Default::default() };
     let refused = Outcome::Refused(Refusal::MachineDown);
     assert_eq!(story.apply(Operation::ReregisterAgent(word.clone())), refused);
-    let admit = AdmitAgent { info: agent.info.clone(), ..Default::default() };
+    let admit = AdmitAgent { info: agent.info.as_deref().cloned(), ..Default::default() };
     assert_eq!(story.apply(Operation::AdmitAgent(admit)), refused);
     assert_eq!(story.apply(schedule(&["other"])), refused, "it must stay in the schedule");
     assert_eq!(story.apply(stop(&["a"])), Outcome::Done);
@@ -198,7 +198,7 @@ fn a_port_that_two_tasks_hold_is_free_when_both_have_ended() {
     story.framework("f");
     story.launch("f", "a", &[("old", "cpus:1;ports:[1-2]")]);
     story.apply(Operation::MarkUnreachable(MarkUnreachable { agent_id: "a".to_owned() }));
-    let info = story.registry.agents.get("a").unwrap().info.clone();
+    let info = story.registry.agents.get("a").unwrap().info.as_deref().cloned();
     // Back without the task, whose ports are given away, and then with it.
     story.apply(Operation::ReregisterAgent(ReregisterAgent { info: info.clone(), ..Default::default() }));
     story.launch("f", "a", &[("new", "cpus:1;ports:[2-3]")]);
@@ -226,7 +226,7 @@ fn the_unreachable_are_forgotten_and_may_come_back() {
     let mut story = story();
     story.apply(Operation::MarkUnreachable(MarkUnreachable { agent_id: "a".to_owned() }));
     let prune = PruneAgents { unreachable: vec!["a".to_owned(), "b".to_owned()], gone: Vec::new() };
-    let info = story.registry.agents.get("a").unwrap().info.clone();
+    let info = story.registry.agents.get("a").unwrap().info.as_deref().cloned();
     assert_eq!(story.apply(Operation::PruneAgents(prune)), Outcome::Done);
     assert!(story.registry.agents.contains_key("b"), "it is not unreachable");
     assert!(!story.registry.agents.contains_key("a"));
