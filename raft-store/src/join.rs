@@ -85,6 +85,7 @@ pub(crate) async fn claim(
     let stranger = Stranger::new(secret).map_err(|e| JoinError::Refused(e.to_string()))?;
     let ask = JoinAsk { peer: me, incarnation: card.incarnation, node_id: None, vote: false };
     let mut last = "nobody was asked".to_owned();
+    tracing::info!(?contacts, within_s = within.as_secs(), "asking for a number in the cluster");
     let asking = async {
         loop {
             match round(&stranger, contacts, &ask).await {

@@ -14,6 +14,7 @@ use openraft::EntryPayload;
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 
 use crate::backup::{Position, members};
+use crate::card::Card;
 use crate::cluster::Cluster;
 use crate::config::{NodeId, Peer};
 use crate::error::OpenError;
@@ -233,6 +234,8 @@ async fn lay(
         let io_error = |source| OpenError::Io { what: folder.display().to_string(), source };
         let snapshots = Snapshots::open(&folder.join("snapshots"))?;
         snapshots.write(&header, Box::new(write)).map_err(io_error)?;
+        // A replica that came in by joining takes its number from there; without one it would ask a cluster that is no more.
+        Card::complete(&folder, node_id)?;
         log::open(&folder, node_id, log::faults::Faults::default(), Fatal::new())
     })
     .await?;

@@ -112,6 +112,12 @@ async fn a_survivor_founds_a_cluster_that_the_others_are_strangers_to() {
     let again = found(&folder, founding, move |out| out.write_all(lines.as_bytes())).await;
     assert!(matches!(again, Err(OpenError::Foreign { .. })), "{again:?}");
 
+    // One that had joined is started as ever, and there is nobody to ask.
+    let claimed =
+        RaftStore::claim(&folder, cluster.peers()[&leader].clone(), &[], None, std::time::Duration::ZERO)
+            .await;
+    assert_eq!(claimed.unwrap(), leader);
+
     let mut config = cluster.config(leader);
     config.dir = folder.clone();
     let reborn = Seen::default();
