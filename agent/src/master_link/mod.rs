@@ -136,6 +136,9 @@ impl MasterLink {
                 ended = session.run(&mut self.candidates) => ended,
                 () = stop.cancelled() => return,
             };
+            // Who is sent to the leader each time never comes to the end of its list.
+            let leader_said_no = matches!(ended, Ended::Failed { .. })
+                && sight.borrow().leader.as_ref().is_some_and(|leader| leader.address == address);
             match ended {
                 Ended::AgentStops => return,
                 Ended::Served { reason, epoch } => {
@@ -156,7 +159,7 @@ impl MasterLink {
                     last_failure = reason;
                 }
             }
-            if self.candidates.advance() {
+            if self.candidates.advance() || leader_said_no {
                 pause = pause.saturating_mul(2).min(self.timers.reconnect_max);
             }
             tokio::select! {

@@ -174,3 +174,20 @@ async fn an_agent_that_is_refused_asks_less_and_less_often() {
     // More than thirty pauses are drawn from up to 128 ms: 2 s, give or take 0.2. A slow machine only adds to that.
     assert!(began.elapsed() > Duration::from_millis(800), "{:?}", began.elapsed());
 }
+
+#[tokio::test]
+async fn so_does_one_that_is_refused_by_a_leader_which_is_not_the_last_on_its_list() {
+    let (leader, standby) = (Master::start().await, Master::start().await);
+    leader.refuse();
+    standby.refuse();
+    leader.lead(1);
+    let began = std::time::Instant::now();
+    let _rig = Rig::start_with(vec![leader.address.clone(), standby.address.clone()], |config| {
+        config.timers.reconnect_min = Duration::from_millis(1);
+        config.timers.reconnect_max = Duration::from_millis(256);
+    })
+    .await;
+    wait_for("many attempts", || (leader.registrations().len() >= 40).then_some(())).await;
+    // 4 s, give or take 0.4.
+    assert!(began.elapsed() > Duration::from_millis(2_000), "{:?}", began.elapsed());
+}

@@ -24,8 +24,9 @@ impl Master {
             self.close(connection);
             return;
         }
+        let id: AgentId = ids::of(call.agent_id.as_ref());
         if let Err(reason) = self.register(connection, stream_id, call) {
-            self.note(Level::Warn, "agent refused", vec![("reason", reason)]);
+            self.note(Level::Warn, "agent refused", vec![("agent_id", id.to_string()), ("reason", reason)]);
             self.close(connection);
         }
     }
