@@ -3,7 +3,7 @@
 use tepui_proto::tepui::operator::{self, DriverState, response};
 use tepui_proto::v1;
 
-use crate::registry::{DriverRecord, Registry};
+use crate::registry::{DriverRecord, GENERATION_MARGIN, Registry};
 
 /// Answers GET_DRIVERS: all of them, or the one of this name. Tokens and their hashes are not shown.
 pub fn get_drivers(registry: &Registry, name: Option<&str>) -> response::GetDrivers {
@@ -14,9 +14,15 @@ pub fn get_drivers(registry: &Registry, name: Option<&str>) -> response::GetDriv
     response::GetDrivers { drivers }
 }
 
-/// Generations beyond the first: one more for each launch, and for one that was called off by an update.
+/// Generations beyond the first: one more for each launch, and for one that was called off by an update. The leap after a restore is one
+/// launch; once that is no longer remembered, neither are the launches before the oldest that is.
 pub fn restarts(driver: &DriverRecord) -> u32 {
-    u32::try_from(driver.generation.saturating_sub(1)).unwrap_or(u32::MAX)
+    let (mut last, mut count) = (0, 0_u64);
+    for generation in driver.attempts.iter().map(|attempt| attempt.generation()).chain([driver.generation]) {
+        let step = generation.saturating_sub(std::mem::replace(&mut last, generation));
+        count += if step >= GENERATION_MARGIN { 1 } else { step };
+    }
+    u32::try_from(count.saturating_sub(1)).unwrap_or(u32::MAX)
 }
 
 /// Cluster time until the next launch, milliseconds, while the driver waits for it.

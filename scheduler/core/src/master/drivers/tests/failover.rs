@@ -167,6 +167,7 @@ fn after_a_restore_no_generation_is_one_that_was_there_before() {
     let third = story.take_launch(&mut agent);
     assert_eq!(third.generation, 1 + GENERATION_MARGIN + 1);
     assert_eq!(third.task_id, format!("d.g{}", third.generation));
+    assert_eq!(crate::master::drivers::restarts(&story.harness.registry.drivers["d"]), 1);
     let killed = story.harness.registry.tasks.iter().find(|(key, _)| key.task.as_str() == second.task_id);
     assert!(
         killed.is_some_and(|(_, task)| task.read().kill.is_some()),
