@@ -65,7 +65,7 @@ pub enum ServerError {
     Open(OpenError),
     /// Starting again does not help.
     #[error(
-        "{0}. Nothing repairs that. While most masters are well: `tepui raft remove` this one, move its --work-dir away, and start it with --join and without --node-id. \
+        "{0}. Nothing repairs that. While most masters are well: `tepui raft remove` this one, move its --work-dir away, and start it with --join instead of --node-id and --masters. \
          Otherwise: `tepui raft recover` from another master's folder, or `tepui raft restore`"
     )]
     Damaged(OpenError),
@@ -200,8 +200,7 @@ impl Server {
     /// The reason of the store, and what to do about it where that is known.
     fn advice(&self, reason: String) -> String {
         let id = self.config.node_id;
-        let again =
-            "empty its --work-dir and start it with --join and without --node-id: it gets a new number";
+        let again = "empty its --work-dir and start it with --join instead of --node-id and --masters: it gets a new number";
         match self.store.expelled() {
             Some(Expelled::Removed) => format!("{reason}; to use this host for a master again, {again}"),
             Some(_) => format!(

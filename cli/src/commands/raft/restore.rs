@@ -25,8 +25,9 @@ pub(crate) struct RestoreArgs {
     /// The first master, as in --masters.
     #[arg(long, value_name = "ID=HOST:PEER_PORT/API_PORT")]
     master: MasterAddress,
-    /// A cluster that `restore` or `recover` has founded since the backup was taken: its agents come over as well. Name each one.
-    #[arg(long, value_name = "CLUSTER_ID")]
+    /// A cluster that `restore` or `recover` has founded since the backup was taken: its agents come over as well. Name every one,
+    /// separated by commas.
+    #[arg(long, value_name = "CLUSTER_ID", value_delimiter = ',')]
     after: Vec<String>,
     /// What to print.
     #[arg(long, short, value_enum, default_value_t = Format::Table)]

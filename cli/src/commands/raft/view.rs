@@ -17,6 +17,8 @@ pub(super) struct View {
     /// Number of the master that leads by its own word.
     #[serde(skip_serializing_if = "Option::is_none")]
     leader: Option<u64>,
+    /// Whether one leads and hears from most voters: without that nothing is decided.
+    majority: bool,
     /// Whether a change of members is half done.
     changing: bool,
     masters: Vec<Row>,
@@ -85,7 +87,9 @@ impl View {
         masters.extend(others.map(|member| told(member, leader.as_ref())));
         masters.sort_by_key(|row| row.node_id.unwrap_or(u64::MAX));
         let changing = best.changing();
-        View { leader: leader.map(|status| status.node_id()), changing, masters }
+        let voters = || masters.iter().filter(|row| row.vote == Some("voter"));
+        let majority = leader.is_some() && 2 * voters().filter(|row| row.silent).count() < voters().count();
+        View { leader: leader.map(|status| status.node_id()), majority, changing, masters }
     }
 
     /// The picture for people.
@@ -134,10 +138,8 @@ impl View {
                 row.note(),
             ]);
         }
-        let voters = || self.masters.iter().filter(|row| row.vote == Some("voter"));
-        let missed = voters().filter(|row| row.silent).count();
         let state = match (self.leader, self.changing) {
-            (Some(_), _) if 2 * missed >= voters().count() => {
+            (Some(_), _) if !self.majority => {
                 "NO MAJORITY: the leader misses too many voters, and nothing can be decided"
             }
             (_, true) => {
@@ -266,7 +268,9 @@ mod tests {
         let own = RaftMember { silent: None, ..member(1, true, None) };
         let members =
             [own, member(2, true, Some(2_000)), member(3, true, Some(61_000)), member(4, false, Some(1))];
-        let text = View::of(vec![says(1, "leader", &members)]).text();
+        let view = View::of(vec![says(1, "leader", &members)]);
+        assert_eq!(serde_json::to_value(&view).unwrap()["majority"], false);
+        let text = view.text();
         assert!(text.lines().last().unwrap().starts_with("NO MAJORITY"), "{text}");
     }
 }
