@@ -27,7 +27,7 @@ const REST: Duration = Duration::from_millis(50);
 /// Whoever floods the port must not flood the log.
 const LINES_PER_SECOND: u32 = 1;
 /// Connections that wait to be accepted; the kernel allows `net.core.somaxconn` at most. All agents come to a master that has just started,
-/// and who finds no place tries again a second later at best: with the usual 128, ten thousand took up to 25 s.
+/// and who finds no place tries again a second later at best: with the usual 128, ten thousand took 12 s and more.
 const BACKLOG: u32 = 65_535;
 
 /// Begins to listen.
