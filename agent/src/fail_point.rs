@@ -16,7 +16,7 @@ use crate::Error;
 const VARIABLE: &str = "TEPUI_FAIL_POINT";
 
 /// All points, in the order in which a task comes by them.
-pub const FAIL_POINTS: [&str; 22] = [
+pub const FAIL_POINTS: [&str; 24] = [
     "containers-recovered",
     "recovery-handled",
     "master-reached",
@@ -24,7 +24,9 @@ pub const FAIL_POINTS: [&str; 22] = [
     "checkpoint-due",
     "checkpoint-written",
     "launch-begins",
+    "spare-half-taken",
     "container-prepared",
+    "spare-told",
     "command-started",
     "executor-begins",
     "executor-subscribes",

@@ -6,7 +6,7 @@
 //!   meta/
 //!     format  lock  boot_id           format number of everything below meta; one agent at a time; boot of the host
 //!     journal                         the checkpoint
-//!     containers/<container>/         spec, lock, started, kill, exit: between the agent and one supervising process
+//!     containers/<container>/         spec, lock, started, kill, exit, next: between the agent and one supervising process
 //!   slaves/<agent>/frameworks/<framework>/executors/<executor>/runs/
 //!     <container>/                    a sandbox: stdout, stderr, and what the task leaves
 //!     latest                          link to the newest

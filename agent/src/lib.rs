@@ -31,7 +31,7 @@ mod supervise;
 mod volumes;
 
 pub use config::{Config, LogLevel, Secret, Timers};
-pub use containerizer::Bounds;
+pub use containerizer::{Bounds, remove_control_groups};
 pub use doctor::{Finding, Fitness, examine};
 pub use error::Error;
 pub use fail_point::FAIL_POINTS;

@@ -2,9 +2,9 @@
 //! keeps in memory for each that runs. `soak` runs 100,000 of them and watches whether anything grows.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use anyhow::Context;
 use tepui::cluster::{LocalCluster, Options};
@@ -142,26 +142,62 @@ pub(super) async fn commands(settings: &Settings) -> anyhow::Result<Vec<Figure>>
     let mut site = Site::start(settings, &[]).await?;
     let (rounds, each, ones, kept) = if settings.short { (2, 200, 5, 5) } else { (5, 1_000, 100, 100) };
     site.run(each / 4).await?;
-    let mut rates = Vec::new();
+    let (mut rates, mut bare) = (Vec::new(), Vec::new());
     for _round in 0..rounds {
         let began = Instant::now();
         site.run(each).await?;
         rates.push(each as f64 / began.elapsed().as_secs_f64());
     }
+    site.rest().await?;
+    for _round in 0..rounds {
+        bare.push(tokio::task::spawn_blocking(move || bare_rate(each)).await??);
+    }
     let mut starts = Vec::new();
     for _one in 0..ones {
         starts.push(site.run_one().await?);
     }
+    site.rest().await?;
     let memory = site.memory_of_each(kept).await?;
     let what = |what| format!("commands that do nothing, one agent, one master, fsync: {what}");
     Ok(vec![
         Figure::of("P10", &what("started and ended"), "/s", ">= 1000", rates),
+        Figure::of(
+            "P10",
+            "the same program started and reaped by a thread on each core, no Tepui",
+            "/s",
+            "",
+            bare,
+        ),
         Figure::of("P10", &what("one at a time, ACCEPT to RUNNING"), "ms", "<= 5", starts),
         Figure::of("P10", "PSS of what stands beside a running command", "MB", "<= 2", memory),
     ])
 }
 
+/// What this machine can do at this time: that changes by half from one day to the next.
+fn bare_rate(count: usize) -> anyhow::Result<f64> {
+    let threads = std::thread::available_parallelism()?.get();
+    let run =
+        || (0..count / threads).try_for_each(|_| std::process::Command::new("/bin/true").status().map(drop));
+    let began = Instant::now();
+    std::thread::scope(|scope| {
+        let all: Vec<_> = (0..threads).map(|_| scope.spawn(run)).collect();
+        all.into_iter().try_for_each(|one| one.join().map_err(|_| io::Error::other("a thread panicked"))?)
+    })?;
+    Ok((count / threads * threads) as f64 / began.elapsed().as_secs_f64())
+}
+
 impl Site {
+    /// Waits until the agent has cleared away the containers that it kept for more commands.
+    async fn rest(&self) -> anyhow::Result<()> {
+        let agent = self.cluster.agent_pid(0).context("the agent runs")?;
+        let deadline = Instant::now() + PATIENCE;
+        while !supervisors(agent).is_empty() {
+            anyhow::ensure!(Instant::now() < deadline, "supervising processes stay without a command");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        Ok(())
+    }
+
     /// Starts so many commands that stay, and returns what each has beside it: its parent, and what it costs the agent. MB.
     async fn memory_of_each(&mut self, count: usize) -> anyhow::Result<Vec<f64>> {
         let agent = self.cluster.agent_pid(0).context("the agent runs")?;
@@ -175,23 +211,23 @@ impl Site {
         }
         // What several processes share is told apart only while all of them are there.
         let own = (pss(agent)? - before).max(0.0) / count as f64;
-        // One process of the agent forks those that stand beside commands.
-        let mut children = Vec::new();
-        for forks in children_of(agent)? {
-            children.extend(children_of(forks)?);
-        }
+        let children = supervisors(agent);
         anyhow::ensure!(children.len() >= count, "{} processes for {count} commands", children.len());
         children.into_iter().map(|pid| Ok(pss(pid)? + own)).collect()
     }
 }
 
-fn children_of(parent: i32) -> anyhow::Result<Vec<i32>> {
-    let mut children = Vec::new();
-    for entry in fs::read_dir(format!("/proc/{parent}/task"))? {
-        let text = fs::read_to_string(entry?.path().join("children"))?;
-        children.extend(text.split_whitespace().filter_map(|pid| pid.parse::<i32>().ok()));
-    }
-    Ok(children)
+/// One process of the agent forks those that stand beside commands.
+fn supervisors(agent: i32) -> Vec<i32> {
+    children_of(agent).into_iter().flat_map(children_of).collect()
+}
+
+/// Threads come and go during the look.
+fn children_of(parent: i32) -> Vec<i32> {
+    let threads = fs::read_dir(format!("/proc/{parent}/task")).into_iter().flatten().flatten();
+    let lists: String =
+        threads.filter_map(|one| fs::read_to_string(one.path().join("children")).ok()).collect();
+    lists.split_whitespace().filter_map(|pid| pid.parse().ok()).collect()
 }
 
 /// One for each command that ended a short while ago.
@@ -213,9 +249,9 @@ fn look(agent: i32, work_dir: &Path) -> anyhow::Result<BTreeMap<&'static str, f6
     let entries = |path: &Path| fs::read_dir(path).map_or(0, Iterator::count) as f64;
     // It forks the supervising processes, and so waits for them.
     let name = |pid: i32| fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-    let nursery = children_of(agent)?.into_iter().find(|pid| name(*pid).trim() == "nursery");
+    let nursery = children_of(agent).into_iter().find(|pid| name(*pid).trim() == "nursery");
     let nursery = nursery.context("the process that forks")?;
-    let zombies = [children_of(agent)?, children_of(nursery)?]
+    let zombies = [children_of(agent), children_of(nursery)]
         .into_iter()
         .flatten()
         .filter(|pid| fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| stat.contains(") Z ")))
@@ -265,6 +301,7 @@ pub(super) async fn soak(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
         curves.entry("tasks a second").or_default().push(each as f64 / began.elapsed().as_secs_f64());
         // What has ended is forgotten once its end is acknowledged.
         tokio::time::sleep(Duration::from_secs(2)).await;
+        site.rest().await?;
         for (what, value) in look(agent, &work_dir)? {
             curves.entry(what).or_default().push(value);
         }

@@ -21,6 +21,8 @@ use book::Book;
 const VARIABLE: &str = "TEPUI_FAIL_POINT";
 /// Tasks that are under way at once.
 const TOGETHER: usize = 6;
+/// Likewise for points that only a busy agent comes by.
+const TOGETHER_BUSY: usize = 24;
 /// At most so many passes are let by before the agent is killed.
 const PASSES_MAX: u32 = 5;
 /// A framework repeats its kills: an agent that is away does not hear them.
@@ -117,7 +119,7 @@ impl Campaign {
                 "the agent did not come by {point} {passes} times\n{}",
                 self.test.cluster.tails()
             );
-            self.work(true).await?;
+            self.work(if point.starts_with("spare-") { TOGETHER_BUSY } else { TOGETHER }).await?;
         }
         Ok(())
     }
@@ -132,13 +134,13 @@ impl Campaign {
                 // The book tells which.
                 return Ok(());
             }
-            self.work(false).await?;
+            self.work(0).await?;
         }
         Ok(())
     }
 
-    /// Hears one thing, if there is any, and does what a framework would.
-    async fn work(&mut self, launches: bool) -> anyhow::Result<()> {
+    /// Hears one thing, if there is any, and does what a framework would that wants so many tasks.
+    async fn work(&mut self, together: usize) -> anyhow::Result<()> {
         if let Ok(event) = tokio::time::timeout(Duration::from_millis(10), self.framework.next()).await {
             match event? {
                 Event::Offers(offers) => self.offers.extend(offers),
@@ -148,8 +150,7 @@ impl Campaign {
                 _other => {}
             }
         }
-        if launches
-            && self.book.under_way() < TOGETHER
+        if self.book.under_way() < together
             && let Some(offer) = self.offers.iter().find(|offer| is_large(offer)).cloned()
         {
             let mut write = |in_group: bool, random: &mut StdRng| v1::TaskInfo {

@@ -10,7 +10,7 @@ use super::JournalFile;
 use crate::Error;
 use crate::fail_point;
 
-/// Records that wait for the disk before the event loop waits too.
+/// Turns of the event loop whose records wait for the disk before it waits too.
 const QUEUE: usize = 4096;
 const BATCH: usize = 512;
 /// Between two attempts to write on a full disk.
@@ -18,7 +18,9 @@ const FULL_PAUSE: Duration = Duration::from_millis(500);
 
 /// Where the event loop puts records.
 pub(crate) struct Journal {
-    records: mpsc::Sender<(u64, Record)>,
+    records: mpsc::Sender<(u64, Vec<Record>)>,
+    /// Of this turn, with the number of the last one.
+    gathered: Option<(u64, Vec<Record>)>,
 }
 
 impl Journal {
@@ -29,27 +31,33 @@ impl Journal {
     ) -> (Self, watch::Receiver<u64>, impl FnOnce() -> Result<(), Error> + Send + 'static) {
         let (sender, receiver) = mpsc::channel(QUEUE);
         let (durable, newest) = watch::channel(0);
-        (Self { records: sender }, newest, move || write(file, receiver, &durable))
+        (Self { records: sender, gathered: None }, newest, move || write(file, receiver, &durable))
     }
 
-    /// Hands a record over. Returns `false` if nobody writes any more.
-    pub(crate) async fn append(&self, id: u64, record: Record) -> bool {
-        self.records.send((id, record)).await.is_ok()
+    /// Keeps a record until the end of the turn: if the first left at once, the second would wait for the disk twice.
+    pub(crate) fn gather(&mut self, id: u64, record: Record) {
+        let (last, records) = self.gathered.get_or_insert_default();
+        *last = id;
+        records.push(record);
+    }
+
+    /// Hands over what was gathered. Returns `false` if nobody writes any more.
+    pub(crate) async fn hand_over(&mut self) -> bool {
+        let Some(gathered) = self.gathered.take() else { return true };
+        self.records.send(gathered).await.is_ok()
     }
 }
 
 fn write(
     mut file: JournalFile,
-    mut records: mpsc::Receiver<(u64, Record)>,
+    mut records: mpsc::Receiver<(u64, Vec<Record>)>,
     durable: &watch::Sender<u64>,
 ) -> Result<(), Error> {
-    let mut batch = Vec::new();
-    while let Some((mut last, record)) = records.blocking_recv() {
-        batch.push(record);
+    while let Some((mut last, mut batch)) = records.blocking_recv() {
         while batch.len() < BATCH {
-            let Ok((id, record)) = records.try_recv() else { break };
+            let Ok((id, more)) = records.try_recv() else { break };
             last = id;
-            batch.push(record);
+            batch.extend(more);
         }
         fail_point::pass("checkpoint-due");
         let mut said = false;
@@ -64,7 +72,6 @@ fn write(
             std::thread::sleep(FULL_PAUSE);
         }
         fail_point::pass("checkpoint-written");
-        batch.clear();
         durable.send_replace(last);
     }
     Ok(())

@@ -1,26 +1,27 @@
-//! The live containers: starting them, ending them, and a watch over each. Owns which processes are signalled.
+//! The live containers: starting them, ending them, and a watch over each. Owns the order of those steps.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
-use tepui_agent_core::{Allowance, ExecutorKey, Input, Probe, Seen, ShowVolumes, VolumeName};
+use tepui_agent_core::{Allowance, ExecutorKey, Exit, Input, Probe, Seen, ShowVolumes, VolumeName};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::isolators::{self, Isolator, ROOT};
-use super::lineage::with_inner;
+use super::isolators::{self, Isolator};
+use super::live::Live;
 use super::nameless::Nameless;
-use super::nursery::{Failure, Nursery, Supervisor};
+use super::nursery::{End, Failure, Nursery, Supervisor};
 use super::ports::{Claims, Listeners};
 use super::recovery::Adopted;
+use super::spares::{self, Kind, Spare, Spares};
 use super::start::{Owner, Start, wanted_image};
 use super::watched::Watched;
-use super::{Cgroups, disk, launcher, output, probes, watch};
+use super::{Cgroups, launcher, output, probes, watch};
 use crate::Error;
 use crate::config::Timers;
 use crate::executor_tokens::Tokens;
@@ -30,7 +31,7 @@ use crate::images::{self, Images};
 use crate::isolation::Isolation;
 use crate::layout::Layout;
 use crate::runtime::Handle;
-use crate::supervise::processes::{self, OVERDUE, STOPPED_OVERDUE};
+use crate::supervise::processes;
 use crate::supervise::records::{self, Excess, Kill, Spec, Started};
 use crate::volumes;
 
@@ -74,18 +75,7 @@ struct Shared {
     images: Option<Images>,
     looks: probes::Looks,
     nursery: Nursery,
-}
-
-/// A container whose supervising process is thought to run.
-#[derive(Clone, Debug)]
-struct Live {
-    folder: PathBuf,
-    started: Started,
-    /// What its sandbox may take, if that has changed since the start.
-    disk_bytes: Option<u64>,
-    /// Cancelled when nothing of it is left, or the agent stops.
-    ended: CancellationToken,
-    tracker: TaskTracker,
+    spares: Mutex<Spares>,
 }
 
 impl Containerizer {
@@ -114,11 +104,13 @@ impl Containerizer {
             removals: Semaphore::new(STARTS_MAX),
             live: Mutex::default(),
             starting: Mutex::default(),
+            spares: Mutex::default(),
             fetcher,
             images,
             looks: probes::Looks::new()?,
         };
         let shared = Arc::new(shared);
+        shared.tracker.spawn(shared.clone().expire_spares());
         let timers = &shared.settings.timers;
         if isolation.enforce_disk {
             let look = || {
@@ -189,7 +181,8 @@ impl Containerizer {
 
     /// Looks at a task; the event loop hears what was seen, unless the container ends before.
     pub(crate) fn probe(&self, probe: Probe) {
-        let Some(live) = self.shared.live().get(&Owner::Task(probe.task.clone())).cloned() else { return };
+        let live = self.shared.live().get(&Owner::Task(probe.task.clone())).cloned();
+        let Some(live) = live.filter(Live::touch) else { return };
         let shared = self.shared.clone();
         self.shared.tracker.spawn(async move {
             let enter = || launcher::program(&shared.settings, &probe.container_id);
@@ -250,78 +243,36 @@ impl Containerizer {
 
     /// Removes what the agent kept about a container that nobody asks about any more.
     pub(crate) fn forget(&self, container_id: String) {
-        let shared = self.shared.clone();
-        self.shared.tracker.spawn(async move {
-            let _permit = shared.removals.acquire().await;
-            let own = shared.clone();
-            let remove = move || {
-                for isolator in own.isolators.iter().rev() {
-                    isolator.clean_up(&own.settings.layout, &container_id);
-                }
-                let folder = own.settings.layout.container(&container_id);
-                if let Err(error) = records::remove(&folder) {
-                    tracing::warn!(container_id, %error, "failed to remove a container's folder");
-                }
-            };
-            shared.blocking(remove).await;
-        });
-    }
-}
-
-impl Live {
-    /// Tells the supervising process to end it, and ends that as well if nothing comes of it.
-    fn end(&self, owner: &Owner, kill: Kill) {
-        if let Err(error) = records::write_kill(&self.folder, kill) {
-            tracing::warn!(%owner, %error, "failed to tell the grace of a kill");
-        }
-        fail_point::pass("grace-told");
-        if processes::is_alive(self.started) {
-            processes::signal(self.started.pid, Signal::SIGTERM);
-        }
-        fail_point::pass("kill-told");
-        let (live, owner) = (self.clone(), owner.clone());
-        let overdue = async move {
-            tokio::time::sleep(Duration::from_millis(kill.grace_ms).saturating_add(STOPPED_OVERDUE)).await;
-            if processes::stat(live.started.pid).is_none_or(|stat| !stat.stopped) {
-                tokio::time::sleep(OVERDUE.saturating_sub(STOPPED_OVERDUE)).await;
-            }
-        };
-        self.tracker.spawn(async move {
-            tokio::select! {
-                () = overdue => {}
-                () = live.ended.cancelled() => return,
-            }
-            if processes::is_alive(live.started) {
-                tracing::warn!(%owner, "its supervising process does not end it, and is killed as well");
-                processes::signal(live.started.pid, Signal::SIGKILL);
-            }
-        });
-    }
-
-    /// Returns the ports on which it listens, with the containers inside it. Blocking.
-    fn ports(&self, listeners: &Listeners) -> Vec<u16> {
-        let supervisors = with_inner(self.folder.clone()).into_iter();
-        let supervisors = supervisors.filter_map(|folder| records::read_started(&folder).ok()?);
-        supervisors.filter(|one| processes::is_alive(*one)).flat_map(|one| listeners.below(one.pid)).collect()
-    }
-
-    /// Ends it if its sandbox takes more than it may. Blocking.
-    fn end_if_too_large(&self, owner: &Owner, spec: &Spec, nameless: &Nameless) {
-        let Some(allowed_bytes) = self.disk_bytes.or(spec.disk_bytes) else { return };
-        // What it changed in its image counts, and what those inside it changed in theirs.
-        let changed =
-            with_inner(self.folder.clone()).into_iter().map(|folder| disk::used(&folder.join(ROOT)));
-        let own = [disk::used(Path::new(&spec.sandbox)), nameless.room(self.started.pid, spec)];
-        let used_bytes = changed.chain(own).fold(0, u64::saturating_add);
-        if used_bytes > allowed_bytes {
-            tracing::info!(%owner, used_bytes, allowed_bytes, "its sandbox takes more than it may");
-            let excess = Some(Excess { port: None, disk: true, used_bytes, allowed_bytes });
-            self.end(owner, Kill { grace_ms: 0, excess });
+        if !self.shared.spares().forgotten(&container_id) {
+            self.shared.remove(container_id);
         }
     }
 }
 
 impl Shared {
+    fn remove(self: &Arc<Self>, container_id: String) {
+        let shared = self.clone();
+        self.tracker.spawn(async move {
+            let _permit = shared.removals.acquire().await;
+            let own = shared.clone();
+            shared
+                .blocking(move || launcher::remove(&own.settings.layout, &own.isolators, &container_id))
+                .await;
+        });
+    }
+
+    /// Removes spares as they grow old, and all of them when the agent stops.
+    async fn expire_spares(self: Arc<Self>) {
+        while !self.stop.is_cancelled() {
+            let by = tokio::select! {
+                () = tokio::time::sleep(spares::KEPT / 2) => Instant::now(),
+                () = self.stop.cancelled() => Instant::now() + spares::KEPT,
+            };
+            let old = self.spares().expire(by);
+            old.into_iter().for_each(|container_id| self.remove(container_id));
+        }
+    }
+
     /// Looks at all containers, one after the other, again and again. `begin` is called for each round and returns the look; both may block.
     async fn watch_all<L: Fn(&Owner, &Live, &Spec) + 'static>(
         self: Arc<Self>,
@@ -381,6 +332,10 @@ impl Shared {
         self.live.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn spares(&self) -> std::sync::MutexGuard<'_, Spares> {
+        self.spares.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn starting(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, CancellationToken>> {
         self.starting.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -388,12 +343,13 @@ impl Shared {
     fn remember(&self, owner: &Owner, container_id: &str, started: Started) {
         let folder = self.settings.layout.container(container_id);
         let (ended, tracker) = (self.stop.child_token(), self.tracker.clone());
-        self.live().insert(owner.clone(), Live { folder, started, disk_bytes: None, ended, tracker });
+        self.live().insert(owner.clone(), Live::new(folder, started, ended, tracker));
     }
 
     async fn run(self: Arc<Self>, start: Start, given_up: CancellationToken) {
         let (owner, container_id) = (start.owner.clone(), start.container_id.clone());
-        let started = self.start(start, given_up).await;
+        let kind = Kind { framework_id: start.framework_id.clone(), allowance: start.allowance };
+        let started = self.start(start, &kind, given_up).await;
         self.starting().remove(&container_id);
         let supervisor = match started {
             Ok(supervisor) => supervisor,
@@ -412,7 +368,13 @@ impl Shared {
             ended = supervisor.ended => ended,
         };
         match ended {
-            Ok(()) => self.conclude(owner, container_id, UNRECORDED.to_owned()).await,
+            Ok(End::Gone) => self.conclude(owner, container_id, UNRECORDED.to_owned()).await,
+            Ok(End::Waits(supervisor, status)) => {
+                if self.live().get(&owner).is_some_and(Live::spare) {
+                    self.spares().ended(Spare { container_id, kind, supervisor, ended_at: Instant::now() });
+                }
+                self.report_end(owner, Exit::Status { status, kill_asked: false }).await;
+            }
             // Whoever forked it is gone.
             Err(_) => self.watch_adopted(Adopted { owner, container_id, started }).await,
         }
@@ -422,6 +384,7 @@ impl Shared {
     async fn start(
         self: &Arc<Self>,
         mut start: Start,
+        kind: &Kind,
         given_up: CancellationToken,
     ) -> Result<Supervisor, Stopped> {
         if let Some(name) = wanted_image(start.container.as_ref()) {
@@ -438,11 +401,20 @@ impl Shared {
         let uris = start.command.uris.clone();
         let mut permit = self.permit().await?;
         let (shared, timeout) = (self.clone(), self.settings.timers.launch_timeout);
-        let preparing = self.blocking(move || launcher::prepare(&shared.settings, &shared.isolators, &start));
-        let spec = match tokio::time::timeout(timeout, preparing).await {
-            Ok(Some(Ok(spec))) => {
+        let mut spare = None;
+        if matches!(start.owner, Owner::Task(_)) {
+            (spare, start.is_wanted_again) = self.spares().start(kind, Instant::now());
+        }
+        let preparing = self.blocking(move || {
+            let Shared { settings, isolators, .. } = &*shared;
+            let spare =
+                spare.filter(|one| launcher::inherit(settings, isolators, &one.container_id, &mut start));
+            launcher::prepare(settings, isolators, &start).map(|spec| (spec, spare.map(|one| one.supervisor)))
+        });
+        let (spec, waiting) = match tokio::time::timeout(timeout, preparing).await {
+            Ok(Some(Ok(prepared))) => {
                 fail_point::pass("container-prepared");
-                spec
+                prepared
             }
             Ok(Some(Err(error))) => return Err(Stopped::Failed(format!("prepare the container: {error}"))),
             Ok(None) => return Err(Stopped::AgentLeaves),
@@ -472,7 +444,7 @@ impl Shared {
             // Whoever would answer stops as well: that is no failure.
             biased;
             () = self.stop.cancelled() => return Err(Stopped::AgentLeaves),
-            started = self.nursery.start(&folder, timeout) => started,
+            started = self.nursery.start(&folder, waiting, timeout) => started,
         };
         drop(permit);
         let Failure { message, pid } = match started {
@@ -533,6 +505,10 @@ impl Shared {
         let Some(exit) = self.blocking(move || watch::conclude(&folder, &container_id, &what)).await else {
             return;
         };
+        self.report_end(owner, exit).await;
+    }
+
+    async fn report_end(&self, owner: Owner, exit: Exit) {
         fail_point::pass("end-seen");
         if let Some(live) = self.live().remove(&owner) {
             live.ended.cancel();

@@ -127,6 +127,8 @@ mod tests {
             resources: vec![v1::Resource { allocation_info: Some(allocation), ..Default::default() }],
             container: None,
             image: None,
+            inherits: false,
+            is_wanted_again: false,
             allowance: Default::default(),
             grace_ms: 1_500,
             is_built_in,

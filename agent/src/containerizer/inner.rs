@@ -82,7 +82,8 @@ pub(super) fn lay_out(
     }
     let outer_folder = outer.folder(&settings.layout);
     let runs = records::read_started(&outer_folder)?.is_some_and(processes::is_alive);
-    if !runs {
+    // A supervising process may wait for another command after this one.
+    if !runs || records::read_exit(&outer_folder)?.is_some() {
         return Err(io::Error::other(format!("container '{outer}' does not run")));
     }
     let around = records::read_spec(&outer_folder)?;
@@ -194,6 +195,7 @@ fn specify(
         view,
         streams,
         outer: Some(outer),
+        stays: false,
     };
     Ok(LaidOut { spec, give, places, links })
 }

@@ -13,8 +13,11 @@ use tokio::process::{Child, Command};
 use super::Settings;
 use super::environment::{inherited, marks, variables};
 use super::isolators::Isolator;
+use super::lineage::has_inner;
 use super::start::{Owner, Start};
+use crate::fail_point;
 use crate::images::Image;
+use crate::layout::Layout;
 use crate::supervise::confinement::Confinement;
 use crate::supervise::records::{self, Spec};
 use crate::supervise::streams::Streams;
@@ -52,10 +55,12 @@ pub(super) fn prepare(
         view: None,
         streams: Streams::wanted(start.container.as_ref()),
         outer: None,
+        stays: false,
     };
     for isolator in isolators {
         isolator.prepare(&settings.layout, start, &mut spec)?;
     }
+    spec.stays = start.is_wanted_again && spec.is_plain();
     let seen = spec.view.as_ref().map(|view| view.seen(&spec.sandbox));
     let own = variables(settings, start, seen.as_deref().unwrap_or(&spec.sandbox));
     let of_image = start.image.iter().flat_map(|image| image.runtime.variables());
@@ -64,6 +69,38 @@ pub(super) fn prepare(
     fs::create_dir_all(&folder)?;
     records::write_spec(&folder, &spec)?;
     Ok(spec)
+}
+
+/// Gives the folder and the groups of a container that has ended to one that is to start. Returns whether its supervising process can be had
+/// as well. Whatever cannot be given is removed. Blocking.
+pub(super) fn inherit(
+    settings: &Settings,
+    isolators: &[Box<dyn Isolator>],
+    from: &str,
+    start: &mut Start,
+) -> bool {
+    let (layout, to) = (&settings.layout, start.container_id.as_str());
+    let folder = layout.container(to);
+    // Asked under the new name: under the old one, somebody may just be beginning a container in there.
+    if records::pass_on(&layout.container(from), &folder).is_err() || has_inner(&folder) {
+        remove(layout, isolators, from);
+        remove(layout, isolators, to);
+        return false;
+    }
+    fail_point::pass("spare-half-taken");
+    let refusals = isolators.iter().rev().filter(|isolator| !isolator.pass_on(layout, from, to)).count();
+    start.inherits = refusals == 0;
+    true
+}
+
+/// Removes all of a container but its sandbox. Blocking.
+pub(super) fn remove(layout: &Layout, isolators: &[Box<dyn Isolator>], container_id: &str) {
+    for isolator in isolators.iter().rev() {
+        isolator.clean_up(layout, container_id);
+    }
+    if let Err(error) = records::remove(&layout.container(container_id)) {
+        tracing::warn!(container_id, %error, "failed to remove a container's folder");
+    }
 }
 
 /// The executor that Mesos calls the default one is a subcommand of ours.

@@ -116,6 +116,11 @@ pub(super) fn inner_folders(folder: &Path) -> Vec<PathBuf> {
     entries.filter_map(|entry| Some(entry.ok()?.path())).collect()
 }
 
+/// Whether a container was ever begun in the one that has this folder.
+pub(crate) fn has_inner(folder: &Path) -> bool {
+    folder.join(INNER).exists()
+}
+
 /// Returns the folder of a container and those of all containers in it, at any depth. Blocking.
 pub(crate) fn with_inner(folder: PathBuf) -> Vec<PathBuf> {
     let (mut found, mut open) = (Vec::new(), vec![folder]);

@@ -220,12 +220,7 @@ impl NestedContainers {
         if let Some(given_up) = lock(&self.starting).get(&folder) {
             given_up.cancel();
         }
-        let send = move || {
-            if let Ok(Some(started)) = records::read_started(&folder) {
-                signal_container(started.pid, signal);
-            }
-        };
-        self.blocking(send).await.is_some()
+        self.blocking(move || signal_container(&folder, signal)).await.is_some()
     }
 
     /// Removes what is left of one. Returns whether there was one.

@@ -17,9 +17,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::Settings;
 use super::launcher;
+use crate::fail_point;
 use crate::supervise::nursery::{NAME, PRESENT, ROLL_CALL, Request};
-use crate::supervise::processes;
-use crate::supervise::records::Started;
+use crate::supervise::records::{self, Started};
+use crate::supervise::{next, processes};
 
 const QUEUE: usize = 64;
 const LOST: &str = "the supervising process ended before it started the command";
@@ -35,7 +36,23 @@ const MISSED_MAX: u32 = 4;
 pub(super) struct Supervisor {
     pub(super) started: Started,
     /// An error means that nobody will tell: its lock does.
-    pub(super) ended: oneshot::Receiver<()>,
+    pub(super) ended: oneshot::Receiver<End>,
+}
+
+/// How a supervising process is done with its command.
+#[derive(Debug)]
+pub(super) enum End {
+    /// It is gone; its folder tells the rest.
+    Gone,
+    /// The command has ended by itself, with this raw wait status, and left nothing. That is in the exit record, too.
+    Waits(Waiting, i32),
+}
+
+/// A supervising process that waits for another command.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Waiting {
+    pub(super) id: u64,
+    pub(super) pid: i32,
 }
 
 /// Why there is no command.
@@ -48,9 +65,10 @@ pub(super) struct Failure {
 
 struct Wish {
     folder: PathBuf,
+    waiting: Option<Waiting>,
     forked: oneshot::Sender<i32>,
     started: oneshot::Sender<Result<Option<u64>, String>>,
-    ended: oneshot::Sender<()>,
+    ended: oneshot::Sender<End>,
 }
 
 /// Where supervising processes come from.
@@ -68,15 +86,40 @@ impl Nursery {
         (Self { wishes }, serve(settings.clone(), queue, stop))
     }
 
-    /// Starts the supervising process of a prepared container and waits until it runs the command.
+    /// Gives a prepared container to the supervising process that waits at its folder, or else to a new one, and waits until that runs the
+    /// command.
     ///
     /// # Errors
     /// There is no command, but there may be a process to be ended.
-    pub(super) async fn start(&self, folder: &Path, timeout: Duration) -> Result<Supervisor, Failure> {
+    pub(super) async fn start(
+        &self,
+        folder: &Path,
+        waiting: Option<Waiting>,
+        timeout: Duration,
+    ) -> Result<Supervisor, Failure> {
+        match self.ask(folder, waiting, timeout).await {
+            // It left just as it was told. Without its record it has started nothing.
+            Err(Failure { message, .. })
+                if waiting.is_some()
+                    && message == LOST
+                    && matches!(records::read_started(folder), Ok(None)) =>
+            {
+                self.ask(folder, None, timeout).await
+            }
+            asked => asked,
+        }
+    }
+
+    async fn ask(
+        &self,
+        folder: &Path,
+        waiting: Option<Waiting>,
+        timeout: Duration,
+    ) -> Result<Supervisor, Failure> {
         let (forked, mut pid) = oneshot::channel();
         let (started, answer) = oneshot::channel();
         let (ended, end) = oneshot::channel();
-        let wish = Wish { folder: folder.to_owned(), forked, started, ended };
+        let wish = Wish { folder: folder.to_owned(), waiting, forked, started, ended };
         let sent_and_answered = async {
             self.wishes.send(wish).await.map_err(|_| ())?;
             answer.await.map_err(|_| ())
@@ -88,7 +131,7 @@ impl Nursery {
                 if let Ok(pid) = pid.await {
                     // One of another build may not tell.
                     let start_time = start_time.or_else(|| Some(processes::stat(pid)?.start_time));
-                    let started = Started { pid, start_time: start_time.unwrap_or_default() };
+                    let started = Started { pid, start_time: start_time.unwrap_or_default(), earlier: None };
                     return Ok(Supervisor { started, ended: end });
                 }
                 return Err(Failure { message: LOST.to_owned(), pid: None });
@@ -218,11 +261,23 @@ struct Asked {
 }
 
 impl Asked {
-    fn add(&mut self, Wish { folder, forked, started, ended }: Wish) -> io::Result<()> {
+    fn add(&mut self, Wish { folder, waiting, forked, started, ended }: Wish) -> io::Result<()> {
+        let (started, ended) = (Some(started), Some(ended));
+        // One that is not known here is gone, or speaks to nobody any more.
+        if let Some(Waiting { id, pid }) = waiting
+            && let Some(one) = self.open.get_mut(&id)
+            && next::tell(&folder).is_ok()
+        {
+            fail_point::pass("spare-told");
+            let _gone = forked.send(pid);
+            (one.started, one.ended) = (started, ended);
+            return Ok(());
+        }
         self.last_id += 1;
         self.unsent.extend(serde_json::to_vec(&Request { id: self.last_id, folder })?);
         self.unsent.push(b'\n');
-        self.open.insert(self.last_id, Open { forked: Some(forked), started: Some(started), ended });
+        self.open
+            .insert(self.last_id, Open { pid: None, forked: Some(forked), started, ended, status: None });
         Ok(())
     }
 
@@ -233,7 +288,8 @@ impl Asked {
         let mut all = std::mem::take(&mut self.open);
         for line in unread.split_inclusive(|byte| *byte == b'\n') {
             if let Ok(Request { id, .. }) = serde_json::from_slice(line)
-                && let Some(one) = all.remove(&id).filter(|one| !one.ended.is_closed())
+                && let Some(one) =
+                    all.remove(&id).filter(|one| one.ended.as_ref().is_some_and(|ended| !ended.is_closed()))
             {
                 self.open.insert(id, one);
                 self.unsent.extend(line);
@@ -244,10 +300,14 @@ impl Asked {
 
 /// A wish whose process has not ended.
 struct Open {
+    pid: Option<i32>,
     forked: Option<oneshot::Sender<i32>>,
     /// Hears since when the supervising process is there, or why it starts nothing.
     started: Option<oneshot::Sender<Result<Option<u64>, String>>>,
-    ended: oneshot::Sender<()>,
+    /// None while it waits for another command.
+    ended: Option<oneshot::Sender<End>>,
+    /// Of a command that has ended before it was heard who supervised it.
+    status: Option<i32>,
 }
 
 /// Whoever wished may not wait any more.
@@ -256,18 +316,20 @@ fn hear(open: &mut BTreeMap<u64, Open>, line: &str) {
     let Some(id) = words.next().and_then(|id| id.parse::<u64>().ok()) else { return };
     let (word, rest) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
     if word == "ended" {
-        if let Some(one) = open.remove(&id) {
-            let _gone = one.ended.send(());
+        if let Some(ended) = open.remove(&id).and_then(|one| one.ended) {
+            let _gone = ended.send(End::Gone);
         }
         return;
     }
     let Some(one) = open.get_mut(&id) else { return };
     match word {
         "forked" => {
-            if let (Some(forked), Ok(pid)) = (one.forked.take(), rest.parse()) {
+            one.pid = rest.parse().ok();
+            if let (Some(forked), Some(pid)) = (one.forked.take(), one.pid) {
                 let _gone = forked.send(pid);
             }
         }
+        "waits" => one.status = rest.parse().ok(),
         "started" | "failed" => {
             if let Some(started) = one.started.take() {
                 let start_time = || rest.split(' ').nth(1)?.parse().ok();
@@ -276,6 +338,12 @@ fn hear(open: &mut BTreeMap<u64, Open>, line: &str) {
             }
         }
         _ => tracing::debug!(line, "an odd word of the process that starts commands"),
+    }
+    if let Some(pid) = one.pid
+        && let Some(status) = one.status.take()
+        && let Some(ended) = one.ended.take()
+    {
+        let _gone = ended.send(End::Waits(Waiting { id, pid }, status));
     }
 }
 
@@ -286,19 +354,34 @@ mod tests {
     #[test]
     fn only_what_nobody_has_read_is_asked_for_again() {
         let mut asked = Asked::default();
-        let mut waiting = Vec::new();
+        let mut ends = Vec::new();
         for _ in 0..5 {
             let (forked, started, (ended, end)) =
                 (oneshot::channel().0, oneshot::channel().0, oneshot::channel());
-            asked.add(Wish { folder: "/c".into(), forked, started, ended }).unwrap();
-            waiting.push(end);
+            asked.add(Wish { folder: "/c".into(), waiting: None, forked, started, ended }).unwrap();
+            ends.push(end);
         }
         let (all, each) = (asked.unsent.clone(), asked.unsent.len() / 5);
         // The first was read and the second begun; the fourth is sent in part, and the fifth given up.
         let unread = asked.unsent.drain(..3 * each + 4).skip(each + 1).collect();
-        waiting.pop();
+        ends.pop();
         asked.keep_unread(unread);
         assert_eq!(asked.open.into_keys().collect::<Vec<_>>(), [3, 4]);
         assert_eq!(asked.unsent, all[2 * each..4 * each]);
+    }
+
+    #[test]
+    fn an_end_that_is_heard_before_the_fork_is_told_with_it() {
+        let mut asked = Asked::default();
+        let (forked, started, (ended, mut end)) =
+            (oneshot::channel().0, oneshot::channel().0, oneshot::channel());
+        asked.add(Wish { folder: "/c".into(), waiting: None, forked, started, ended }).unwrap();
+        for line in ["1 started 8 99", "1 waits 256", "1 forked 7"] {
+            assert!(end.try_recv().is_err());
+            hear(&mut asked.open, line);
+        }
+        assert!(matches!(end.try_recv(), Ok(End::Waits(Waiting { id: 1, pid: 7 }, 256))));
+        hear(&mut asked.open, "1 ended");
+        assert!(asked.open.is_empty());
     }
 }

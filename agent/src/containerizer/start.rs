@@ -71,6 +71,10 @@ pub(crate) struct Start {
     pub(crate) grace_ms: u64,
     /// A command, or the executor that Mesos calls the default one.
     pub(crate) is_built_in: bool,
+    /// It has what isolators prepared for a container before it.
+    pub(crate) inherits: bool,
+    /// Its container is wanted for another command afterwards.
+    pub(crate) is_wanted_again: bool,
 }
 
 impl Start {
@@ -93,6 +97,8 @@ impl From<Launch> for Start {
             resources: launch.info.resources,
             container: launch.info.container,
             image: None,
+            inherits: false,
+            is_wanted_again: false,
             allowance: launch.allowance,
             grace_ms: launch.grace_ms,
             is_built_in: true,
@@ -114,6 +120,8 @@ impl From<LaunchExecutor> for Start {
             resources: launch.info.resources,
             container: launch.info.container,
             image: None,
+            inherits: false,
+            is_wanted_again: false,
             allowance: launch.allowance,
             grace_ms: launch.grace_ms,
         }

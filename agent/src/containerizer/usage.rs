@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use super::Traffic;
 use crate::supervise::processes::{self, Stat};
+use crate::supervise::records::Earlier;
 
 /// A look at all processes of the host serves everybody who asks within this time: looks are not cheap, and anybody may ask.
-const FRESH: Duration = Duration::from_millis(250);
+const FRESH_MS: u64 = 250;
 
 /// What one container uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -22,6 +23,12 @@ pub(crate) struct Usage {
 }
 
 impl Usage {
+    /// Takes away what belongs to other commands of its supervising process.
+    pub(crate) fn without(self, earlier: &Earlier) -> Self {
+        let user = self.user.saturating_sub(Duration::from_millis(earlier.user_ms));
+        Self { user, system: self.system.saturating_sub(Duration::from_millis(earlier.system_ms)), ..self }
+    }
+
     fn and(self, other: Self) -> Self {
         Self {
             processes: self.processes.saturating_add(other.processes),
@@ -45,22 +52,25 @@ pub(crate) struct Sample {
 /// Looks at processes, not too often.
 #[derive(Debug, Default)]
 pub(crate) struct Sampler {
-    last: Mutex<Option<(Instant, Arc<Sample>)>>,
+    /// With its time, in milliseconds since boot.
+    last: Mutex<Option<(u64, Arc<Sample>)>>,
 }
 
 impl Sampler {
-    /// Returns a look that is hardly older than now and not older than any of these supervising processes. Blocking; one look at a
-    /// time.
-    pub(crate) fn sample(&self, supervisors: BTreeSet<i32>) -> Arc<Sample> {
+    /// Returns a look that is hardly older than now and not older than any of these supervising processes, nor than that time since
+    /// boot. Blocking; one look at a time.
+    pub(crate) fn sample(&self, supervisors: BTreeSet<i32>, after_ms: u64) -> Arc<Sample> {
         // It guards a value that is replaced as a whole.
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let now_ms = processes::since_boot_ms();
+        let after_ms = after_ms.max(now_ms.saturating_sub(FRESH_MS));
         match &*last {
-            Some((at, sample)) if at.elapsed() < FRESH && sample.covers(&supervisors) => sample.clone(),
+            Some((at_ms, sample)) if *at_ms > after_ms && sample.covers(&supervisors) => sample.clone(),
             _ => {
                 let taken = SystemTime::now();
                 let by_root = by_session(processes::all());
                 let sample = Arc::new(Sample { taken, by_root, sought: supervisors });
-                *last = Some((Instant::now(), sample.clone()));
+                *last = Some((processes::since_boot_ms(), sample.clone()));
                 sample
             }
         }
@@ -179,8 +189,9 @@ mod tests {
     #[test]
     fn a_look_serves_everybody_for_a_while() {
         let sampler = Sampler::default();
-        let first = sampler.sample(BTreeSet::new());
-        assert!(Arc::ptr_eq(&first, &sampler.sample(BTreeSet::new())));
+        let first = sampler.sample(BTreeSet::new(), 0);
+        assert!(Arc::ptr_eq(&first, &sampler.sample(BTreeSet::new(), 0)));
+        assert!(!Arc::ptr_eq(&first, &sampler.sample(BTreeSet::new(), processes::since_boot_ms())));
         let own = std::process::id().cast_signed();
         assert!(first.by_root.values().flatten().any(|stat| stat.pid == own && stat.rss_pages > 0));
     }
@@ -200,7 +211,7 @@ mod tests {
         assert!(found(&[10, 20], &[20]));
         let sampler = Sampler {
             last: Mutex::new(Some((
-                Instant::now(),
+                processes::since_boot_ms(),
                 Arc::new(Sample {
                     taken: SystemTime::now(),
                     by_root: BTreeMap::new(),
@@ -209,8 +220,8 @@ mod tests {
             ))),
         };
         // No process has this id, so that only having looked for it counts.
-        let sample = sampler.sample(BTreeSet::from([i32::MAX]));
+        let sample = sampler.sample(BTreeSet::from([i32::MAX]), 0);
         assert!(!sample.by_root.is_empty());
-        assert!(Arc::ptr_eq(&sample, &sampler.sample(BTreeSet::from([i32::MAX]))));
+        assert!(Arc::ptr_eq(&sample, &sampler.sample(BTreeSet::from([i32::MAX]), 0)));
     }
 }

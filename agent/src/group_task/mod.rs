@@ -368,6 +368,7 @@ impl GroupTask {
             view: None,
             streams: Streams::wanted(self.info.container.as_ref()),
             outer: None,
+            stays: false,
         };
         records::write_spec(&self.records, &spec)?;
         Ok(spec)

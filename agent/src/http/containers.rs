@@ -20,7 +20,7 @@ use super::known::{self, Executor, Framework, Known};
 use super::query::Query;
 use super::{Inner, empty, json};
 use crate::containerizer::{Lineage, NestedContainers, Sample, Traffic, signal_container};
-use crate::supervise::records::{self, ExitRecord};
+use crate::supervise::records::{self, Earlier, ExitRecord};
 
 const MEGABYTE: f64 = 1024.0 * 1024.0;
 
@@ -62,6 +62,8 @@ struct Looked {
     sample: Arc<Sample>,
     /// Its own supervising process, and those of the containers inside it, which use what it may: by its id.
     supervisors: BTreeMap<String, Vec<i32>>,
+    /// Of those whose supervising process had other commands before.
+    earlier: BTreeMap<String, Earlier>,
     /// Of those that have a network of their own.
     traffic: BTreeMap<String, Traffic>,
 }
@@ -78,10 +80,15 @@ async fn sample(app: &Arc<Inner>, known: &Known) -> Result<Looked, Refusal> {
             (container_id, all)
         };
         let supervisors: BTreeMap<String, Vec<i32>> = live.into_iter().map(with_inner).collect();
-        let sample = app.sampler.sample(supervisors.values().flatten().copied().collect());
+        let earlier = |id: &String| {
+            Some((id.clone(), records::read_started(&app.facts.layout.container(id)).ok()??.earlier?))
+        };
+        let earlier: BTreeMap<String, Earlier> = supervisors.keys().filter_map(earlier).collect();
+        let after_ms = earlier.values().map(|earlier| earlier.until_ms).max().unwrap_or(0);
+        let sample = app.sampler.sample(supervisors.values().flatten().copied().collect(), after_ms);
         let traffic =
             supervisors.iter().filter_map(|(id, all)| Some((id.clone(), sample.traffic(all)?))).collect();
-        Ok(Looked { sample, supervisors, traffic })
+        Ok(Looked { sample, supervisors, earlier, traffic })
     };
     blocking(look).await
 }
@@ -106,6 +113,7 @@ fn container(framework: &Framework, executor: &Executor, looked: &Looked) -> get
 /// Returns what a container uses and may use; nothing if it has no process.
 fn statistics(executor: &Executor, looked: &Looked) -> Option<v1::ResourceStatistics> {
     let usage = looked.sample.of_all(looked.supervisors.get(&executor.container_id)?)?;
+    let usage = looked.earlier.get(&executor.container_id).map_or(usage, |earlier| usage.without(earlier));
     let traffic = looked.traffic.get(&executor.container_id);
     let mem_mb = executor.limit("mem");
     Some(v1::ResourceStatistics {
@@ -267,8 +275,9 @@ pub(super) async fn wait(app: &Arc<Inner>, id: &Lineage) -> Result<WaitContainer
 
 /// Sends a signal to all processes of a container. Its task ends as by any signal.
 pub(super) async fn kill(app: &Arc<Inner>, id: &Lineage, signal: Signal) -> Result<Response, Refusal> {
-    if let Found::Running { supervisor: Some(supervisor) } = look_for(app, id).await? {
-        let reached = blocking(move || Ok(signal_container(supervisor.cast_signed(), signal))).await?;
+    if let Found::Running { supervisor: Some(_) } = look_for(app, id).await? {
+        let folder = id.folder(&app.facts.layout);
+        let reached = blocking(move || Ok(signal_container(&folder, signal))).await?;
         tracing::info!(container_id = %id, %signal, processes = reached, "an operator sent a signal");
     }
     Ok(empty(StatusCode::OK))

@@ -7,7 +7,6 @@ use tokio::sync::mpsc::error::TrySendError;
 use super::EventLoop;
 use super::handle::Outgoing;
 use super::observed::Count;
-use crate::Error;
 use crate::containerizer::Owner;
 use crate::fail_point;
 
@@ -15,14 +14,10 @@ use crate::fail_point;
 const MESSAGE_KIB_MIN: usize = 64;
 
 impl EventLoop {
-    pub(super) async fn carry_out(&mut self, effect: Effect) -> Result<(), Error> {
+    pub(super) fn carry_out(&mut self, effect: Effect) {
         self.observed.see_effect(&effect);
         match effect {
-            Effect::Checkpoint { id, record } => {
-                if !self.journal.append(id, record).await {
-                    return Err(Error::Ended("journal"));
-                }
-            }
+            Effect::Checkpoint { id, record } => self.journal.gather(id, record),
             Effect::Send(call) => {
                 let is_update = call.update.is_some();
                 self.send(*call);
@@ -80,7 +75,6 @@ impl EventLoop {
                 self.notes.write(&note, self.clock.now().mono_ms);
             }
         }
-        Ok(())
     }
 
     fn send(&mut self, call: Call) {

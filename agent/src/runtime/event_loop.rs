@@ -159,7 +159,10 @@ impl EventLoop {
             let mut effects: Vec<Effect> = Vec::new();
             self.agent.handle(self.clock.now(), input, &mut effects);
             for effect in effects {
-                self.carry_out(effect).await?;
+                self.carry_out(effect);
+            }
+            if !self.journal.hand_over().await {
+                return Err(Error::Ended("journal"));
             }
             self.notes.catch_up(self.clock.now().mono_ms);
             next = std::mem::take(&mut self.link_lost).then_some(Input::LinkDown);

@@ -14,6 +14,7 @@ use rustix::process::ioctl_tiocsctty;
 use super::confinement::Ready;
 use super::records::{self, Spec};
 use super::streams::Ends;
+use super::vfork;
 use super::view::{self, Joined, Voice};
 
 /// How the command comes to see what it is to see.
@@ -63,6 +64,12 @@ impl Way {
 /// # Errors
 /// There is no command.
 pub(super) fn start(spec: &Spec, ends: Ends) -> io::Result<(Pid, Option<Voice>)> {
+    let at_start = |error: &io::Error| format!("start {} in {}: {error}", spec.program, spec.sandbox);
+    if vfork::suits(spec) {
+        let pid =
+            vfork::start(spec, &ends).map_err(|error| io::Error::new(error.kind(), at_start(&error)))?;
+        return Ok((pid, None));
+    }
     let way = Way::of(spec)?;
     let mut voice = if let Way::New(view) = &way { Some(view.voice()?) } else { None };
     let aside = way.set_out()?;
@@ -74,7 +81,7 @@ pub(super) fn start(spec: &Spec, ends: Ends) -> io::Result<(Pid, Option<Voice>)>
     let child = started.map_err(|error| {
         let reason = match voice.as_mut().and_then(Voice::failure) {
             Some(step) => format!("{step}: {error}"),
-            None => format!("start {} in {}: {error}", spec.program, spec.sandbox),
+            None => at_start(&error),
         };
         io::Error::new(error.kind(), reason)
     })?;
@@ -101,17 +108,19 @@ fn command(spec: &Spec, ends: Ends, way: Way) -> io::Result<Command> {
     Ok(command)
 }
 
-/// Besides, a child inherits which signals are blocked: without this a SIGTERM would wait for ever.
-#[expect(
-    unsafe_code,
-    reason = "only the child, between fork and exec, can confine itself and change what signals do to it"
-)]
+/// For a child, which inherits which signals are blocked or ignored: without this a SIGTERM would wait for ever. Only system calls.
+#[expect(unsafe_code, reason = "what signals do belongs to the whole process")]
+pub(super) fn reset_signals() -> io::Result<()> {
+    sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::empty()), None)?;
+    // SAFETY: no handler is set that could run.
+    unsafe { signal(Signal::SIGPIPE, SigHandler::SigDfl) }?;
+    Ok(())
+}
+
+#[expect(unsafe_code, reason = "only the child, between fork and exec, can confine itself")]
 fn confine(command: &mut Command, confinement: Ready, terminal: Option<File>, way: Way, folder: CString) {
-    let none = SigSet::empty();
     let take_on = move || {
-        sigprocmask(SigmaskHow::SIG_SETMASK, Some(&none), None)?;
-        // SAFETY: no handler is set that could run.
-        unsafe { signal(Signal::SIGPIPE, SigHandler::SigDfl) }?;
+        reset_signals()?;
         if let Some(terminal) = &terminal {
             setsid()?;
             ioctl_tiocsctty(terminal)?;

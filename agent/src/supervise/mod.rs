@@ -6,7 +6,8 @@
 //!                                      └── exit (whole at any moment) when nothing of the command is left
 //! ```
 //! Owns the wait for the command and the end of everything that it started. Synchronous, no network. It refuses
-//! to start a command twice: the lock and the exit record in its folder are the proof.
+//! to start a command twice: the lock and the exit record in its folder are the proof. It has one command at a time; if that was short and
+//! left nothing, it may wait a moment for another one (`next.rs`).
 
 mod command;
 pub(crate) mod confinement;
@@ -14,6 +15,7 @@ mod descriptors;
 pub(crate) mod enter;
 pub(crate) mod fetch;
 mod memory;
+pub(crate) mod next;
 pub(crate) mod nursery;
 pub(crate) mod processes;
 pub(crate) mod records;
@@ -21,6 +23,7 @@ mod run;
 pub(crate) mod streams;
 pub(crate) mod terminal;
 mod unpack;
+mod vfork;
 pub(crate) mod view;
 
 use std::ffi::OsString;

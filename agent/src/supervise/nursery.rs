@@ -5,7 +5,7 @@
 //! agent ── {"id":7,"folder":"…"} ─► nursery ──fork──► supervising process ──► command
 //!       ◄── 7 forked 4711 ── 7 started 4712 99 (or: 7 failed …) ── 7 ended ───┘
 //! ```
-//! The second number is the command's, the third tells since when the supervising process is there. One thread, and nothing open that a
+//! One that stays for another command says `7 waits <wait status>` itself, and `7 started …` again if it gets one. The second number is the command's, the third tells since when the supervising process is there. One thread, and nothing open that a
 //! command would get but its three streams: what it forks begins as a new process would.
 
 use std::collections::BTreeMap;

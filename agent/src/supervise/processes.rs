@@ -5,10 +5,12 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::signal::{Signal, kill};
+use nix::sys::time::TimeValLike;
 use nix::unistd::Pid;
 
-use super::records::Started;
+use super::records::{Earlier, Started};
 use crate::containerizer::read_short;
 
 /// Variable by which all processes of a container can be found, whatever they did to their group and session.
@@ -131,12 +133,26 @@ pub(crate) fn is_alive(started: Started) -> bool {
     stat(started.pid).is_some_and(|found| found.start_time == started.start_time && !found.zombie)
 }
 
-/// Returns how long ago it began, in milliseconds.
+/// Returns how long ago it took on its command, in milliseconds.
 pub(crate) fn age_ms(started: Started) -> u64 {
-    let Ok(now) = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME) else { return 0 };
-    let now_ms = u64::try_from(Duration::from(now).as_millis()).unwrap_or(0);
     let began_ms = started.start_time.saturating_mul(1000) / rustix::param::clock_ticks_per_second().max(1);
-    now_ms.saturating_sub(began_ms)
+    since_boot_ms().saturating_sub(started.earlier.map_or(began_ms, |earlier| earlier.until_ms))
+}
+
+/// Returns how long the host has been up, in milliseconds.
+pub(crate) fn since_boot_ms() -> u64 {
+    let now = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME);
+    now.map_or(0, |now| u64::try_from(Duration::from(now).as_millis()).unwrap_or(0))
+}
+
+/// Returns the life of this process and of the children that it has collected, until now.
+pub(super) fn so_far() -> Earlier {
+    let mut all = Earlier { until_ms: since_boot_ms(), ..Earlier::default() };
+    for usage in [UsageWho::RUSAGE_SELF, UsageWho::RUSAGE_CHILDREN].into_iter().flat_map(getrusage) {
+        all.user_ms += usage.user_time().num_milliseconds().unsigned_abs();
+        all.system_ms += usage.system_time().num_milliseconds().unsigned_abs();
+    }
+    all
 }
 
 /// Sends a signal; a process that is gone already is as good as signalled.
@@ -155,9 +171,13 @@ mod tests {
     fn a_process_sees_itself_and_its_children() {
         let own = std::process::id().cast_signed();
         let me = stat(own).unwrap();
-        assert!(is_alive(Started { pid: own, start_time: me.start_time }));
-        assert!(!is_alive(Started { pid: own, start_time: me.start_time + 1 }));
-        assert!(age_ms(Started { pid: own, start_time: me.start_time }) < 3_600_000);
+        let started = Started { pid: own, start_time: me.start_time, earlier: None };
+        assert!(is_alive(started) && !is_alive(Started { start_time: me.start_time + 1, ..started }));
+        assert!(age_ms(started) < 3_600_000);
+        // However old the process is.
+        let earlier = so_far();
+        let age_ms = age_ms(Started { start_time: 0, earlier: Some(earlier), ..started });
+        assert!(age_ms <= since_boot_ms() - earlier.until_ms);
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let pid = child.id().cast_signed();
         assert!(descendants(own).contains(&pid));

@@ -19,6 +19,7 @@ const FORMAT: u32 = 1;
 const SPEC: &str = "spec";
 const LOCK: &str = "lock";
 const STARTED: &str = "started";
+const STARTED_DRAFT: &str = "started.new";
 const KILL: &str = "kill";
 const EXIT: &str = "exit";
 const EXIT_DRAFT: &str = "exit.new";
@@ -55,6 +56,16 @@ pub(crate) struct Spec {
     /// Folder of the container that this one is in, and ends with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) outer: Option<String>,
+    /// The agent may have another command for the supervising process afterwards.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) stays: bool,
+}
+
+impl Spec {
+    /// Whether its supervising process needs no threads and no namespaces for it, and so is afterwards what it was before.
+    pub(crate) fn is_plain(&self) -> bool {
+        self.view.is_none() && self.streams.is_none() && self.outer.is_none()
+    }
 }
 
 /// The control groups of a container; paths.
@@ -99,6 +110,19 @@ pub(crate) struct Started {
     pub(crate) pid: i32,
     /// In clock ticks since boot: tells it from a later process with the same id.
     pub(crate) start_time: u64,
+    /// If it has supervised other commands before this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) earlier: Option<Earlier>,
+}
+
+/// What of the life of a supervising process belongs to other commands.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Earlier {
+    /// Since boot.
+    pub(crate) until_ms: u64,
+    /// On a processor: its own time and theirs.
+    pub(crate) user_ms: u64,
+    pub(crate) system_ms: u64,
 }
 
 /// A wish to end the command. Written by the agent before it sends SIGTERM.
@@ -135,6 +159,10 @@ struct Sealed<'a> {
     format: u32,
     /// Of the body as it is written. Earlier builds write none and pass over it.
     crc32c: Option<u32>,
+    /// Name of the folder that it was written in. A folder that was passed on may have the records of its last container again after a loss of
+    /// power.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    of: Option<String>,
     #[serde(borrow)]
     body: &'a RawValue,
 }
@@ -145,9 +173,14 @@ struct FormatOnly {
     format: u32,
 }
 
-fn encode<T: Serialize>(body: &T) -> io::Result<Vec<u8>> {
+fn encode<T: Serialize>(folder: Option<&Path>, body: &T) -> io::Result<Vec<u8>> {
     let body = serde_json::value::to_raw_value(body)?;
-    Ok(serde_json::to_vec(&Sealed { format: FORMAT, crc32c: Some(checksum(&body)), body: &body })?)
+    let (crc32c, of) = (Some(checksum(&body)), folder.and_then(name_of).map(str::to_owned));
+    Ok(serde_json::to_vec(&Sealed { format: FORMAT, crc32c, of, body: &body })?)
+}
+
+fn name_of(folder: &Path) -> Option<&str> {
+    folder.file_name()?.to_str()
 }
 
 fn checksum(body: &RawValue) -> u32 {
@@ -155,7 +188,18 @@ fn checksum(body: &RawValue) -> u32 {
 }
 
 fn write<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
-    fs::write(path, encode(value)?)
+    let bytes = encode(path.parent(), value)?;
+    // Over what is there: a file that is emptied first gives its room back and asks for it again, which may wait for the disk.
+    let file = File::options().create(true).truncate(false).write(true).open(path)?;
+    replace(&file, &bytes)
+}
+
+fn replace(file: &File, bytes: &[u8]) -> io::Result<()> {
+    file.write_all_at(bytes, 0)?;
+    if file.metadata()?.len() > bytes.len() as u64 {
+        file.set_len(bytes.len() as u64)?;
+    }
+    Ok(())
 }
 
 fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
@@ -165,12 +209,21 @@ fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
         Err(error) => return Err(error),
     };
     let invalid = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
-    let FormatOnly { format } = serde_json::from_slice(&bytes).map_err(|error| invalid(error.to_string()))?;
+    let sealed = serde_json::from_slice::<Sealed>(&bytes);
+    let format = match &sealed {
+        Ok(sealed) => sealed.format,
+        Err(_) => {
+            serde_json::from_slice::<FormatOnly>(&bytes).map_err(|error| invalid(error.to_string()))?.format
+        }
+    };
     if format != FORMAT {
         let file = path.display();
         return Err(invalid(format!("{file} is of format {format}, this build reads format {FORMAT}")));
     }
-    let sealed: Sealed = serde_json::from_slice(&bytes).map_err(|error| invalid(error.to_string()))?;
+    let sealed = sealed.map_err(|error| invalid(error.to_string()))?;
+    if sealed.of.is_some_and(|of| path.parent().and_then(name_of) != Some(&of)) {
+        return Ok(None);
+    }
     if sealed.crc32c.is_some_and(|written| written != checksum(sealed.body)) {
         return Err(invalid(format!("{} is damaged: its checksum is wrong", path.display())));
     }
@@ -187,7 +240,7 @@ pub(crate) fn read_spec(folder: &Path) -> io::Result<Spec> {
 
 /// Whole at any moment, but a loss of power may lose it: then the process is gone as well.
 pub(crate) fn write_started(folder: &Path, started: Started) -> io::Result<()> {
-    let draft = folder.join("started.new");
+    let draft = folder.join(STARTED_DRAFT);
     write(&draft, &started)?;
     fs::rename(draft, folder.join(STARTED))
 }
@@ -218,13 +271,10 @@ pub(crate) fn write_exit(folder: &Path, exit: &ExitRecord) -> io::Result<()> {
 
 /// Likewise for whoever has the lock open: the record goes into that file, where there is room for it, and only then it gets its second name.
 pub(crate) fn write_reserved_exit(folder: &Path, lock: &File, exit: &ExitRecord) -> io::Result<()> {
-    let mut bytes = encode(exit)?;
+    let mut bytes = encode(Some(folder), exit)?;
     // Over whatever somebody wrote there who did not come to the name. Spaces behind a record say nothing.
     bytes.resize(bytes.len().max(EXIT_BYTES), b' ');
-    lock.write_all_at(&bytes, 0)?;
-    if lock.metadata()?.len() > bytes.len() as u64 {
-        lock.set_len(bytes.len() as u64)?;
-    }
+    replace(lock, &bytes)?;
     fs::hard_link(folder.join(LOCK), folder.join(EXIT)).or_else(|_| {
         // Half a record has the name since a loss of power, or this file system knows no second names.
         let draft = folder.join(EXIT_DRAFT);
@@ -235,6 +285,16 @@ pub(crate) fn write_reserved_exit(folder: &Path, lock: &File, exit: &ExitRecord)
 
 pub(crate) fn read_exit(folder: &Path) -> io::Result<Option<ExitRecord>> {
     read(&folder.join(EXIT))
+}
+
+/// Makes the folder of a container that has ended that of one which has not begun. No file is made or freed: that is what takes long.
+///
+/// # Errors
+/// Whatever the operating system refuses. The folder has its old name then.
+pub(crate) fn pass_on(from: &Path, to: &Path) -> io::Result<()> {
+    fs::rename(from.join(STARTED), from.join(STARTED_DRAFT))?;
+    fs::remove_file(from.join(EXIT))?;
+    fs::rename(from, to)
 }
 
 /// Removes the folder of a container.
@@ -339,9 +399,10 @@ mod tests {
             view: None,
             streams: None,
             outer: None,
+            stays: false,
         };
         assert_eq!(read_spec(folder).unwrap(), spec);
-        assert_eq!(read_started(folder).unwrap(), Some(Started { pid: 7, start_time: 99 }));
+        assert_eq!(read_started(folder).unwrap(), Some(Started { pid: 7, start_time: 99, earlier: None }));
         assert_eq!(read_kill(folder).unwrap(), Some(Kill { grace_ms: 5, excess: None }));
         let ended = ExitRecord::Ended { status: 256, kill_asked: false, excess: None };
         assert_eq!(read_exit(folder).unwrap(), Some(ended));
@@ -385,5 +446,26 @@ mod tests {
         assert!(try_lock(folder.path()).unwrap().is_none());
         drop(held);
         assert!(try_lock(folder.path()).unwrap().is_some());
+    }
+
+    #[test]
+    fn a_folder_that_is_passed_on_says_nothing_of_its_last_container_even_after_a_loss_of_power() {
+        let all = tempfile::tempdir().unwrap();
+        let [first, second, third] = ["1", "2", "3"].map(|name| all.path().join(name));
+        let run = |folder: &Path, pid| {
+            let started = Started { pid, start_time: 1, earlier: None };
+            write_started(folder, started).unwrap();
+            assert_eq!(read_started(folder).unwrap(), Some(started));
+            write_exit(folder, &ExitRecord::Ended { status: 0, kill_asked: false, excess: None }).unwrap();
+        };
+        let said = |folder: &Path| (read_started(folder).unwrap(), read_exit(folder).unwrap());
+        fs::create_dir(&first).unwrap();
+        run(&first, 1_000_000);
+        pass_on(&first, &second).unwrap();
+        assert_eq!(said(&second), (None, None));
+        run(&second, 2);
+        // Only the new name has reached the disk.
+        fs::rename(&second, &third).unwrap();
+        assert_eq!(said(&third), (None, None));
     }
 }

@@ -1,4 +1,4 @@
-//! The life of one supervising process, from the lock to the exit record. Owns the order of those steps.
+//! The life of one supervising process, from the lock to the exit record, and perhaps again. Owns the order of those steps.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -15,11 +15,12 @@ use rustix::io::Errno;
 use rustix::process::{WaitOptions, wait};
 
 use super::memory::{self, Watch};
+use super::next::Next;
 use super::records::{self, Excess, ExitRecord, Kill, Spec, Started};
 use super::terminal::Held;
 use super::view::Voice;
 use super::{command, descriptors, processes, streams};
-use crate::containerizer::read_number;
+use crate::containerizer::{has_inner, read_number};
 use crate::gc;
 use crate::layout::is_full;
 
@@ -38,77 +39,121 @@ const REAP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Between two attempts to write something on a full disk.
 const ROOM_PAUSE: Duration = Duration::from_secs(1);
 
+/// After a command that ran longer, a new container for the next one is not worth saving.
+const SHORT: Duration = Duration::from_secs(1);
+
 /// Of the thread that waits for the end of the container around this one.
 const TIE_STACK_BYTES: usize = 128 << 10;
 
 /// `folder` is a whole path: this process goes elsewhere. `id` is what whoever forked this process calls the container; without one, it has
 /// its agent's ear alone.
 pub(super) fn run(folder: &Path, id: Option<u64>) -> i32 {
-    // Held until the very end: whoever gets the lock knows that nobody supervises any more.
-    let lock = match records::try_lock(folder) {
-        Ok(Some(lock)) => lock,
-        Ok(None) => return NOT_MINE,
-        Err(_) => return FAILED,
-    };
-    match records::read_exit(folder) {
-        Ok(None) => {}
-        Ok(Some(_)) => return NOT_MINE,
-        Err(_) => return FAILED,
-    }
-    let exit = match supervise(folder, &lock, id) {
-        Ok(exit) => exit,
-        Err(error) => {
-            let message = error.to_string();
-            say(id, &format!("failed {}", message.replace('\n', " ")));
-            ExitRecord::NotStarted { message, left: false }
-        }
-    };
+    let (mut folder, mut own, mut next) = (folder.to_owned(), None, None);
     loop {
-        match records::write_reserved_exit(folder, &lock, &exit) {
-            Ok(()) => return OK,
-            // Nobody else knows how it ended; that it has not begun was said.
-            Err(error) if is_full(&error) && matches!(exit, ExitRecord::Ended { .. }) => {
-                thread::sleep(ROOM_PAUSE);
-            }
-            Err(_) => return FAILED,
+        let status = match attend(&folder, id, &mut own) {
+            Ok(status) => status,
+            Err(code) => return code,
+        };
+        // Containers inside this one are made sure of by the agent, when this process is gone.
+        if has_inner(&folder) || std::env::set_current_dir("/").is_err() {
+            return OK;
+        }
+        next = next.or_else(|| Next::listen(&folder).ok());
+        let (Some(next), Some(own)) = (&mut next, &mut own) else { return OK };
+        match say(id, &format!("waits {status}")).then(|| next.wait(&own.signals)).flatten() {
+            Some(other) => (folder, own.started.earlier) = (other, Some(processes::so_far())),
+            None => return OK,
         }
     }
 }
 
-/// Starts the command and waits for its end. An error means that it was not started.
-fn supervise(folder: &Path, lock: &File, id: Option<u64>) -> io::Result<ExitRecord> {
+/// This process, once it is ready for commands.
+struct Own {
+    started: Started,
+    signals: SignalFd,
+}
+
+impl Own {
+    fn new(id: Option<u64>) -> io::Result<Self> {
+        if id.is_none() {
+            // Whoever forks others has done so for all of them.
+            descriptors::keep_from_children()?;
+            command::heed_signals()?;
+        }
+        // Fails only for a leader of a process group, and then this process is apart from the agent already.
+        let _already_apart = setsid();
+        prctl::set_child_subreaper(true)?;
+        let pid = std::process::id().cast_signed();
+        let start_time = processes::stat(pid).map(|stat| stat.start_time).unwrap_or_default();
+        // Whoever reads the record may send a signal at once: it must be waited for by then, and not end this process.
+        Ok(Self { started: Started { pid, start_time, earlier: None }, signals: hold_signals()? })
+    }
+}
+
+/// Sees one container through. Returns the wait status of its command if this process may stay for another one, else the code to end with.
+fn attend(folder: &Path, id: Option<u64>, own: &mut Option<Own>) -> Result<i32, i32> {
+    // Held until the very end: whoever gets the lock knows that nobody supervises any more.
+    let lock = records::try_lock(folder).map_err(|_| FAILED)?.ok_or(NOT_MINE)?;
+    if records::read_exit(folder).map_err(|_| FAILED)?.is_some() {
+        return Err(NOT_MINE);
+    }
+    let (exit, stays) = supervise(folder, &lock, id, own).unwrap_or_else(|error| {
+        let message = error.to_string();
+        say(id, &format!("failed {}", message.replace('\n', " ")));
+        (ExitRecord::NotStarted { message, left: false }, false)
+    });
+    loop {
+        match (records::write_reserved_exit(folder, &lock, &exit), &exit) {
+            (Ok(()), ExitRecord::Ended { status, kill_asked: false, excess: None }) if stays => {
+                return Ok(*status);
+            }
+            (Ok(()), _) => return Err(OK),
+            // Nobody else knows how it ended; that it has not begun was said.
+            (Err(error), ExitRecord::Ended { .. }) if is_full(&error) => thread::sleep(ROOM_PAUSE),
+            (Err(_), _) => return Err(FAILED),
+        }
+    }
+}
+
+/// Starts the command and waits for its end; says as well whether it was short and left nothing, if the agent wants to know. An error means
+/// that it was not started.
+fn supervise(
+    folder: &Path,
+    lock: &File,
+    id: Option<u64>,
+    own: &mut Option<Own>,
+) -> io::Result<(ExitRecord, bool)> {
     let spec = records::read_spec(folder)?;
     records::reserve_exit(lock)?;
-    if id.is_none() {
-        // Whoever forks others has done so for all of them.
-        descriptors::keep_from_children()?;
-        command::heed_signals()?;
-    }
-    // Fails only for a leader of a process group, and then this process is apart from the agent already.
-    let _already_apart = setsid();
-    prctl::set_child_subreaper(true)?;
-    let own = std::process::id().cast_signed();
-    let start_time = processes::stat(own).map(|stat| stat.start_time).unwrap_or_default();
-    // Whoever reads the record may send a signal at once: it must be waited for by then, and not end this process.
-    let signals = hold_signals()?;
-    records::write_started(folder, Started { pid: own, start_time })?;
+    let Own { started, signals } = match own {
+        Some(own) => own,
+        None => own.insert(Own::new(id)?),
+    };
+    records::write_started(folder, *started)?;
     // Before there are other threads.
     let mut ends = streams::open(folder, &spec)?;
     let silence = ends.held.take().map(Held::serve).transpose()?;
     if let Some(outer) = &spec.outer {
-        end_with_outer(own, folder, outer)?;
+        end_with_outer(started.pid, folder, outer)?;
     }
     let (pid, mut voice) = command::start(&spec, ends)?;
-    say(id, &format!("started {pid} {start_time}"));
+    let began = Instant::now();
+    say(id, &format!("started {pid} {}", started.start_time));
     let mut ending = Ending { folder, spec: &spec, pid, force_at: None, forced: false };
-    let (status, childless) = ending.wait(&signals);
+    let (status, childless) = ending.wait(signals);
     let (kill_asked, excess) = (ending.force_at.is_some(), ending.excess());
     // Looking through all processes of the host is only worth it if something was left behind.
     if !childless {
         end_stragglers(&spec, pid);
     }
     // Checks run commands in there that are not below this process.
-    kill_group(&spec);
+    let groups = &spec.confinement.groups;
+    let is_empty =
+        groups.pids.as_ref().is_some_and(|pids| read_number(Path::new(pids), "pids.current") == Some(0));
+    if !is_empty || groups.unified.is_some() {
+        kill_group(&spec);
+    }
+    let is_clean = childless && (is_empty || groups.pids.is_none());
     if let Some(silence) = silence {
         silence.wait();
     }
@@ -116,7 +161,8 @@ fn supervise(folder: &Path, lock: &File, id: Option<u64>) -> io::Result<ExitReco
     let status = voice.as_mut().and_then(Voice::status).unwrap_or(status);
     // Before the exit record: with that the agent may forget the task, and what it does not know it may sweep. This process is in the sandbox.
     gc::restart_age(Path::new("."));
-    Ok(ExitRecord::Ended { status, kill_asked, excess })
+    let stays = spec.stays && is_clean && began.elapsed() < SHORT;
+    Ok((ExitRecord::Ended { status, kill_asked, excess }, stays))
 }
 
 /// Keeps signals from this process and its threads until they are asked for. The last two are for nobody, and must not end it either.
@@ -313,10 +359,10 @@ fn end_stragglers(spec: &Spec, group: Pid) {
 }
 
 /// Tells the agent, if it still listens. One write, since others may say something at the same time, and shorter than what is written in
-/// one piece.
-fn say(id: Option<u64>, line: &str) {
+/// one piece. Returns whether it does.
+fn say(id: Option<u64>, line: &str) -> bool {
     let whole = id.map_or_else(|| line.to_owned(), |id| format!("{id} {line}"));
     let whole: String = whole.chars().take(WORDS_MAX).chain(['\n']).collect();
     let mut out = io::stdout().lock();
-    let _not_heard = out.write_all(whole.as_bytes()).and_then(|()| out.flush());
+    out.write_all(whole.as_bytes()).and_then(|()| out.flush()).is_ok()
 }

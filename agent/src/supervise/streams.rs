@@ -4,7 +4,6 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 
 use rustix::fs::{OFlags, fcntl_setfl};
 use serde::{Deserialize, Serialize};
@@ -41,9 +40,9 @@ impl Streams {
 
 /// What a command gets.
 pub(super) struct Ends {
-    pub(super) input: Stdio,
-    pub(super) output: Stdio,
-    pub(super) errors: Stdio,
+    pub(super) input: File,
+    pub(super) output: File,
+    pub(super) errors: File,
     /// The terminal that is to be its own.
     pub(super) terminal: Option<File>,
     /// The other end of that, if this process has it.
@@ -74,20 +73,14 @@ pub(super) fn open(folder: &Path, spec: &Spec) -> io::Result<Ends> {
     match &spec.streams {
         None => {
             let [output, errors] = files()?;
-            Ok(Ends {
-                input: Stdio::null(),
-                output: output.into(),
-                errors: errors.into(),
-                terminal: None,
-                held: None,
-            })
+            Ok(Ends { input: File::open("/dev/null")?, output, errors, terminal: None, held: None })
         }
         Some(Streams::Pipes) => {
             let [input, output, errors] = PIPES.map(|name| folder.join(name));
             Ok(Ends {
-                input: pipe(OpenOptions::new().read(true), &input)?.into(),
-                output: pipe(OpenOptions::new().write(true), &output)?.into(),
-                errors: pipe(OpenOptions::new().write(true), &errors)?.into(),
+                input: pipe(OpenOptions::new().read(true), &input)?,
+                output: pipe(OpenOptions::new().write(true), &output)?,
+                errors: pipe(OpenOptions::new().write(true), &errors)?,
                 terminal: None,
                 held: None,
             })
@@ -115,9 +108,9 @@ fn at_terminal(spec: &Spec, path: &str) -> io::Result<Ends> {
     spec.confinement.give(Path::new(path))?;
     let terminal = command_end(path)?;
     Ok(Ends {
-        input: terminal.try_clone()?.into(),
-        output: terminal.try_clone()?.into(),
-        errors: terminal.try_clone()?.into(),
+        input: terminal.try_clone()?,
+        output: terminal.try_clone()?,
+        errors: terminal.try_clone()?,
         terminal: Some(terminal),
         held: None,
     })

@@ -24,6 +24,7 @@ mod restarts;
 mod rig;
 mod sdk_executor;
 mod shown;
+mod spares;
 mod tokens;
 mod trouble;
 mod unchecked;

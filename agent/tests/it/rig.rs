@@ -160,6 +160,7 @@ impl Drop for Rig {
         for _ in 0..100 {
             let left = self.processes();
             if left.is_empty() {
+                tepui_agent::remove_control_groups(self.folder.path());
                 return;
             }
             for pid in left {

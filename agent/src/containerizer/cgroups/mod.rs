@@ -36,6 +36,8 @@ const REMOVAL_ATTEMPTS: u32 = 20;
 const REMOVAL_PAUSE: Duration = Duration::from_millis(5);
 /// A group with more memory than this is left to the kernel as it is.
 const EMPTIED_BYTES_MAX: u64 = 64 << 20;
+/// Of memory that a group may have on its account when it goes to another command. The kernel books 256 KiB ahead for each processor.
+const PASSED_BYTES_MAX: u64 = 1 << 20;
 
 /// The groups of one agent.
 #[derive(Clone, Debug)]
@@ -113,16 +115,21 @@ impl Cgroups {
     /// # Errors
     /// A limit cannot be set: the command must not start without it.
     pub(crate) fn create(&self, container_id: &str, allowance: &Allowance) -> io::Result<Groups> {
-        let parents = self.entered();
-        for parent in &parents {
+        for parent in self.entered() {
             let folder = parent.join(container_id);
             fs::create_dir_all(&folder).map_err(|error| {
                 io::Error::new(error.kind(), format!("make {}: {error}", folder.display()))
             })?;
         }
         self.limit(container_id, allowance, false)?;
+        Ok(self.of(container_id))
+    }
+
+    /// Returns where the groups of a container are.
+    pub(crate) fn of(&self, container_id: &str) -> Groups {
+        let parents = self.entered();
         let own = |parent: &PathBuf| parent.join(container_id).display().to_string();
-        Ok(Groups {
+        Groups {
             enter: parents.iter().copied().map(own).collect(),
             memory: self.memory.as_ref().map(|place| MemoryGroup {
                 folder: own(&place.folder),
@@ -130,7 +137,31 @@ impl Cgroups {
             }),
             unified: self.unified.as_ref().filter(|parent| parents.contains(parent)).map(own),
             pids: self.pids.as_ref().map(|place| own(&place.folder)),
-        })
+        }
+    }
+
+    /// Gives the groups of a container in which nothing runs to another one, with their limits. Returns `false` if they are removed instead:
+    /// version 2 cannot rename groups, and memory that cannot be given back is not put on the account of the next command. Blocking.
+    pub(crate) fn pass_on(&self, from: &str, to: &str) -> bool {
+        let places = || [&self.cpu, &self.memory, &self.pids].into_iter().flatten();
+        let is_light = |place: &Place| {
+            let group = place.folder.join(from);
+            let is_light =
+                || read_number(&group, "memory.usage_in_bytes").is_some_and(|used| used <= PASSED_BYTES_MAX);
+            is_light() || {
+                release(place.version, &group);
+                is_light()
+            }
+        };
+        let passed = self.pids.is_some()
+            && places().all(|place| place.version == Version::One)
+            && self.memory.as_ref().is_none_or(is_light)
+            && self.entered().iter().all(|parent| fs::rename(parent.join(from), parent.join(to)).is_ok());
+        if !passed {
+            // Those that have the new name already are as good as new.
+            self.remove(from);
+        }
+        passed
     }
 
     /// Changes the limits of a container that runs.
@@ -206,6 +237,15 @@ impl Cgroups {
             }
         }
     }
+}
+
+/// Removes the control groups of an agent that is gone for good with all its tasks. One that starts again in its folder sees to them itself.
+/// Blocking.
+pub fn remove_control_groups(work_dir: &Path) {
+    let Ok(work_dir) = fs::canonicalize(work_dir) else { return };
+    let (cgroups, _missing) = Cgroups::open(&work_dir, Bounds { hard_cpus: false, pids_max: 0 });
+    cgroups.sweep(&BTreeSet::new());
+    cgroups.leave();
 }
 
 /// Tells the agents of one host apart, as their work folders do.
@@ -322,5 +362,24 @@ mod tests {
         assert_eq!((cgroups.controllers(), missing.len()), (Vec::new(), 3));
         let groups = cgroups.create("c", &Allowance::default()).unwrap();
         assert!(groups.enter.is_empty() && groups.memory.is_none());
+    }
+
+    #[test]
+    fn groups_go_to_the_next_command_only_in_version_1_and_with_little_on_their_account() {
+        for (version, used, expected) in [
+            (Version::One, PASSED_BYTES_MAX, true),
+            (Version::One, PASSED_BYTES_MAX + 1, false),
+            (Version::Two, 0, false),
+        ] {
+            let folder = tempfile::tempdir().unwrap();
+            let place = |name: &str| (name.to_owned(), Place { version, folder: folder.path().join(name) });
+            let places = Places { controllers: ["cpu", "memory", "pids"].map(place).into(), unified: None };
+            let (cgroups, _) =
+                Cgroups::open_at(places, Path::new("/work"), Bounds { hard_cpus: false, pids_max: 7 });
+            let memory = cgroups.create("a", &Allowance::default()).unwrap().memory.unwrap().folder;
+            limits::write(Path::new(&memory), "memory.usage_in_bytes", &used.to_string()).unwrap();
+            assert_eq!(cgroups.pass_on("a", "b"), expected, "{version:?}, {used}");
+            assert!(cgroups.of("b").enter.iter().all(|group| Path::new(group).exists() == expected));
+        }
     }
 }

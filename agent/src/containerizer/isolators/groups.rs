@@ -15,7 +15,10 @@ pub(super) struct Groups(pub(super) Cgroups);
 impl Isolator for Groups {
     fn prepare(&self, _: &Layout, start: &Start, spec: &mut Spec) -> io::Result<()> {
         let groups = &mut spec.confinement.groups;
-        *groups = self.0.create(&start.container_id, &start.allowance)?;
+        *groups = match start.inherits {
+            true => self.0.of(&start.container_id),
+            false => self.0.create(&start.container_id, &start.allowance)?,
+        };
         if start.allowance.apart {
             self.0.divide(&start.container_id, groups)?;
         }
@@ -24,6 +27,10 @@ impl Isolator for Groups {
 
     fn resize(&self, container_id: &str, allowance: &Allowance) -> io::Result<()> {
         self.0.resize(container_id, allowance)
+    }
+
+    fn pass_on(&self, _: &Layout, from: &str, to: &str) -> bool {
+        self.0.pass_on(from, to)
     }
 
     fn clean_up(&self, _: &Layout, container_id: &str) {

@@ -37,6 +37,13 @@ pub(crate) trait Isolator: Send + Sync {
         Ok(())
     }
 
+    /// Gives what was prepared for a container that has ended to another one of the same framework and size, or takes it back. Returns whether
+    /// the next preparation can count on whatever it would inherit.
+    fn pass_on(&self, layout: &Layout, from: &str, _to: &str) -> bool {
+        self.clean_up(layout, from);
+        true
+    }
+
     /// Takes back what preparation did; nothing of the command runs any more.
     fn clean_up(&self, _layout: &Layout, _container_id: &str) {}
 }

@@ -87,6 +87,7 @@ mod tests {
                     view: None,
                     streams: None,
                     outer: None,
+                    stays: false,
                 };
                 let prepared = Posix.prepare(&layout, &Start::from(launch), &mut spec);
                 let failed = match prepared.and_then(|()| fs::metadata(runs.join("latest"))) {
