@@ -159,7 +159,7 @@ pub(crate) fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
     }
     if matches!(cli.command, Command::Agent(_)) {
         // Threads for blocking work take turns, so with tokio's ten seconds none of a busy agent's ever ends: each burst would add some for good.
-        runtime.thread_keep_alive(Duration::from_millis(10));
+        runtime.thread_keep_alive(Duration::from_millis(50));
     }
     let runtime = runtime.enable_all().build().context("start the asynchronous runtime")?;
     let result = runtime.block_on(perform(cli.command, cli.config));

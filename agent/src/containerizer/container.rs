@@ -263,11 +263,10 @@ impl Shared {
 
     /// Removes spares as they grow old, and all of them when the agent stops.
     async fn expire_spares(self: Arc<Self>) {
-        while !self.stop.is_cancelled() {
-            let by = tokio::select! {
-                () = tokio::time::sleep(spares::KEPT / 2) => Instant::now(),
-                () = self.stop.cancelled() => Instant::now() + spares::KEPT,
-            };
+        let mut goes_on = true;
+        while goes_on {
+            goes_on = self.stop.run_until_cancelled(tokio::time::sleep(spares::KEPT / 2)).await.is_some();
+            let by = Instant::now() + if goes_on { Duration::ZERO } else { spares::KEPT };
             let old = self.spares().expire(by);
             old.into_iter().for_each(|container_id| self.remove(container_id));
         }

@@ -166,7 +166,7 @@ async fn serve(settings: Settings, mut wishes: mpsc::Receiver<Wish>, stop: Cance
                         asked.keep_unread(take_back(&process.unread));
                     } else {
                         // It may be a program that cannot run at all: nobody is to wait for that.
-                        asked = Asked::default();
+                        asked.give_up();
                     }
                 }
                 if asked.open.len() < before {
@@ -281,6 +281,11 @@ impl Asked {
         Ok(())
     }
 
+    /// Keeps nothing for the next process. Numbers go on: spares still have those that this one knew.
+    fn give_up(&mut self) {
+        *self = Self { last_id: self.last_id, ..Self::default() };
+    }
+
     /// Keeps for the next process the wishes that somebody still waits for and of which this one has read nothing. Any other may have been
     /// forked without a word, and is not asked for twice.
     fn keep_unread(&mut self, mut unread: Vec<u8>) {
@@ -383,5 +388,22 @@ mod tests {
         assert!(matches!(end.try_recv(), Ok(End::Waits(Waiting { id: 1, pid: 7 }, 256))));
         hear(&mut asked.open, "1 ended");
         assert!(asked.open.is_empty());
+    }
+
+    #[test]
+    fn a_spare_of_a_lost_nursery_is_not_taken_for_the_command_of_another() {
+        let folder = tempfile::tempdir().unwrap();
+        // As good as somebody who listens.
+        std::fs::write(folder.path().join("next"), "").unwrap();
+        let mut asked = Asked::default();
+        let add = |asked: &mut Asked, waiting| {
+            let (forked, started, ended) = (oneshot::channel().0, oneshot::channel().0, oneshot::channel().0);
+            asked.add(Wish { folder: folder.path().to_owned(), waiting, forked, started, ended }).unwrap();
+        };
+        add(&mut asked, None);
+        asked.give_up();
+        add(&mut asked, None);
+        add(&mut asked, Some(Waiting { id: 1, pid: 7 }));
+        assert_eq!(asked.open.len(), 2);
     }
 }

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use super::Traffic;
 use crate::supervise::processes::{self, Stat};
 use crate::supervise::records::Earlier;
 
 /// A look at all processes of the host serves everybody who asks within this time: looks are not cheap, and anybody may ask.
-const FRESH_MS: u64 = 250;
+const FRESH: Duration = Duration::from_millis(250);
 
 /// What one container uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -52,8 +52,8 @@ pub(crate) struct Sample {
 /// Looks at processes, not too often.
 #[derive(Debug, Default)]
 pub(crate) struct Sampler {
-    /// With its time, in milliseconds since boot.
-    last: Mutex<Option<(u64, Arc<Sample>)>>,
+    /// With its beginning, in milliseconds since boot, and its end.
+    last: Mutex<Option<(u64, Instant, Arc<Sample>)>>,
 }
 
 impl Sampler {
@@ -62,15 +62,17 @@ impl Sampler {
     pub(crate) fn sample(&self, supervisors: BTreeSet<i32>, after_ms: u64) -> Arc<Sample> {
         // It guards a value that is replaced as a whole.
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        let now_ms = processes::since_boot_ms();
-        let after_ms = after_ms.max(now_ms.saturating_sub(FRESH_MS));
         match &*last {
-            Some((at_ms, sample)) if *at_ms > after_ms && sample.covers(&supervisors) => sample.clone(),
+            Some((began_ms, at, sample))
+                if *began_ms > after_ms && at.elapsed() < FRESH && sample.covers(&supervisors) =>
+            {
+                sample.clone()
+            }
             _ => {
-                let taken = SystemTime::now();
+                let (taken, began_ms) = (SystemTime::now(), processes::since_boot_ms());
                 let by_root = by_session(processes::all());
                 let sample = Arc::new(Sample { taken, by_root, sought: supervisors });
-                *last = Some((processes::since_boot_ms(), sample.clone()));
+                *last = Some((began_ms, Instant::now(), sample.clone()));
                 sample
             }
         }
@@ -211,7 +213,8 @@ mod tests {
         assert!(found(&[10, 20], &[20]));
         let sampler = Sampler {
             last: Mutex::new(Some((
-                processes::since_boot_ms(),
+                1,
+                Instant::now(),
                 Arc::new(Sample {
                     taken: SystemTime::now(),
                     by_root: BTreeMap::new(),

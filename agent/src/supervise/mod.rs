@@ -6,7 +6,7 @@
 //!                                      └── exit (whole at any moment) when nothing of the command is left
 //! ```
 //! Owns the wait for the command and the end of everything that it started. Synchronous, no network. It refuses
-//! to start a command twice: the lock and the exit record in its folder are the proof. It has one command at a time; if that was short and
+//! to start a command twice: the lock and the records in its folder are the proof. It has one command at a time; if that was short and
 //! left nothing, it may wait a moment for another one (`next.rs`).
 
 mod command;

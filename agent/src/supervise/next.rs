@@ -2,7 +2,7 @@
 //! be opened for writing while somebody listens, so a word never reaches a stranger, as a signal might.
 
 use std::ffi::OsString;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
@@ -29,11 +29,11 @@ impl Next {
     /// # Errors
     /// Whatever the operating system refuses.
     pub(super) fn listen(folder: &Path) -> io::Result<Self> {
-        match mkfifo(&folder.join(PIPE), Mode::S_IRUSR | Mode::S_IWUSR) {
-            // For writing as well, or it would seem closed ever after the first word.
-            Ok(()) | Err(nix::Error::EEXIST) => open(folder, OFlags::RDWR).map(Self),
-            Err(error) => Err(error.into()),
-        }
+        // At one that is there, a process may still listen of which the agent has lost track.
+        let _none = fs::remove_file(folder.join(PIPE));
+        mkfifo(&folder.join(PIPE), Mode::S_IRUSR | Mode::S_IWUSR)?;
+        // For writing as well, or it would seem closed ever after the first word.
+        open(folder, OFlags::RDWR).map(Self)
     }
 
     /// Returns the folder of the next container; nothing if none comes in time, the agent is gone, or this process is asked to end.
@@ -85,14 +85,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_somebody_who_listens_is_told() {
+    fn only_the_last_who_listens_is_told() {
         let folder = tempfile::tempdir().unwrap();
         assert!(tell(folder.path()).is_err());
+        let mut lost = Next::listen(folder.path()).unwrap();
         let mut next = Next::listen(folder.path()).unwrap();
         tell(folder.path()).unwrap();
         let mut heard = [0; PATH_BYTES];
+        assert!(lost.0.read(&mut heard).is_err());
         let length = next.0.read(&mut heard).unwrap();
         assert_eq!(&heard[..length], folder.path().as_os_str().as_bytes());
-        Next::listen(folder.path()).unwrap();
     }
 }

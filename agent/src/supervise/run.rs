@@ -94,7 +94,8 @@ impl Own {
 fn attend(folder: &Path, id: Option<u64>, own: &mut Option<Own>) -> Result<i32, i32> {
     // Held until the very end: whoever gets the lock knows that nobody supervises any more.
     let lock = records::try_lock(folder).map_err(|_| FAILED)?.ok_or(NOT_MINE)?;
-    if records::read_exit(folder).map_err(|_| FAILED)?.is_some() {
+    let has_begun = records::read_started(folder).map_err(|_| FAILED)?.is_some();
+    if has_begun || records::read_exit(folder).map_err(|_| FAILED)?.is_some() {
         return Err(NOT_MINE);
     }
     let (exit, stays) = supervise(folder, &lock, id, own).unwrap_or_else(|error| {
@@ -365,4 +366,16 @@ fn say(id: Option<u64>, line: &str) -> bool {
     let whole: String = whole.chars().take(WORDS_MAX).chain(['\n']).collect();
     let mut out = io::stdout().lock();
     out.write_all(whole.as_bytes()).and_then(|()| out.flush()).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nothing_is_started_where_somebody_has_begun_and_died() {
+        let folder = tempfile::tempdir().unwrap();
+        records::write_started(folder.path(), Started { pid: 7, start_time: 1, earlier: None }).unwrap();
+        assert_eq!(run(folder.path(), None), NOT_MINE);
+    }
 }

@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 use std::ffi::{CString, OsString, c_char};
 use std::io;
-use std::os::unix::ffi::OsStringExt;
+use std::os::unix::ffi::OsStrExt;
 use std::ptr;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicI32, Ordering};
 
 use nix::libc;
@@ -19,6 +20,14 @@ use super::streams::Ends;
 
 /// Of the child, beside its arguments: the C library lists those anew for a script without `#!`.
 const STACK_BYTES: usize = 32 << 10;
+
+/// The variables of this process, which never change: their names, and each as a program gets it.
+static INHERITED: LazyLock<Vec<(OsString, CString)>> = LazyLock::new(|| {
+    let whole = |(name, value): (OsString, OsString)| {
+        variable(name.as_bytes(), value.as_bytes()).ok().map(|whole| (name, whole))
+    };
+    std::env::vars_os().filter_map(whole).collect()
+});
 
 /// Whether a command can be started this way: this process has one thread, and the program is not to be looked for in a `PATH` that only
 /// the command has.
@@ -36,8 +45,13 @@ pub(super) fn start(spec: &Spec, ends: &Ends) -> io::Result<Pid> {
     let program = CString::new(spec.program.as_str())?;
     let words = [spec.name.as_ref().unwrap_or(&spec.program)].into_iter().chain(&spec.arguments);
     let arguments = words.map(|word| CString::new(word.as_str())).collect::<Result<Vec<_>, _>>()?;
-    let environment = environment(spec)?;
-    let (arguments, environment) = (pointers(&arguments), pointers(&environment));
+    // Of two with one name the later one wins.
+    let wanted: BTreeMap<&[u8], &[u8]> =
+        spec.environment.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())).collect();
+    let own = wanted.iter().map(|(name, value)| variable(name, value)).collect::<io::Result<Vec<_>>>()?;
+    let inherited = INHERITED.iter().filter(|(name, _)| !wanted.contains_key(name.as_bytes()));
+    let environment = pointers(inherited.map(|(_, whole)| whole).chain(&own));
+    let arguments = pointers(arguments.iter());
     let failure = AtomicI32::new(0);
     let become_program = || -> io::Result<()> {
         dup2_stdin(&ends.input)?;
@@ -70,21 +84,11 @@ pub(super) fn start(spec: &Spec, ends: &Ends) -> io::Result<Pid> {
     }
 }
 
-/// Returns the variables of this process with those of the command; a later one of the same name wins.
-fn environment(spec: &Spec) -> io::Result<Vec<CString>> {
-    let wanted = spec.environment.iter().map(|(name, value)| (name.into(), value.into()));
-    let all: BTreeMap<OsString, OsString> = std::env::vars_os().chain(wanted).collect();
-    let joined = |(name, value): (OsString, OsString)| {
-        let (name, value) = (name.into_vec(), value.into_vec());
-        let mut whole = Vec::with_capacity(name.len() + value.len() + 2);
-        whole.extend(name);
-        whole.push(b'=');
-        whole.extend(value);
-        Ok(CString::new(whole)?)
-    };
-    all.into_iter().map(joined).collect()
+fn variable(name: &[u8], value: &[u8]) -> io::Result<CString> {
+    // With its zero, so that it need not grow for that.
+    CString::from_vec_with_nul([name, b"=", value, b"\0"].concat()).map_err(io::Error::other)
 }
 
-fn pointers(strings: &[CString]) -> Vec<*const c_char> {
-    strings.iter().map(|string| string.as_ptr()).chain([ptr::null()]).collect()
+fn pointers<'a>(strings: impl Iterator<Item = &'a CString>) -> Vec<*const c_char> {
+    strings.map(|string| string.as_ptr()).chain([ptr::null()]).collect()
 }

@@ -173,7 +173,11 @@ async fn a_command_runs_once_though_the_process_that_was_told_of_it_dies() {
         assert!(Instant::now() < deadline, "there is never a spare");
         busy.warm_up().await;
         let waiting = busy.rig.processes();
-        let send = |signal| waiting.iter().for_each(|pid| drop(kill(Pid::from_raw(*pid), signal).ok()));
+        let send = |signal| {
+            for pid in &waiting {
+                let _gone = kill(Pid::from_raw(*pid), signal);
+            }
+        };
         send(Signal::SIGSTOP);
         let name = busy.launch("echo once").await;
         let has_word = |folder: fs::DirEntry| {

@@ -18,7 +18,9 @@ impl Isolator for Posix {
         let sandbox = runs.join(&start.container_id);
         // The sweep must not take a folder on the way away before there is something in it, nor the link that is new.
         let _kept = layout.keep_parents();
-        fs::create_dir_all(&sandbox)?;
+        // From above, as most commands need them: from below each is asked for twice.
+        let mut own = [runs.parent().unwrap_or(&runs), &runs, &sandbox].into_iter();
+        own.try_for_each(fs::create_dir_all)?;
         point_latest(&runs, &start.container_id)?;
         spec.sandbox = sandbox.display().to_string();
         Ok(())
