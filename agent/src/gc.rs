@@ -6,7 +6,9 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread;
 use std::time::{Duration, SystemTime};
 
 use nix::fcntl::OFlag;
@@ -16,6 +18,9 @@ use tokio_util::sync::CancellationToken;
 use crate::images::Images;
 use crate::layout::Layout;
 use crate::runtime::{Count, Handle, Observed};
+
+/// Threads of one sweep. To remove a folder may wait for the disk: one alone removes fewer sandboxes than a busy agent makes.
+const SWEEPERS: usize = 4;
 
 /// What decides when a sandbox goes.
 pub(crate) struct Sweeper {
@@ -101,51 +106,63 @@ pub(crate) fn sweep(
     looked_at: SystemTime,
     delay: Duration,
 ) -> Swept {
-    let mut swept = Swept::default();
-    for runs in all_runs(&layout.sandboxes()) {
-        for run in entries(&runs) {
-            let name = run.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-            let is_folder = fs::symlink_metadata(&run).is_ok_and(|metadata| metadata.is_dir());
-            let may_go = |changed: SystemTime| {
-                changed < looked_at && SystemTime::now().duration_since(changed).is_ok_and(|age| age >= delay)
-            };
-            if !is_folder || known.contains(name) || !changed(&run).is_some_and(may_go) {
-                continue;
-            }
-            match remove(&run) {
-                Ok(()) => swept.removed += 1,
-                Err(error) => {
-                    swept.stuck += 1;
+    let may_go = |run: &Path| {
+        let name = run.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        let is_old = |changed: SystemTime| {
+            changed < looked_at && SystemTime::now().duration_since(changed).is_ok_and(|age| age >= delay)
+        };
+        !known.contains(name)
+            && fs::symlink_metadata(run).is_ok_and(|metadata| metadata.is_dir())
+            && changed(run).is_some_and(is_old)
+    };
+    let frameworks = || entries(&layout.sandboxes()).flat_map(|agent| entries(&agent.join("frameworks")));
+    // Each command has one, and many thousands of them may wait for their time: they are never all in memory.
+    let executors = Mutex::new(frameworks().flat_map(|framework| entries(&framework.join("executors"))));
+    let next = || executors.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let (removed, stuck) = (AtomicU64::new(0), AtomicU64::new(0));
+    let work = || {
+        while let Some(executor) = next() {
+            let runs = executor.join("runs");
+            for run in entries(&runs).filter(|run| may_go(run)) {
+                let gone = remove(&run).inspect_err(|error| {
                     tracing::warn!(path = %run.display(), %error, "failed to remove a sandbox");
-                }
+                });
+                if gone.is_ok() { &removed } else { &stuck }.fetch_add(1, Ordering::Relaxed);
             }
+            // Of all executors, so that what an interrupted sweep left goes as well.
+            let _alone = layout.hold_runs(&runs);
+            prune(&runs);
         }
-        // Of all executors, so that what an interrupted sweep left goes as well.
+    };
+    thread::scope(|scope| {
+        for _ in 1..SWEEPERS {
+            // Where the host has no room for another thread, fewer do it.
+            let _fewer = thread::Builder::new().spawn_scoped(scope, work);
+        }
+        work();
+    });
+    for framework in frameworks() {
         let _alone = layout.prune_parents();
-        prune(&runs);
+        remove_empty([&framework.join("executors"), &framework]);
     }
-    swept
+    Swept { removed: removed.into_inner(), stuck: stuck.into_inner() }
 }
 
-/// Removes a `runs` folder and those above it, up to the framework's, as far as nothing is in them.
+/// Removes a `runs` folder and that of its executor, as far as nothing is in them.
 fn prune(runs: &Path) {
     let latest = runs.join("latest");
-    if fs::metadata(&latest).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
-        let _none = fs::remove_file(&latest);
+    match fs::metadata(&latest) {
+        Ok(_) => return,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => drop(fs::remove_file(&latest)),
+        Err(_) => {}
     }
-    // runs, the executor's, executors, the framework's.
-    for folder in runs.ancestors().take(4) {
-        let _not_empty = fs::remove_dir(folder);
-    }
+    remove_empty([runs, runs.parent().unwrap_or(runs)]);
 }
 
-/// Returns the `runs` folders of all executors. Each command has one, and many thousands of them may wait for their time: they are found
-/// one after the other, and never all in memory.
-fn all_runs(sandboxes: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    entries(sandboxes)
-        .flat_map(|agent| entries(&agent.join("frameworks")))
-        .flat_map(|framework| entries(&framework.join("executors")))
-        .map(|executor| executor.join("runs"))
+fn remove_empty(folders: [&Path; 2]) {
+    for folder in folders {
+        let _not_empty = fs::remove_dir(folder);
+    }
 }
 
 fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {

@@ -18,10 +18,11 @@
 //! ```
 
 use std::fs::{self, File, TryLockError};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::Write;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -41,8 +42,10 @@ const LOCK_PAUSE: Duration = Duration::from_millis(10);
 #[derive(Clone, Debug)]
 pub(crate) struct Layout {
     work_dir: PathBuf,
-    /// Whether the folders above sandboxes are made use of (read) or those without a use are removed (write).
+    /// Whether the folders of frameworks are made use of (read) or those without a use are removed (write).
     parents: Arc<RwLock<()>>,
+    /// Likewise for those of executors, each for a share of them: a sweep must not hold up all starts.
+    runs: Arc<[Mutex<()>; 32]>,
 }
 
 impl Layout {
@@ -58,7 +61,7 @@ impl Layout {
         private.recursive(true).mode(0o700).create(&meta).map_err(Error::file("create folder", &meta))?;
         fs::create_dir_all(meta.join("containers")).map_err(Error::file("create folder", &meta))?;
         let work_dir = fs::canonicalize(work_dir).map_err(Error::file("find folder", work_dir))?;
-        let layout = Self { work_dir, parents: Arc::default() };
+        let layout = Self { work_dir, parents: Arc::default(), runs: Arc::default() };
         let lock = layout.lock()?;
         layout.check_format()?;
         fs::create_dir_all(layout.sandboxes()).map_err(Error::file("create folder", &layout.sandboxes()))?;
@@ -126,13 +129,21 @@ impl Layout {
         self.volumes().join("trash")
     }
 
-    /// Keeps the folders above sandboxes while one is being laid out below them. Blocking.
+    /// Keeps the folders of frameworks while a sandbox is being laid out below them. Blocking.
     pub(crate) fn keep_parents(&self) -> RwLockReadGuard<'_, ()> {
         // It guards folders, which a panic leaves as they are.
         self.parents.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whoever removes folders above sandboxes must hold this. Blocking.
+    /// Whoever makes or removes this folder of [`Layout::runs`], the one above it or the link in it must hold this. Blocking.
+    pub(crate) fn hold_runs(&self, runs: &Path) -> MutexGuard<'_, ()> {
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(runs);
+        self.runs[usize::from(hash.to_le_bytes()[0]) % self.runs.len()]
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whoever removes folders of frameworks must hold this. Blocking.
     pub(crate) fn prune_parents(&self) -> RwLockWriteGuard<'_, ()> {
         self.parents.write().unwrap_or_else(PoisonError::into_inner)
     }

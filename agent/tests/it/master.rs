@@ -97,7 +97,8 @@ impl Master {
     }
 
     fn state(&self) -> std::sync::MutexGuard<'_, Inner> {
-        self.shared.state.lock().unwrap()
+        // A second panic, while a test that has failed cleans up, would end all others too.
+        self.shared.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
     pub(crate) fn hold_acknowledgements(&self) {

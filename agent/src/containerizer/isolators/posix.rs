@@ -17,7 +17,7 @@ impl Isolator for Posix {
         let runs = layout.runs(&start.agent_id, &start.framework_id, &start.executor_id);
         let sandbox = runs.join(&start.container_id);
         // The sweep must not take a folder on the way away before there is something in it, nor the link that is new.
-        let _kept = layout.keep_parents();
+        let _kept = (layout.keep_parents(), layout.hold_runs(&runs));
         // From above, as most commands need them: from below each is asked for twice.
         let mut own = [runs.parent().unwrap_or(&runs), &runs, &sandbox].into_iter();
         own.try_for_each(fs::create_dir_all)?;
