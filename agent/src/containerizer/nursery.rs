@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io::{self, PipeReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::fs::{OFlags, fcntl_setfl};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -19,12 +19,16 @@ use super::Settings;
 use super::launcher;
 use crate::fail_point;
 use crate::supervise::nursery::{NAME, PRESENT, ROLL_CALL, Request};
-use crate::supervise::records::{self, Started};
+use crate::supervise::records::{self, ExitRecord, Started};
 use crate::supervise::{next, processes};
 
 const QUEUE: usize = 64;
 const LOST: &str = "the supervising process ended before it started the command";
-/// Between two attempts to have such a process.
+/// Of one start, while the processes that are asked for it die without a word.
+const ATTEMPTS: u32 = 5;
+/// Between two looks at a supervising process that has its lock and no record yet.
+const FIND_PAUSE: Duration = Duration::from_millis(5);
+/// Between two attempts to have a process that forks.
 const PAUSE: Duration = Duration::from_millis(200);
 /// How often it is asked for a sign of life in the time that a start may take, and how many of these it may miss: the next one has half of that
 /// time left. Counted and not timed, so that an agent that stood still itself does not blame it.
@@ -94,20 +98,22 @@ impl Nursery {
     pub(super) async fn start(
         &self,
         folder: &Path,
-        waiting: Option<Waiting>,
+        mut waiting: Option<Waiting>,
         timeout: Duration,
     ) -> Result<Supervisor, Failure> {
-        match self.ask(folder, waiting, timeout).await {
-            // It left just as it was told. Without its record it has started nothing.
-            Err(Failure { message, .. })
-                if waiting.is_some()
-                    && message == LOST
-                    && matches!(records::read_started(folder), Ok(None)) =>
-            {
-                self.ask(folder, None, timeout).await
+        let deadline = Instant::now() + timeout;
+        for _ in 1..ATTEMPTS {
+            match self.ask(folder, waiting.take(), timeout).await {
+                // The process that forks has died, or the one that waited has left just now. That says nothing about the command.
+                Err(Failure { message, .. }) if message == LOST => {
+                    if let Some(found) = find(folder, deadline).await {
+                        return found;
+                    }
+                }
+                asked => return asked,
             }
-            asked => asked,
         }
+        self.ask(folder, None, timeout).await
     }
 
     async fn ask(
@@ -141,6 +147,25 @@ impl Nursery {
             Err(_) => format!("the command was not started within {timeout:?}"),
         };
         Err(Failure { message, pid: pid.try_recv().ok() })
+    }
+}
+
+/// Returns what came of a start that nobody will tell of, or nothing if it has not begun. To ask for it again is safe even if it just does: of two
+/// supervising processes in one folder only the first starts anything.
+async fn find(folder: &Path, deadline: Instant) -> Option<Result<Supervisor, Failure>> {
+    loop {
+        // Before the records: who has let go of the lock has written all of them.
+        let is_attended = matches!(records::try_lock(folder), Ok(None));
+        if let Ok(Some(ExitRecord::NotStarted { message, .. })) = records::read_exit(folder) {
+            return Some(Err(Failure { message, pid: None }));
+        }
+        if let Ok(Some(started)) = records::read_started(folder) {
+            return Some(Ok(Supervisor { started, ended: oneshot::channel().1 }));
+        }
+        if !is_attended || Instant::now() > deadline {
+            return None;
+        }
+        tokio::time::sleep(FIND_PAUSE).await;
     }
 }
 
@@ -287,7 +312,7 @@ impl Asked {
     }
 
     /// Keeps for the next process the wishes that somebody still waits for and of which this one has read nothing. Any other may have been
-    /// forked without a word, and is not asked for twice.
+    /// forked without a word: its folder tells.
     fn keep_unread(&mut self, mut unread: Vec<u8>) {
         unread.append(&mut self.unsent);
         let mut all = std::mem::take(&mut self.open);

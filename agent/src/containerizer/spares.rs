@@ -1,4 +1,4 @@
-//! Containers whose short command has ended cleanly, kept for a moment so that the next command of the same framework and size can have their
+//! Containers whose short command has ended cleanly, kept for a moment so that the next command of the same framework, user and size can have their
 //! folder, control groups and supervising process. Owns which may be taken and when they go; touches nothing.
 //!
 //! ```text
@@ -27,6 +27,8 @@ const STARTS_MIN: usize = 8;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Kind {
     pub(super) framework_id: String,
+    /// As its command names it, or else its framework.
+    pub(super) user: String,
     pub(super) allowance: Allowance,
 }
 
@@ -89,6 +91,7 @@ mod tests {
     fn kind(framework_id: &str, mem_bytes: u64) -> Kind {
         Kind {
             framework_id: framework_id.to_owned(),
+            user: String::new(),
             allowance: Allowance { mem_bytes, ..Default::default() },
         }
     }
@@ -106,6 +109,7 @@ mod tests {
         assert_eq!(take(&mut spares, kind("f", 1)), None, "its exit record is needed");
         assert!(spares.forgotten("a") && !spares.forgotten("other"));
         assert_eq!((take(&mut spares, kind("g", 1)), take(&mut spares, kind("f", 2))), (None, None));
+        assert_eq!(take(&mut spares, Kind { user: "other".to_owned(), ..kind("f", 1) }), None);
         assert_eq!(take(&mut spares, kind("f", 1)).as_deref(), Some("a"));
         assert_eq!(take(&mut spares, kind("f", 1)), None);
         assert_eq!(spares.expire(now + KEPT), Vec::<String>::new());

@@ -178,6 +178,45 @@ async fn the_process_that_forks_others_may_die_and_nobody_minds() {
     assert!(ended.message().contains("status 5"), "{ended:?}");
 }
 
+#[tokio::test]
+async fn starts_that_are_under_way_when_the_process_that_forks_dies_run_once_and_to_their_end() {
+    const EACH: u64 = 30;
+    let master = Master::start().await;
+    let rig = Rig::start(&master).await;
+    master.registration(1).await;
+    let mut killed = 0;
+    for round in 0..3 {
+        let nursery = wait_for("another one", || rig.nursery().filter(|pid| *pid != killed)).await;
+        let mut open = std::collections::BTreeSet::new();
+        for number in round * EACH + 1..=(round + 1) * EACH {
+            master.run(shell(&format!("t{number}"), "echo >> ran; sleep 0.2; exit 7"), number).await;
+            open.insert(format!("t{number}"));
+        }
+        while !open.is_empty() {
+            let status = master
+                .call(tepui_proto::tepui::agent_link::call::Type::Update)
+                .await
+                .update
+                .unwrap()
+                .status
+                .unwrap();
+            let task = status.task_id.as_ref().unwrap().value();
+            if killed != nursery && open.contains(task) && rig.sandbox(task).exists() {
+                nix::sys::signal::kill(
+                    nix::unistd::Pid::from_raw(nursery),
+                    nix::sys::signal::Signal::SIGKILL,
+                )
+                .unwrap();
+                killed = nursery;
+            }
+            if status.state().is_terminal() && open.remove(task) {
+                assert_eq!(status.message(), "command exited with status 7");
+                assert_eq!(fs::read_to_string(rig.sandbox(task).join("ran")).unwrap(), "\n");
+            }
+        }
+    }
+}
+
 /// The agent had stopped between making a volume and recording it, and its cluster has forgotten it since.
 #[tokio::test]
 async fn an_empty_volume_that_nobody_knows_goes_when_the_agent_starts() {

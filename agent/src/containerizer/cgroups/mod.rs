@@ -78,7 +78,7 @@ impl Cgroups {
         };
         let (cpu, memory, pids) = (take("cpu"), take("memory"), take("pids"));
         let unified = places.unified.map(|folder| folder.join(ROOT).join(&key));
-        let unified = unified.filter(|folder| fs::create_dir_all(folder).is_ok());
+        let unified = unified.filter(|folder| make_own(folder).is_ok());
         (Self { cpu, memory, pids, unified, bounds }, missing)
     }
 
@@ -97,7 +97,7 @@ impl Cgroups {
         };
         place.as_ref().map_or_else(String::new, |place| {
             let version = if place.version == Version::Two { 2 } else { 1 };
-            format!("version {version}, {}", place.folder.display())
+            format!("version {version}, {}", place.folder.with_file_name("<agent>").display())
         })
     }
 
@@ -254,6 +254,11 @@ fn key_of(work_dir: &Path) -> String {
     digest.iter().take(6).map(|byte| format!("{byte:02x}")).collect()
 }
 
+/// Makes the folder of one agent. The last other one that leaves removes the one above, perhaps just now.
+fn make_own(folder: &Path) -> io::Result<()> {
+    fs::create_dir_all(folder).or_else(|_| fs::create_dir_all(folder))
+}
+
 /// Makes the folder for containers and lets the groups in it have this controller.
 fn make_parents(place: &Place, controller: &str, key: &str) -> io::Result<PathBuf> {
     let root = place.folder.join(ROOT);
@@ -261,7 +266,7 @@ fn make_parents(place: &Place, controller: &str, key: &str) -> io::Result<PathBu
     let explain = |error: io::Error| {
         io::Error::new(error.kind(), format!("make groups below {}: {error}", place.folder.display()))
     };
-    fs::create_dir_all(&own).map_err(explain)?;
+    make_own(&own).map_err(explain)?;
     if place.version == Version::Two {
         for folder in [&place.folder, &root, &own] {
             let enabled = fs::read_to_string(folder.join("cgroup.subtree_control")).unwrap_or_default();

@@ -1,6 +1,7 @@
 //! What is typed here, passed on to the terminal of the task. Owns the mode of our own terminal meanwhile.
 
 use std::future::pending;
+use std::time::Duration;
 
 use anyhow::Context;
 use futures::FutureExt;
@@ -9,6 +10,9 @@ use tepui_sdk::v1;
 
 use crate::container::Container;
 use crate::terminal::{self, Raw, Typing};
+
+/// A task that takes no input may have ended, of which its update tells a moment later.
+const END_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Passes on what is typed, once the task runs.
 #[derive(Default)]
@@ -30,7 +34,14 @@ impl Typist {
         let at_terminal = terminal::is_here();
         self.raw = at_terminal.then(Raw::start).transpose().context("prepare the terminal")?;
         let input = terminal::input(Typing { at_terminal, tells_end: true }, None)?;
-        self.telling = Some(async move { container.tell(&container.id, input).await }.boxed());
+        let tell = async move {
+            let told = container.tell(&container.id, input).await;
+            if told.is_err() {
+                tokio::time::sleep(END_PATIENCE).await;
+            }
+            told
+        };
+        self.telling = Some(tell.boxed());
         self.begun = true;
         Ok(())
     }
