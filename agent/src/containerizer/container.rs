@@ -347,7 +347,7 @@ impl Shared {
 
     async fn run(self: Arc<Self>, start: Start, given_up: CancellationToken) {
         let (owner, container_id) = (start.owner.clone(), start.container_id.clone());
-        let user = start.command.user.as_deref().unwrap_or_else(|| start.framework.user()).to_owned();
+        let user = start.user().to_owned();
         let kind = Kind { framework_id: start.framework_id.clone(), user, allowance: start.allowance };
         let started = self.start(start, &kind, given_up).await;
         self.starting().remove(&container_id);

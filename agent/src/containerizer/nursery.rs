@@ -56,7 +56,6 @@ pub(super) enum End {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Waiting {
     pub(super) id: u64,
-    pub(super) pid: i32,
 }
 
 /// Why there is no command.
@@ -102,7 +101,7 @@ impl Nursery {
         timeout: Duration,
     ) -> Result<Supervisor, Failure> {
         let deadline = Instant::now() + timeout;
-        for _ in 1..ATTEMPTS {
+        for _ in 0..ATTEMPTS {
             match self.ask(folder, waiting.take(), timeout).await {
                 // The process that forks has died, or the one that waited has left just now. That says nothing about the command.
                 Err(Failure { message, .. }) if message == LOST => {
@@ -113,7 +112,7 @@ impl Nursery {
                 asked => return asked,
             }
         }
-        self.ask(folder, None, timeout).await
+        Err(Failure { message: LOST.to_owned(), pid: None })
     }
 
     async fn ask(
@@ -289,8 +288,9 @@ impl Asked {
     fn add(&mut self, Wish { folder, waiting, forked, started, ended }: Wish) -> io::Result<()> {
         let (started, ended) = (Some(started), Some(ended));
         // One that is not known here is gone, or speaks to nobody any more.
-        if let Some(Waiting { id, pid }) = waiting
+        if let Some(Waiting { id }) = waiting
             && let Some(one) = self.open.get_mut(&id)
+            && let Some(pid) = one.pid
             && next::tell(&folder).is_ok()
         {
             fail_point::pass("spare-told");
@@ -301,8 +301,7 @@ impl Asked {
         self.last_id += 1;
         self.unsent.extend(serde_json::to_vec(&Request { id: self.last_id, folder })?);
         self.unsent.push(b'\n');
-        self.open
-            .insert(self.last_id, Open { pid: None, forked: Some(forked), started, ended, status: None });
+        self.open.insert(self.last_id, Open { pid: None, forked: Some(forked), started, ended });
         Ok(())
     }
 
@@ -336,8 +335,6 @@ struct Open {
     started: Option<oneshot::Sender<Result<Option<u64>, String>>>,
     /// None while it waits for another command.
     ended: Option<oneshot::Sender<End>>,
-    /// Of a command that has ended before it was heard who supervised it.
-    status: Option<i32>,
 }
 
 /// Whoever wished may not wait any more.
@@ -359,7 +356,11 @@ fn hear(open: &mut BTreeMap<u64, Open>, line: &str) {
                 let _gone = forked.send(pid);
             }
         }
-        "waits" => one.status = rest.parse().ok(),
+        "waits" => {
+            if let (Some(ended), Ok(status)) = (one.ended.take(), rest.parse()) {
+                let _gone = ended.send(End::Waits(Waiting { id }, status));
+            }
+        }
         "started" | "failed" => {
             if let Some(started) = one.started.take() {
                 let start_time = || rest.split(' ').nth(1)?.parse().ok();
@@ -368,12 +369,6 @@ fn hear(open: &mut BTreeMap<u64, Open>, line: &str) {
             }
         }
         _ => tracing::debug!(line, "an odd word of the process that starts commands"),
-    }
-    if let Some(pid) = one.pid
-        && let Some(status) = one.status.take()
-        && let Some(ended) = one.ended.take()
-    {
-        let _gone = ended.send(End::Waits(Waiting { id, pid }, status));
     }
 }
 
@@ -401,16 +396,16 @@ mod tests {
     }
 
     #[test]
-    fn an_end_that_is_heard_before_the_fork_is_told_with_it() {
+    fn an_end_that_is_heard_before_the_fork_loses_neither() {
         let mut asked = Asked::default();
-        let (forked, started, (ended, mut end)) =
-            (oneshot::channel().0, oneshot::channel().0, oneshot::channel());
+        let ((forked, mut pid), started, (ended, mut end)) =
+            (oneshot::channel(), oneshot::channel().0, oneshot::channel());
         asked.add(Wish { folder: "/c".into(), waiting: None, forked, started, ended }).unwrap();
         for line in ["1 started 8 99", "1 waits 256", "1 forked 7"] {
-            assert!(end.try_recv().is_err());
             hear(&mut asked.open, line);
         }
-        assert!(matches!(end.try_recv(), Ok(End::Waits(Waiting { id: 1, pid: 7 }, 256))));
+        assert!(matches!(end.try_recv(), Ok(End::Waits(Waiting { id: 1 }, 256))));
+        assert_eq!((pid.try_recv(), asked.open[&1].pid), (Ok(7), Some(7)));
         hear(&mut asked.open, "1 ended");
         assert!(asked.open.is_empty());
     }
@@ -428,7 +423,8 @@ mod tests {
         add(&mut asked, None);
         asked.give_up();
         add(&mut asked, None);
-        add(&mut asked, Some(Waiting { id: 1, pid: 7 }));
+        asked.open.values_mut().for_each(|one| one.pid = Some(7));
+        add(&mut asked, Some(Waiting { id: 1 }));
         assert_eq!(asked.open.len(), 2);
     }
 }

@@ -97,7 +97,7 @@ mod tests {
     }
 
     fn spare(container_id: &str, ended_at: Instant) -> Spare {
-        let supervisor = Waiting { id: 1, pid: 2 };
+        let supervisor = Waiting { id: 1 };
         Spare { container_id: container_id.to_owned(), kind: kind("f", 1), supervisor, ended_at }
     }
 

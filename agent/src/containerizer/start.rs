@@ -78,6 +78,11 @@ pub(crate) struct Start {
 }
 
 impl Start {
+    /// Returns whom its command names as its user, or else its framework.
+    pub(super) fn user(&self) -> &str {
+        self.command.user.as_deref().unwrap_or_else(|| self.framework.user())
+    }
+
     /// What a framework without checkpointing runs does not outlive the agent.
     pub(super) fn ends_with_agent(&self) -> bool {
         !self.framework.checkpoint()

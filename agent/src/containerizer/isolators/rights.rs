@@ -25,8 +25,7 @@ impl Isolator for Rights {
         let confinement = &mut spec.confinement;
         confinement.without = self.forbidden_capabilities;
         confinement.rlimits = rlimits(start.container.as_ref());
-        let named = start.command.user.as_deref().unwrap_or_else(|| start.framework.user());
-        confinement.user = if self.switch_user { user(named)? } else { None };
+        confinement.user = if self.switch_user { user(start.user())? } else { None };
         confinement.give(Path::new(&spec.sandbox))?;
         for volume in start.resources.iter().filter(|one| one.shared.is_none()).filter_map(volume_of) {
             confinement.give(&layout.volume(&volume))?;
