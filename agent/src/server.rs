@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use rand::RngCore;
 use tepui_agent_core::{Agent, Input};
 use tepui_proto::v1;
@@ -49,7 +50,13 @@ impl Server {
     ///
     /// # Errors
     /// The configuration, the work folder or the address cannot be used.
-    pub async fn start(config: Config) -> Result<Self, Error> {
+    // Not an `async fn`: its body would be compiled in every crate that awaits it.
+    #[inline(never)]
+    pub fn start(config: Config) -> BoxFuture<'static, Result<Self, Error>> {
+        Box::pin(Self::open(config))
+    }
+
+    async fn open(config: Config) -> Result<Self, Error> {
         fail_point::check()?;
         let mut resources = {
             let parent = config.work_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));

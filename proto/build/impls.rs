@@ -10,6 +10,9 @@ use crate::table::{Field, Kind, Message, Shape, Table};
 /// Messages that may also be written as one text, such as `"10mins"`.
 const TEXT_FORMS: [&str; 2] = ["mesos.v1.DurationInfo", "google.protobuf.Duration"];
 
+/// Endings of the names of the messages that are whole request and response bodies.
+const ENVELOPES: [&str; 3] = [".Call", ".Event", ".Response"];
+
 /// The only message that can contain itself.
 const NESTS: &str = "mesos.v1.ContainerID";
 
@@ -37,6 +40,9 @@ pub(crate) fn generate(table: &Table) -> Result<String, Error> {
                 out,
                 "    fn from_text(text: &str) -> Option<Self> {{ crate::json::TextForm::parse(text) }}"
             )?;
+        }
+        if ENVELOPES.iter().any(|suffix| message.name.ends_with(suffix)) {
+            writeln!(out, "    crate::wire::compile_here!();")?;
         }
         field_names(&mut out, message)?;
         read(&mut out, message)?;

@@ -65,6 +65,10 @@ pub enum DecodeError {
 /// # Errors
 /// The bytes cannot be read, or a required field is absent.
 pub fn decode<M: WireMessage>(media: MediaType, body: &[u8]) -> Result<M, DecodeError> {
+    M::decode_body(media, body)
+}
+
+pub(crate) fn decode_generic<M: WireMessage>(media: MediaType, body: &[u8]) -> Result<M, DecodeError> {
     let name = <M as json::Message>::NAME;
     let message: M = match media {
         MediaType::Json => {
@@ -103,6 +107,10 @@ pub fn unknown_type(media: MediaType, body: &[u8]) -> Option<String> {
 /// Writes one message.
 #[must_use]
 pub fn encode<M: WireMessage>(media: MediaType, message: &M) -> Bytes {
+    message.encode_body(media)
+}
+
+pub(crate) fn encode_generic<M: WireMessage>(media: MediaType, message: &M) -> Bytes {
     match media {
         MediaType::Json => {
             json::to_vec(message).expect("messages have text keys and writing to memory works").into()
@@ -116,3 +124,19 @@ pub fn encode<M: WireMessage>(media: MediaType, message: &M) -> Bytes {
 pub fn encode_record<M: WireMessage>(media: MediaType, message: &M) -> Bytes {
     crate::recordio::frame(&encode(media, message))
 }
+
+/// Overrides a message's generic codecs with non-generic ones, which are compiled once, in this crate. A generic codec is compiled in
+/// every crate that calls it, together with those of all the messages inside.
+macro_rules! compile_here {
+    () => {
+        #[inline(never)]
+        fn decode_body(media: crate::MediaType, body: &[u8]) -> Result<Self, crate::wire::DecodeError> {
+            crate::wire::decode_generic(media, body)
+        }
+        #[inline(never)]
+        fn encode_body(&self, media: crate::MediaType) -> bytes::Bytes {
+            crate::wire::encode_generic(media, self)
+        }
+    };
+}
+pub(crate) use compile_here;

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use openraft::SnapshotPolicy;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::watch;
@@ -69,7 +70,16 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    pub(crate) async fn open(config: Config, machine: Box<dyn Machine>) -> Result<Node, OpenError> {
+    // Not an `async fn`: its body, and all of openraft with it, would be compiled in every crate that opens a store.
+    #[inline(never)]
+    pub(crate) fn open(
+        config: Config,
+        machine: Box<dyn Machine>,
+    ) -> BoxFuture<'static, Result<Node, OpenError>> {
+        Box::pin(Self::open_on_own_runtime(config, machine))
+    }
+
+    async fn open_on_own_runtime(config: Config, machine: Box<dyn Machine>) -> Result<Node, OpenError> {
         config.check()?;
         let runtime = Builder::new_multi_thread()
             .worker_threads(THREADS)
@@ -238,7 +248,7 @@ async fn start_on(
         cancel.clone(),
     );
     tasks.spawn_on(watching, &handle);
-    let until_cancelled = |work: futures::future::BoxFuture<'static, ()>| {
+    let until_cancelled = |work: BoxFuture<'static, ()>| {
         let cancel = cancel.clone();
         tasks.spawn_on(async move { cancel.run_until_cancelled(work).await.unwrap_or_default() }, &handle);
     };

@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tepui_proto::connections;
 use tepui_raft_store::{
     BootstrapError, Expelled, HandOverError, JoinError, NodeId, OpenError, Peer, RaftStore,
@@ -116,7 +117,13 @@ impl Server {
     ///
     /// # Errors
     /// When the configuration, the files or the addresses cannot be used.
-    pub async fn start(mut config: Config) -> Result<Server, ServerError> {
+    // Not an `async fn`: its body would be compiled in every crate that awaits it.
+    #[inline(never)]
+    pub fn start(config: Config) -> BoxFuture<'static, Result<Self, ServerError>> {
+        Box::pin(Self::open(config))
+    }
+
+    async fn open(mut config: Config) -> Result<Self, ServerError> {
         config.check()?;
         warn_of_exposure(&config);
         prepare_folder(&config)?;

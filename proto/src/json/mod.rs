@@ -16,8 +16,12 @@ pub(crate) mod write;
 
 pub use ascii::{Written, to_string, to_vec, to_writer};
 
+use bytes::Bytes;
 use serde::de::MapAccess;
 use serde::ser::SerializeMap;
+
+use crate::MediaType;
+use crate::wire::{DecodeError, WireMessage};
 
 /// What is generated for every message from the `.proto` files.
 pub trait Message: Default + Sized {
@@ -70,6 +74,24 @@ pub trait Message: Default + Sized {
 
     /// Makes every enum field with an unknown number unset, as the protocol wants it.
     fn forget_unknown(&mut self) {}
+
+    /// Implements [`crate::wire::decode`].
+    #[doc(hidden)]
+    fn decode_body(media: MediaType, body: &[u8]) -> Result<Self, DecodeError>
+    where
+        Self: WireMessage,
+    {
+        crate::wire::decode_generic(media, body)
+    }
+
+    /// Implements [`crate::wire::encode`].
+    #[doc(hidden)]
+    fn encode_body(&self, media: MediaType) -> Bytes
+    where
+        Self: WireMessage,
+    {
+        crate::wire::encode_generic(media, self)
+    }
 }
 
 /// What is generated for every enum.

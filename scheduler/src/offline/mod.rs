@@ -9,6 +9,7 @@ use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
+use futures::future::BoxFuture;
 use sha2::{Digest, Sha256};
 use tepui_raft_store::{BackupInfo, Founding, NodeId, OpenError, Peer, Position, Survivor};
 use tepui_scheduler_core::Registry;
@@ -153,28 +154,32 @@ pub async fn survey(work_dir: &Path) -> Result<SurvivorReport, OfflineError> {
     survive(work_dir).await.map(|(report, _, _)| report)
 }
 
-async fn survive(work_dir: &Path) -> Result<(SurvivorReport, Survivor, Registry), OfflineError> {
-    let wrong = |reason: String| OfflineError::State { path: work_dir.to_owned(), reason };
-    let dir = work_dir.join(STORE);
-    let (survivor, replay) = tepui_raft_store::survive(&dir, Replay::new(FEATURE_LEVEL)).await?;
-    let registry = replay.finish().map_err(wrong)?;
-    let last = survivor.last.ok_or_else(|| wrong("its log is empty".to_owned()))?;
-    let cluster_id =
-        survivor.cluster_id.clone().ok_or_else(|| wrong("it belongs to no cluster".to_owned()))?;
-    let own = survivor.members.get(&survivor.node_id).map(|(peer, _)| peer);
-    let report = SurvivorReport {
-        folder: work_dir.to_owned(),
-        node_id: survivor.node_id,
-        cluster_id,
-        term: last.term,
-        leader: last.node_id,
-        index: last.index,
-        committed: survivor.committed.map_or(0, |committed| committed.index),
-        peer_addr: own.map(|peer| peer.peer_addr.clone()),
-        api_addr: own.map(|peer| peer.api_addr.clone()),
-        contents: Contents::of(&registry),
-    };
-    Ok((report, survivor, registry))
+// Not an `async fn`: its body would be compiled again in the crate of the command line.
+#[inline(never)]
+fn survive(work_dir: &Path) -> BoxFuture<'_, Result<(SurvivorReport, Survivor, Registry), OfflineError>> {
+    Box::pin(async move {
+        let wrong = |reason: String| OfflineError::State { path: work_dir.to_owned(), reason };
+        let dir = work_dir.join(STORE);
+        let (survivor, replay) = tepui_raft_store::survive(&dir, Replay::new(FEATURE_LEVEL)).await?;
+        let registry = replay.finish().map_err(wrong)?;
+        let last = survivor.last.ok_or_else(|| wrong("its log is empty".to_owned()))?;
+        let cluster_id =
+            survivor.cluster_id.clone().ok_or_else(|| wrong("it belongs to no cluster".to_owned()))?;
+        let own = survivor.members.get(&survivor.node_id).map(|(peer, _)| peer);
+        let report = SurvivorReport {
+            folder: work_dir.to_owned(),
+            node_id: survivor.node_id,
+            cluster_id,
+            term: last.term,
+            leader: last.node_id,
+            index: last.index,
+            committed: survivor.committed.map_or(0, |committed| committed.index),
+            peer_addr: own.map(|peer| peer.peer_addr.clone()),
+            api_addr: own.map(|peer| peer.api_addr.clone()),
+            contents: Contents::of(&registry),
+        };
+        Ok((report, survivor, registry))
+    })
 }
 
 /// A cluster that was founded anew; its first master has not been started yet.
@@ -253,43 +258,53 @@ struct State {
     registry: Registry,
 }
 
-async fn found(work_dir: &Path, node_id: NodeId, me: Peer, state: State) -> Result<Founded, OfflineError> {
-    let State { former, since, last, term, mut registry } = state;
-    let file = |source| OfflineError::File { path: work_dir.to_owned(), source };
-    if work_dir.exists() && fs::read_dir(work_dir).map_err(file)?.next().is_some() {
-        return Err(OfflineError::NotEmpty(work_dir.to_owned()));
-    }
-    fs::create_dir_all(work_dir).map_err(file)?;
-    let cluster_id = uuid::Uuid::new_v4().to_string();
-    // As if each of them had been founded from this state: epoch and generations get one margin for each, as theirs did.
-    for id in since.iter().chain([&cluster_id]) {
-        if registry.continues(id) {
-            continue;
+// Not an `async fn`: its body would be compiled again in the crate of the command line.
+#[inline(never)]
+fn found(
+    work_dir: &Path,
+    node_id: NodeId,
+    me: Peer,
+    state: State,
+) -> BoxFuture<'_, Result<Founded, OfflineError>> {
+    Box::pin(async move {
+        let State { former, since, last, term, mut registry } = state;
+        let file = |source| OfflineError::File { path: work_dir.to_owned(), source };
+        if work_dir.exists() && fs::read_dir(work_dir).map_err(file)?.next().is_some() {
+            return Err(OfflineError::NotEmpty(work_dir.to_owned()));
         }
-        let envelope = Envelope {
-            epoch: registry.epoch,
-            cluster_ms: registry.cluster_ms,
-            wall_ms: timers::wall_ms(),
-            proposal: 0,
+        fs::create_dir_all(work_dir).map_err(file)?;
+        let cluster_id = uuid::Uuid::new_v4().to_string();
+        // As if each of them had been founded from this state: epoch and generations get one margin for each, as theirs did.
+        for id in since.iter().chain([&cluster_id]) {
+            if registry.continues(id) {
+                continue;
+            }
+            let envelope = Envelope {
+                epoch: registry.epoch,
+                cluster_ms: registry.cluster_ms,
+                wall_ms: timers::wall_ms(),
+                proposal: 0,
+                node_id,
+                operation: Some(Operation::Refound(Refound { cluster_id: id.clone() })),
+            };
+            let (outcome, _) = registry.apply(&envelope);
+            if outcome != Outcome::Done {
+                let reason = format!("its state cannot begin a cluster: {outcome:?}");
+                return Err(OfflineError::State { path: work_dir.to_owned(), reason });
+            }
+        }
+        let founding = Founding { cluster_id: cluster_id.clone(), node_id, me, after: Some(last), term };
+        let contents = Contents::of(&registry);
+        tepui_raft_store::found(&work_dir.join(STORE), founding, move |out| registry.write_snapshot(out))
+            .await?;
+        Ok(Founded {
+            folder: work_dir.to_owned(),
+            cluster_id,
+            former_cluster_id: former,
             node_id,
-            operation: Some(Operation::Refound(Refound { cluster_id: id.clone() })),
-        };
-        let (outcome, _) = registry.apply(&envelope);
-        if outcome != Outcome::Done {
-            let reason = format!("its state cannot begin a cluster: {outcome:?}");
-            return Err(OfflineError::State { path: work_dir.to_owned(), reason });
-        }
-    }
-    let founding = Founding { cluster_id: cluster_id.clone(), node_id, me, after: Some(last), term };
-    let contents = Contents::of(&registry);
-    tepui_raft_store::found(&work_dir.join(STORE), founding, move |out| registry.write_snapshot(out)).await?;
-    Ok(Founded {
-        folder: work_dir.to_owned(),
-        cluster_id,
-        former_cluster_id: former,
-        node_id,
-        index: last.index,
-        term: last.term,
-        contents,
+            index: last.index,
+            term: last.term,
+            contents,
+        })
     })
 }

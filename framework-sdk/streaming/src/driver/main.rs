@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use anyhow::Context;
+use futures::future::BoxFuture;
 use tepui_sdk::environment::DriverEnvironment;
 use tepui_sdk::lease::{Lease, LeaseLost};
 use tepui_sdk::scheduler;
@@ -37,6 +38,16 @@ pub const EXIT_REPLACED: u8 = 75;
 /// # Errors
 /// If the environment is not that of a supervised driver.
 pub async fn driver_main(program: &Program) -> anyhow::Result<u8> {
+    boxed_main(program).await
+}
+
+/// Keeps the code in this crate: the body of an `async fn` is compiled again in every crate that awaits it.
+#[inline(never)]
+fn boxed_main(program: &Program) -> BoxFuture<'_, anyhow::Result<u8>> {
+    Box::pin(main_from_environment(program))
+}
+
+async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
     let environment = DriverEnvironment::from_env()?;
     let job = environment::job().context("read the job")?;
     anyhow::ensure!(job.name == environment.name, "job {} runs as driver {}", job.name, environment.name);

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context;
+use futures::future::BoxFuture;
 use tepui_sdk::backoff::Backoff;
 use tepui_sdk::environment::{DRIVER_NAME, MASTERS, parse_masters};
 use tepui_sdk::operator::Client;
@@ -45,6 +46,16 @@ pub(crate) enum ExecutorEnd {
 /// # Errors
 /// If the environment is not that of an executor's task.
 pub async fn executor_main(program: &Program) -> anyhow::Result<u8> {
+    boxed_main(program).await
+}
+
+/// Keeps the code in this crate: the body of an `async fn` is compiled again in every crate that awaits it.
+#[inline(never)]
+fn boxed_main(program: &Program) -> BoxFuture<'_, anyhow::Result<u8>> {
+    Box::pin(main_from_environment(program))
+}
+
+async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
     let variable =
         |name: &str| std::env::var(name).with_context(|| format!("the variable {name} is not set"));
     let job = environment::job().context("read the job")?;
