@@ -12,16 +12,16 @@ use anyhow::Context;
 pub struct Counts {
     /// Flights, cancelled ones included.
     pub flights: u64,
-    /// Flights with a departure delay (also a negative one) on record.
-    pub delayed: u64,
-    /// Sum of the departure delays, minutes.
+    /// Flights that were not cancelled: those with a recorded departure delay, which may be zero or negative.
+    pub departed: u64,
+    /// Sum of the departure delays in minutes; early departures count as negative.
     pub delay_minutes: i64,
 }
 
 impl Counts {
     fn add(&mut self, other: Counts) {
         self.flights += other.flights;
-        self.delayed += other.delayed;
+        self.departed += other.departed;
         self.delay_minutes += other.delay_minutes;
     }
 }
@@ -96,7 +96,7 @@ fn count_input(input: &Path, result: &mut Recount) -> anyhow::Result<BTreeMap<Ke
             let day = time.get(..10).with_context(|| format!("{}: bad time_hour {time}", path.display()))?;
             expected.entry((day.to_owned(), carrier.to_owned())).or_default().add(Counts {
                 flights: 1,
-                delayed: u64::from(delay.is_some()),
+                departed: u64::from(delay.is_some()),
                 delay_minutes: delay.unwrap_or(0),
             });
         }
@@ -109,18 +109,19 @@ fn read_output(output: &Path, result: &mut Recount) -> anyhow::Result<BTreeMap<K
     let mut found: BTreeMap<Key, Counts> = BTreeMap::new();
     for path in files_below(output)? {
         let mut reader = csv::Reader::from_path(&path).with_context(|| format!("read {}", path.display()))?;
-        let names = ["window_start", "carrier", "flights", "delayed_departures", "delay_minutes"];
+        let names = ["window_start", "carrier", "flights", "departed", "delay_minutes"];
         let columns = Columns::find(&path, reader.headers()?, names)?;
         for row in reader.records() {
             let row = row.with_context(|| format!("read {}", path.display()))?;
-            let [window, carrier, flights, delayed, minutes] = columns.cells(&row);
-            let (Some(day), Ok(flights), Ok(delayed)) = (window.get(..10), flights.parse(), delayed.parse())
+            let [window, carrier, flights, departed, minutes] = columns.cells(&row);
+            let (Some(day), Ok(flights), Ok(departed)) =
+                (window.get(..10), flights.parse(), departed.parse())
             else {
                 result.differences.push(format!("{}: unreadable row {row:?}", path.display()));
                 continue;
             };
             // The sum over no values is empty.
-            let counts = Counts { flights, delayed, delay_minutes: minutes.parse().unwrap_or(0) };
+            let counts = Counts { flights, departed, delay_minutes: minutes.parse().unwrap_or(0) };
             let key = (day.to_owned(), carrier.to_owned());
             if found.contains_key(&key) {
                 result.differences.push(format!("{} {}: published twice", key.0, key.1));
@@ -177,7 +178,7 @@ mod tests {
 
     const INPUT: &str = "carrier,dep_delay,time_hour\n\
         UA,2,2013-01-01T10:00:00Z\nUA,,2013-01-01T10:00:00Z\nAA,-3,2013-01-01T11:00:00Z\n";
-    const HEADER: &str = "window_start,carrier,flights,delayed_departures,delay_minutes\n";
+    const HEADER: &str = "window_start,carrier,flights,departed,delay_minutes\n";
 
     fn compare(output: &str) -> Recount {
         let dir = tempfile::tempdir().unwrap();
@@ -194,7 +195,7 @@ mod tests {
         let result = compare("2013-01-01T00:00:00Z,UA,2,1,2\n2013-01-01T00:00:00Z,AA,1,1,-3\n");
         assert!(result.agrees(), "{result:?}");
         assert_eq!((result.records_in, result.counted), (3, 3));
-        assert_eq!(result.carriers["UA"], Counts { flights: 2, delayed: 1, delay_minutes: 2 });
+        assert_eq!(result.carriers["UA"], Counts { flights: 2, departed: 1, delay_minutes: 2 });
     }
 
     #[test]

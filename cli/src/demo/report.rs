@@ -25,15 +25,15 @@ pub(super) fn progress(
 
 /// The table of flights and delays per carrier.
 pub(super) fn table(recount: &Recount) -> String {
-    let mut text = String::from("carrier   flights   delayed   delay minutes   minutes per delayed flight\n");
+    let mut text = String::from("carrier   flights  departed   delay minutes   mean delay (min)\n");
     for (carrier, counts) in &recount.carriers {
         let mean =
-            if counts.delayed == 0 { 0.0 } else { counts.delay_minutes as f64 / counts.delayed as f64 };
+            if counts.departed == 0 { 0.0 } else { counts.delay_minutes as f64 / counts.departed as f64 };
         // Writing to a String cannot fail.
         let _never = writeln!(
             text,
-            "{carrier:<7} {:>9} {:>9} {:>15} {mean:>28.1}",
-            counts.flights, counts.delayed, counts.delay_minutes
+            "{carrier:<7} {:>9} {:>9} {:>15} {mean:>18.1}",
+            counts.flights, counts.departed, counts.delay_minutes
         );
     }
     text
@@ -64,4 +64,19 @@ pub(super) fn verdict(recount: &Recount) -> String {
         "{} records in, {} counted, {} lost, {} duplicated",
         recount.records_in, recount.counted, recount.lost, recount.duplicated
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::recount::Counts;
+    use super::*;
+
+    #[test]
+    fn the_table_does_not_call_every_departed_flight_delayed() {
+        let counts = Counts { flights: 1_573, departed: 1_498, delay_minutes: 25_290 };
+        let recount = Recount { carriers: [("9E".to_owned(), counts)].into(), ..Recount::default() };
+        let expected = "carrier   flights  departed   delay minutes   mean delay (min)\n\
+                        9E           1573      1498           25290               16.9\n";
+        assert_eq!(table(&recount), expected);
+    }
 }

@@ -28,7 +28,7 @@ fn the_example_is_understood() {
     assert!(job.source.finite);
     assert_eq!(job.source.event_time.as_ref().unwrap().watermark_delay, Duration::from_secs(3600));
     let output: Vec<(String, Type)> = job.output_columns().into_iter().map(|c| (c.name, c.kind)).collect();
-    let names = ["window_start", "window_end", "carrier", "flights", "delayed_departures", "delay_minutes"];
+    let names = ["window_start", "window_end", "carrier", "flights", "departed", "delay_minutes"];
     let kinds = [Type::Time, Type::Time, Type::Text, Type::Int, Type::Int, Type::Int];
     assert_eq!(output, names.map(str::to_owned).into_iter().zip(kinds).collect::<Vec<_>>());
     assert_eq!((job.batch.interval, job.batch.max_bytes), (Duration::from_millis(500), 1 << 20));
@@ -316,12 +316,17 @@ fn all_problems_are_told_at_once() {
     assert!(problems("name = ").len() == 1, "no TOML at all");
 }
 
+/// The example as it was released, before one of its output columns was renamed.
+fn released() -> String {
+    GOOD.replace(r#"as = "departed""#, r#"as = "delayed_departures""#)
+}
+
 #[test]
 fn only_what_gives_state_its_meaning_is_in_the_topology() {
     let hash = |key: &str, value: Value| {
-        Job::from_toml_str(&edit(GOOD, &[(key, value)]).unwrap()).unwrap().topology_hash()
+        Job::from_toml_str(&edit(&released(), &[(key, value)]).unwrap()).unwrap().topology_hash()
     };
-    let original = Job::from_toml_str(GOOD).unwrap().topology_hash();
+    let original = Job::from_toml_str(&released()).unwrap().topology_hash();
     // Registers of jobs in service hold it.
     assert_eq!(original, "28421789b129607936b37e9935b6417434631df1ce232b8f4af6a1a2f4a1a427");
     for (key, value) in [
@@ -347,9 +352,9 @@ fn only_what_gives_state_its_meaning_is_in_the_topology() {
 
 #[test]
 fn the_topology_of_jobs_in_service_stays_the_same() {
-    let hash = Job::from_toml_str(GOOD).unwrap().topology_hash();
+    let hash = Job::from_toml_str(&released()).unwrap().topology_hash();
     assert_eq!(hash, "28421789b129607936b37e9935b6417434631df1ce232b8f4af6a1a2f4a1a427");
-    let skips = edit(GOOD, &[("source.on_bad_record", Value::String("skip".into()))]).unwrap();
+    let skips = edit(&released(), &[("source.on_bad_record", Value::String("skip".into()))]).unwrap();
     let skips = Job::from_toml_str(&skips).unwrap();
     assert!(skips.topology_hash() == hash && skips.continues(&hash) && !skips.continues("another"));
 }

@@ -46,10 +46,7 @@ async fn the_known_answers() {
     for file in published_files(&job.sink.path).unwrap() {
         let mut reader = csv::Reader::from_path(&file).unwrap();
         let header: Vec<_> = reader.headers().unwrap().iter().map(str::to_owned).collect();
-        assert_eq!(
-            header,
-            ["window_start", "window_end", "carrier", "flights", "delayed_departures", "delay_minutes"]
-        );
+        assert_eq!(header, ["window_start", "window_end", "carrier", "flights", "departed", "delay_minutes"]);
         for record in reader.records() {
             let record = record.unwrap();
             let before = windows.insert((record[0].to_owned(), record[2].to_owned()), file.clone());
@@ -61,7 +58,7 @@ async fn the_known_answers() {
         }
     }
     let answer: Vec<String> =
-        sums.iter().map(|(carrier, [n, delayed, sum])| format!("{carrier} {n} {delayed} {sum}")).collect();
+        sums.iter().map(|(carrier, [n, departed, sum])| format!("{carrier} {n} {departed} {sum}")).collect();
     assert_eq!(answer.join(" | "), KNOWN);
     assert_eq!(register.totals.windows_closed, 32, "31 days of New York touch 32 days of UTC");
     assert_eq!(std::fs::read_dir(folder.path().join("out/.staging")).unwrap().count(), 0);
