@@ -24,6 +24,7 @@ mod terminal;
 
 use std::process::ExitCode;
 
+pub use settings::command_line;
 use tepui_proto::origin::Origin;
 
 /// Which commit this is, as far as the build script knew.

@@ -31,8 +31,13 @@ pub(crate) fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli
     Cli::from_arg_matches(&matches).map_err(Refused::Usage)
 }
 
+/// Returns the definition of the whole command line, with all aliases and environment variables.
+pub fn command_line() -> clap::Command {
+    decorate(Cli::command(), None)
+}
+
 pub(crate) fn matches(arguments: &[OsString]) -> Result<ArgMatches, Refused> {
-    let command = decorate(Cli::command(), None);
+    let command = command_line();
     // Mistakes are reported by the second pass, which knows the file.
     let first = command.clone().ignore_errors(true).try_get_matches_from(arguments);
     let path = first.ok().and_then(|matches| matches.get_one::<PathBuf>("config").cloned());

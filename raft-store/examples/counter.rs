@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -109,9 +109,14 @@ async fn raise(replicas: &Replicas, from: u64) -> anyhow::Result<u64> {
 pub(crate) async fn main() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let mut peers = BTreeMap::new();
+    let mut reserved_ports = Vec::new();
     for id in 1..=3 {
-        // A port that was free a moment ago.
-        let peer_addr = TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+        // A socket that is bound but does not listen keeps the port free for its replica.
+        let socket = tokio::net::TcpSocket::new_v4()?;
+        socket.set_reuseaddr(true)?;
+        socket.bind("127.0.0.1:0".parse()?)?;
+        let peer_addr = socket.local_addr()?.to_string();
+        reserved_ports.push(socket);
         peers.insert(id, Peer { peer_addr, api_addr: String::new() });
     }
     let mut replicas = Replicas::new();

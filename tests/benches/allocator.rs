@@ -137,7 +137,7 @@ impl Grid {
 
     /// Most memory that a process of its own has had after all cycles.
     fn peak(self, settings: &Settings, agents: usize, frameworks: usize, name: &str) -> Figure {
-        let mut command = std::process::Command::new(&settings.executable);
+        let mut command = std::process::Command::new("/proc/self/exe");
         command.arg("allocator-peak").arg(format!("{self:?}"));
         command.args([agents, frameworks, cycles(settings)].map(|number| number.to_string()));
         let answer = command.output().map(|output| output.stdout).unwrap_or_default();

@@ -13,7 +13,7 @@ use tepui_proto::v1::TaskState::{TaskFinished, TaskRunning};
 use tepui_sdk::scheduler::Event;
 
 use super::{Figure, Settings, plot};
-use crate::harness::{ClusterLock, PATIENCE, TestFramework, lock, pss, slow_timers, task};
+use crate::harness::{MachineLock, PATIENCE, TestFramework, pss, slow_timers, task};
 
 /// Tasks that were launched and have not ended.
 const TOGETHER: usize = 200;
@@ -29,7 +29,7 @@ struct Site {
     offers: Vec<v1::Offer>,
     next: usize,
     _folder: tempfile::TempDir,
-    _lock: ClusterLock,
+    _lock: MachineLock,
 }
 
 fn command(number: usize, program: &str, arguments: &[&str]) -> v1::TaskInfo {
@@ -44,7 +44,7 @@ fn command(number: usize, program: &str, arguments: &[&str]) -> v1::TaskInfo {
 
 impl Site {
     async fn start(settings: &Settings, agent_args: &[&str]) -> anyhow::Result<Self> {
-        let lock = lock()?;
+        let lock = MachineLock::exclusive()?;
         let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
         let mut options = Options::new(&settings.executable, folder.path().join("cluster"));
         (options.masters, options.agents) = (1, 1);

@@ -9,7 +9,7 @@ use tepui::cluster::{LocalCluster, Options};
 use tepui_sdk::operator::Client;
 
 use super::{Figure, Settings};
-use crate::harness::{PATIENCE, lock};
+use crate::harness::{MachineLock, PATIENCE};
 
 /// Between two looks at the term.
 const LOOK: Duration = Duration::from_millis(500);
@@ -44,7 +44,7 @@ impl Drop for BusyLoops {
 
 /// Counts elections of a healthy cluster, idle and beside busy loops.
 pub(super) async fn spurious(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
-    let _lock = lock()?;
+    let _lock = MachineLock::exclusive()?;
     let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
     let mut options = Options::new(&settings.executable, folder.path().join("cluster"));
     options.agents = 1;

@@ -13,7 +13,7 @@ use tepui_proto::wire;
 use tepui_sdk::operator::Client;
 
 use super::{Figure, Settings};
-use crate::harness::{PATIENCE, eventually, lock, task};
+use crate::harness::{MachineLock, PATIENCE, eventually, task};
 
 const NAME: &str = "bench";
 
@@ -145,7 +145,7 @@ impl Bench {
 
 /// P4: the leader is killed.
 pub(super) async fn kill(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
-    let _lock = lock()?;
+    let _lock = MachineLock::exclusive()?;
     let mut bench = Bench::start(settings).await?;
     let mut samples = Vec::new();
     for _round in 0..if settings.short { 3 } else { 100 } {
@@ -166,7 +166,7 @@ pub(super) async fn kill(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
 
 /// P6: the leader is told to stop.
 pub(super) async fn hand_over(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
-    let _lock = lock()?;
+    let _lock = MachineLock::exclusive()?;
     let mut bench = Bench::start(settings).await?;
     let mut samples = Vec::new();
     for _round in 0..if settings.short { 3 } else { 50 } {

@@ -5,15 +5,16 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use krafka::Record;
+use krafka::admin::{CreateTopicsOptions, NewTopic};
+use krafka::{Kafka, Record};
 use tepui_sdk::operator::Client;
 use tepui_streaming::Job;
 use tepui_streaming::register::{REGISTER_KEY, Register};
-use tepui_streaming::testing::{Apache, Broker};
+use tepui_testkit::KafkaServer;
 use tokio::task::JoinSet;
 
 use super::{Figure, Settings, streams};
-use crate::harness::{PATIENCE, doors, eventually, lock, within};
+use crate::harness::{MachineLock, PATIENCE, doors, eventually, within};
 
 const TOPIC: &str = "in";
 const PARTITIONS: i32 = 4;
@@ -27,9 +28,16 @@ const LINES: u64 = 1_000;
 const QUICK: &str = "[batch]\ninterval_ms = 10\nmax_records = 200000\n[backpressure]\nenabled = false\n\
                      [executors]\ncount = 2\ncpus = 1\n";
 
-async fn produce(broker: &Broker, messages: u64) -> anyhow::Result<()> {
-    broker.create_topic(TOPIC, PARTITIONS).await;
-    let producer = broker.connect().await.producer().build().await?;
+async fn create_topic(kafka: &Kafka, name: &str) -> anyhow::Result<()> {
+    let topic = NewTopic::new(name, PARTITIONS, 1)?;
+    let mut created = kafka.admin().create_topics([topic], CreateTopicsOptions::default()).await?;
+    created.remove(name).with_context(|| format!("no response for topic {name}"))??;
+    Ok(())
+}
+
+async fn produce(kafka: &Kafka, messages: u64) -> anyhow::Result<()> {
+    create_topic(kafka, TOPIC).await?;
+    let producer = kafka.producer().build().await?;
     let mut under_way = Vec::new();
     for seq in 0..messages {
         let (key, amount, time) = (seq * 7_919 % 1_000, seq % 1_000, 1_700_000_000_000 + seq);
@@ -61,10 +69,10 @@ fn from_kafka(name: &str, brokers: &str, steps: &str, sink: &str, root: &Path) -
 
 /// Nothing where Apache Kafka is not installed, which is said.
 pub(super) async fn kafka(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
-    let _lock = lock()?;
-    let Some(server) = tokio::task::spawn_blocking(Apache::start).await? else { return Ok(Vec::new()) };
-    let broker = Broker::Apache(server);
-    Box::pin(produce(&broker, if settings.short { 20_000 } else { 2_000_000 })).await?;
+    let _lock = MachineLock::exclusive()?;
+    let Some(server) = tokio::task::spawn_blocking(KafkaServer::start).await? else { return Ok(Vec::new()) };
+    let kafka = Kafka::builder(server.address()).connect().await?;
+    Box::pin(produce(&kafka, if settings.short { 20_000 } else { 2_000_000 })).await?;
     let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
     let root = folder.path();
     let cluster = streams::cluster(settings, root).await?;
@@ -73,8 +81,8 @@ pub(super) async fn kafka(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let (mut passed, mut counted) = (Vec::new(), Vec::new());
     for run in 0..if settings.short { 1 } else { 3 } {
         let topic = format!("out-{run}");
-        broker.create_topic(&topic, PARTITIONS).await;
-        let servers = broker.servers();
+        create_topic(&kafka, &topic).await?;
+        let servers = server.address();
         let sink = format!("kind = 'kafka'\nbrokers = '{servers}'\ntopic = '{topic}'");
         let job = from_kafka(&format!("pass-{run}"), &servers, filter, &sink, root)?;
         passed.push(streams::run(&cluster, &job).await?.0);
@@ -129,7 +137,7 @@ async fn committed(client: &Client, name: &str, records: u64) -> anyhow::Result<
 }
 
 pub(super) async fn receivers(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
-    let _lock = lock()?;
+    let _lock = MachineLock::exclusive()?;
     let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
     let cluster = streams::cluster(settings, folder.path()).await?;
     let client = Client::new(cluster.masters())?;

@@ -12,12 +12,12 @@ use tepui_proto::recordio::Decoder;
 use tepui_proto::tepui::agent_link::{self, Call, call, event};
 use tepui_proto::v1;
 use tepui_proto::wire;
-use tepui_scheduler_core::testing::agent_info;
+use tepui_scheduler_testing::agent_info;
 use tepui_sdk::scheduler::Event;
 use tokio::task::JoinSet;
 
 use super::{Figure, Settings};
-use crate::harness::{PATIENCE, TestFramework, eventually, lock, slow_timers, task};
+use crate::harness::{MachineLock, PATIENCE, TestFramework, eventually, slow_timers, task};
 use tepui_fleet::TOGETHER;
 
 const AGENTS: usize = 20;
@@ -135,7 +135,7 @@ fn running(run: &event::RunTask, agent_id: Option<v1::AgentId>) -> call::Update 
 }
 
 pub(super) async fn rate(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
-    let _lock = lock()?;
+    let _lock = MachineLock::exclusive()?;
     let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
     let mut options = Options::new(&settings.executable, folder.path().join("cluster"));
     options.agents = 0;

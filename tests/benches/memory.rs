@@ -6,10 +6,10 @@ use anyhow::Context;
 use tepui::cluster::{LocalCluster, Options};
 
 use super::{Figure, Settings};
-use crate::harness::{PATIENCE, lock, pss};
+use crate::harness::{MachineLock, PATIENCE, pss};
 
 pub(super) async fn idle(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
-    let _lock = lock()?;
+    let _lock = MachineLock::exclusive()?;
     let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
     let mut options = Options::new(&settings.executable, folder.path().join("cluster"));
     options.log = "warn".to_owned();

@@ -32,7 +32,7 @@ pub struct Settings {
     pub minutes: f64,
     /// The masters' `--raft-profile`, where the benchmark runs masters; their default without it.
     pub profile: Option<String>,
-    /// The executable that acts as `tepui`.
+    /// The `tepui` executable that is measured.
     pub executable: std::path::PathBuf,
     /// Where `soak` draws its curves, as SVG.
     pub plot: Option<std::path::PathBuf>,

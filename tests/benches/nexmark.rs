@@ -14,7 +14,7 @@ use tepui_streaming::local;
 use toml::{Table, Value};
 
 use super::{Figure, Settings, streams};
-use crate::harness::lock;
+use crate::harness::MachineLock;
 
 /// Makes a query's rows of the files in a folder; returns how many records these had.
 type Alone = fn(&Path, &mut BufWriter<File>) -> anyhow::Result<u64>;
@@ -34,7 +34,7 @@ const QUERIES: [(&str, &str, &str, Alone); 7] = [
 ];
 
 pub(super) async fn queries(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
-    let _lock = lock()?;
+    let _lock = MachineLock::exclusive()?;
     let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
     let root = folder.path();
     let (events, lines) = if settings.short { (50_000, 10_000) } else { (2_000_000, 300_000) };

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::Ipv4Addr;
 use std::process::{ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::task::JoinSet;
 
 use super::{Figure, Settings};
-use crate::harness::{PATIENCE, lock};
+use crate::harness::{MachineLock, PATIENCE};
 
 const COMMAND_BYTES: usize = 256;
 /// Proposals in flight together in the grouped measurement.
@@ -97,8 +97,8 @@ async fn serve(arguments: &[String]) -> anyhow::Result<()> {
         leadership.changed().await?;
     };
     println!("leading");
-    let mut line = String::new();
-    BufReader::new(tokio::io::stdin()).read_line(&mut line).await?;
+    let line =
+        tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await?.context("no duration")??;
     let seconds: u64 = line.trim().parse().context("read the duration")?;
     let measured = Measured {
         single_ms: single(&store, &lead, Duration::from_secs(seconds)).await?,
@@ -145,19 +145,12 @@ async fn grouped(store: &RaftStore, lead: &Lead, seconds: u64) -> anyhow::Result
 }
 
 pub(super) async fn throughput(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
-    let _lock = lock()?;
+    let _lock = MachineLock::exclusive()?;
     let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
-    let listeners: Vec<TcpListener> =
-        (0..3).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).collect::<Result<_, _>>()?;
-    let ports = listeners
-        .iter()
-        .map(|listener| Ok(listener.local_addr()?.port().to_string()))
-        .collect::<anyhow::Result<Vec<_>>>()?
-        .join(",");
-    drop(listeners);
+    let ports = [(); 3].map(|()| tepui_testkit::reserve_port().to_string()).join(",");
     let mut children = Vec::new();
     for id in 1..=3 {
-        let child = tokio::process::Command::new(&settings.executable)
+        let child = tokio::process::Command::new(std::env::current_exe()?)
             .args([
                 "raft-node",
                 &id.to_string(),

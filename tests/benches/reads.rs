@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 
 use super::registry_cluster::{Cluster, Size, found};
 use super::{Figure, Settings};
-use crate::harness::lock;
+use crate::harness::MachineLock;
 
 const POLLERS: usize = 20;
 
@@ -145,7 +145,7 @@ fn with_history(size: Size) -> Registry {
 }
 
 pub(super) async fn state(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
-    let _lock = lock()?;
+    let _lock = MachineLock::exclusive()?;
     let bench = Arc::new(Bench::start(settings).await?);
     let tasks = bench.size.agents * bench.size.tasks_each;
     let name = format!("{} agents, {tasks} running and {tasks} ended tasks", bench.size.agents);

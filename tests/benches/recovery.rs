@@ -6,13 +6,13 @@ use anyhow::Context;
 use tepui::cluster::Options;
 
 use super::{Figure, Settings};
-use crate::harness::{SteadyStream, Victim, lock};
+use crate::harness::{MachineLock, SteadyStream, Victim};
 
 /// A pause of this length is explained by what the processes have logged meanwhile.
 const STRANGE: Duration = Duration::from_secs(3);
 
 pub(super) async fn pauses(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
-    let _lock = lock()?;
+    let _lock = MachineLock::exclusive()?;
     let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
     let mut options = Options::new(&settings.executable, folder.path().join("cluster"));
     options.agents = 2;

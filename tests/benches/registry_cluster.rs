@@ -14,7 +14,7 @@ use tepui_scheduler_core::registry::{
     ObservedAcknowledgement, ObservedStatus, Operation, Registry, TakeLead, decode_envelope, encode_envelope,
 };
 use tepui_scheduler_core::status::task_view;
-use tepui_scheduler_core::testing;
+use tepui_scheduler_testing as testing;
 
 use super::Settings;
 use crate::harness::PATIENCE;

@@ -12,7 +12,7 @@ use tepui_sdk::operator::Client;
 
 use super::registry_cluster::{Cluster, Size, found};
 use super::{Figure, Settings};
-use crate::harness::lock;
+use crate::harness::MachineLock;
 
 /// Four masters hold the state on two cores.
 const PATIENCE: Duration = Duration::from_secs(1_200);
@@ -63,7 +63,7 @@ async fn beside_writes<T>(
 }
 
 pub(super) async fn pauses(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
-    let _lock = lock()?;
+    let _lock = MachineLock::exclusive()?;
     let size = if settings.short { Size::short() } else { Size::full() };
     let registry = tokio::task::spawn_blocking(move || {
         let mut cluster = Cluster::new(size);

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::{Figure, Settings, processor};
-use crate::harness::{PATIENCE, TestFramework, eventually, lock, task};
+use crate::harness::{MachineLock, PATIENCE, TestFramework, eventually, task};
 
 const FRAMEWORKS: usize = 4;
 const PROCESSES: usize = 2;
@@ -69,7 +69,7 @@ fn size(settings: &Settings) -> Size {
 }
 
 pub(super) async fn storm(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
-    let _lock = lock()?;
+    let _lock = MachineLock::exclusive()?;
     let size = size(settings);
     let (_, most) = nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE)?;
     // Children inherit it. What cannot be raised is said by the number of agents.

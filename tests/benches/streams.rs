@@ -11,7 +11,7 @@ use tepui_streaming::Job;
 use tepui_streaming::register::{REGISTER_KEY, Register};
 
 use super::{Figure, Settings};
-use crate::harness::{PATIENCE, lock};
+use crate::harness::{MachineLock, PATIENCE};
 
 const KEYS: u64 = 1_000;
 const FILES: u64 = 8;
@@ -130,7 +130,7 @@ fn alone(folder: &Path) -> anyhow::Result<f64> {
 }
 
 pub(super) async fn throughput(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
-    let _lock = lock()?;
+    let _lock = MachineLock::exclusive()?;
     let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
     let records = if settings.short { 100_000 } else { 4_000_000 };
     write_input(&folder.path().join("in"), records)?;

@@ -28,7 +28,7 @@ struct Arguments {
     /// The masters' `--raft-profile`.
     #[arg(long)]
     profile: Option<String>,
-    /// The `tepui` that is measured; this program contains one of its own.
+    /// The `tepui` executable to measure [default: the result of `cargo build --release`].
     #[arg(long, value_name = "FILE")]
     tepui: Option<std::path::PathBuf>,
     /// Where `soak` draws its curves, as SVG.
@@ -40,9 +40,6 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    if tepui_tests::acts_as_tepui() {
-        return tepui::main();
-    }
     if let Err(error) = run_without_backtraces() {
         eprintln!("start again without backtraces: {error}");
         return ExitCode::FAILURE;
@@ -94,10 +91,10 @@ async fn measure_all(arguments: &Arguments) -> ExitCode {
         eprintln!("unknown id {unknown}; known are {}", IDS.join(" "));
         return ExitCode::from(2);
     }
-    let executable = match arguments.tepui.clone().map_or_else(std::env::current_exe, Ok) {
+    let executable = match arguments.tepui.clone().map_or_else(tepui_tests::cargo::build_release, Ok) {
         Ok(executable) => executable,
         Err(error) => {
-            eprintln!("find the own executable: {error}");
+            eprintln!("failed to build tepui: {error:#}. Name an executable with --tepui.");
             return ExitCode::FAILURE;
         }
     };

@@ -65,9 +65,6 @@ struct Arguments {
     /// Seconds from one of these kills to the next.
     #[arg(long, value_name = "SECONDS", default_value_t = 20, requires = "stream")]
     every: u64,
-    /// Lets tests and benchmarks that need the machine for their cluster run meanwhile, instead of waiting for them and holding them up.
-    #[arg(long, requires = "stream")]
-    beside: bool,
     /// One line of JSON a figure instead of text.
     #[arg(long)]
     json: bool,
@@ -217,7 +214,6 @@ fn endure(arguments: &Arguments) -> anyhow::Result<ExitCode> {
         agents: usize::from(arguments.agents),
         keep: arguments.keep,
         master_args: if arguments.slow_timers { tepui_tests::harness::slow_timers() } else { Vec::new() },
-        beside: arguments.beside,
         ..Settings::new(std::env::current_exe()?)
     };
     let (minutes, every) = (arguments.stream.unwrap_or_default(), Duration::from_secs(arguments.every));

@@ -13,13 +13,13 @@ const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/conformance.md"
 #[derive(Parser)]
 #[command(
     about = "Runs the conformance scenarios against real processes",
-    after_help = "Examples:\n  conformance --list\n  conformance --run 46 47 110b\n  conformance --json"
+    after_help = "Examples:\n  conformance --list\n  conformance --run 46 110b task_groups\n  conformance --json"
 )]
 struct Arguments {
     /// Show all scenarios and run none.
     #[arg(long, conflicts_with_all = ["run", "write_docs"])]
     list: bool,
-    /// Run these; without numbers all, as without the flag.
+    /// Run the scenarios with these numbers or names [default: all].
     #[arg(long, value_name = "N", num_args = 0..)]
     run: Option<Vec<String>>,
     /// Give all masters the timers that users have, instead of the slow ones of tests: for timings, in a release build.
@@ -55,7 +55,7 @@ fn main() -> ExitCode {
 fn carry_out(arguments: &Arguments) -> anyhow::Result<bool> {
     let settings = Settings {
         executable: std::env::current_exe()?,
-        numbers: arguments.run.clone().unwrap_or_default(),
+        selectors: arguments.run.clone().unwrap_or_default(),
         default_timers: arguments.default_timers,
     };
     let runtime = tokio::runtime::Runtime::new()?;

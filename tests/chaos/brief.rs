@@ -12,7 +12,7 @@ use rand::Rng;
 use super::network::{Site, Trouble, Weather, between, links, sites};
 use super::run::Campaign;
 use super::{Settings, inside};
-use crate::harness::lock;
+use crate::harness::MachineLock;
 
 /// How long a link is interrupted, and how long it is whole before the next one is, milliseconds.
 const INTERRUPTED: (u64, u64) = (50, 900);
@@ -37,7 +37,7 @@ pub struct Brief {
 /// # Errors
 /// When the cluster does not come up, or jobs do not run any more.
 pub async fn interrupt(settings: &Settings, rounds: u64) -> anyhow::Result<Brief> {
-    let _lock = tokio::task::block_in_place(lock)?;
+    let _lock = tokio::task::block_in_place(MachineLock::shared)?;
     let folder = tempfile::Builder::new().prefix(&inside::folder_prefix()).tempdir()?;
     let mut campaign = Box::pin(Campaign::start(settings, folder.path())).await?;
     let mut brief = Brief::default();

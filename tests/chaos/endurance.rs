@@ -13,7 +13,7 @@ use tepui::cluster::Options;
 
 use super::{Settings, inside};
 use crate::benches::Figure;
-use crate::harness::{SteadyStream, Victim, lock, megabytes};
+use crate::harness::{MachineLock, SteadyStream, Victim, megabytes};
 
 /// How things stand is told about so often.
 const TOLD_EVERY: Duration = Duration::from_secs(60);
@@ -132,7 +132,7 @@ impl Endured {
 }
 
 /// Streams what `length` of input is, at the pace at which it comes, and kills something every so often; tells how things stand. It takes
-/// longer than that by all the time without a driver. Of the settings those of the cluster, `seed`, `keep` and `beside` count.
+/// longer than that by all the time without a driver. Of the settings those of the cluster, `seed` and `keep` count.
 ///
 /// # Errors
 /// When the stream does not begin, or does not go on. Its folder is left then, as it is if something was lost.
@@ -142,7 +142,7 @@ pub async fn endure(
     every: Duration,
     mut tell: impl FnMut(&Moment),
 ) -> anyhow::Result<Endured> {
-    let _lock = if settings.beside { None } else { Some(tokio::task::block_in_place(lock)?) };
+    let _lock = tokio::task::block_in_place(MachineLock::shared)?;
     let mut folder = tempfile::Builder::new().prefix(&inside::folder_prefix()).tempdir()?;
     folder.disable_cleanup(settings.keep);
     let endured = Box::pin(live(settings, folder.path(), length, every, &mut tell)).await;

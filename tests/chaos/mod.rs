@@ -74,8 +74,6 @@ pub struct Settings {
     pub stream: bool,
     /// Where each operation on a register is written down, one JSON object a line.
     pub record: Option<PathBuf>,
-    /// Neither waits for other clusters of this machine nor holds them up: only of [`endure`].
-    pub beside: bool,
 }
 
 impl Settings {
@@ -96,7 +94,6 @@ impl Settings {
             launches: 5,
             stream: false,
             record: None,
-            beside: false,
         }
     }
 }

@@ -23,7 +23,7 @@ use super::tasks::Tasks;
 use super::watch::Watch;
 use super::writer::{Book, Registers, open, zombie_is_fenced};
 use super::{Cycle, Fault, Report, Settings};
-use crate::harness::{PATIENCE, eventually, lock};
+use crate::harness::{MachineLock, PATIENCE, eventually};
 
 /// Everything that runs during a campaign. The order is that in which it ends.
 pub(super) struct Campaign {
@@ -56,7 +56,7 @@ pub async fn run(
     settings: &Settings,
     mut tell: impl FnMut(&Cycle, &[String]) -> anyhow::Result<()>,
 ) -> anyhow::Result<Report> {
-    let _lock = tokio::task::block_in_place(lock)?;
+    let _lock = tokio::task::block_in_place(MachineLock::shared)?;
     let mut folder = tempfile::Builder::new().prefix(&inside::folder_prefix()).tempdir()?;
     folder.disable_cleanup(settings.keep);
     let mut campaign = Box::pin(Campaign::start(settings, folder.path())).await?;

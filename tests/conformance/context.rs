@@ -115,7 +115,8 @@ impl Context {
         options.agents = if matches!(needs, Needs::Limited | Needs::Swift) { 3 } else { 2 };
         options.distinct_hosts = true;
         options.resources = format!("cpus:{};mem:{};disk:1024;ports:[31000-31009]", AGENT.0, AGENT.1);
-        if needs != Needs::Swift && !settings.default_timers {
+        let reports_timings = needs == Needs::Swift && !cfg!(debug_assertions);
+        if !reports_timings && !settings.default_timers {
             options.master_args = crate::harness::slow_timers();
         }
         let mut flag = |name: &str, value: String| options.master_args.extend([name.to_owned(), value]);

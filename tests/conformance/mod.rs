@@ -36,7 +36,7 @@ pub enum Needs {
     Limited,
     /// Three masters and two agents.
     Trio,
-    /// The same with the timers that users have: how long things take is the subject.
+    /// The same with three agents and, in a release build, the default election timers: the scenario reports how long a failover takes.
     Swift,
     /// One master with a domain, a list of hosts and GPUs that do not count for shares; three agents that differ: a plain one,
     /// a tiny one with GPUs, one in another region.
@@ -101,6 +101,11 @@ impl Scenario {
         let digits = self.number.trim_end_matches(char::is_alphabetic);
         let suffix = &self.number[digits.len()..];
         format!("s{digits:0>3}{suffix}")
+    }
+
+    /// Whether `selector` is this scenario's number (`7`), its name, or the name of its test (`s007_…`).
+    pub fn matches(&self, selector: &str) -> bool {
+        [self.number, self.name, &format!("{}_{}", self.tag(), self.name)].contains(&selector)
     }
 }
 

@@ -10,8 +10,8 @@ stands in the name of its test. This page is written by
 
     cargo run --release -p tepui-tests --bin conformance -- --write-docs
 
-and the same command with `--run 46 47` carries out some of them, with `--list` shows them all. `cargo test -p tepui-tests --test scenarios`
-runs every one that is built.
+The same command with `--run 46 task_groups` runs scenarios by number or name, and with `--list` lists them. Each scenario is also a test:
+`cargo test --workspace conformance::` runs all of them, `cargo test --workspace s059_task_groups` one.
 ";
 
 /// The groups, by their first number.

@@ -19,8 +19,8 @@ const LONGEST: Duration = Duration::from_secs(120);
 pub struct Settings {
     /// The executable that acts as `tepui`.
     pub executable: PathBuf,
-    /// Numbers of scenarios; empty for all.
-    pub numbers: Vec<String>,
+    /// Numbers or names of the scenarios to run; empty for all.
+    pub selectors: Vec<String>,
     /// All masters have the timers that users have. In a debug build on two cores they then elect needlessly, and scenarios fail for that.
     pub default_timers: bool,
 }
@@ -88,10 +88,9 @@ impl Summary {
 /// # Errors
 /// When a number is unknown, or a cluster does not come up.
 pub async fn run(settings: &Settings, mut tell: impl FnMut(&Report)) -> anyhow::Result<Summary> {
-    let chosen = choose(&settings.numbers)?;
+    let chosen = choose(&settings.selectors)?;
     let mut summary = Summary::default();
-    // One cluster at a time on a machine, whoever else tests on it.
-    let _lock = tokio::task::block_in_place(harness::lock)?;
+    let _lock = tokio::task::block_in_place(harness::MachineLock::shared)?;
     for needs in [Needs::Calm, Needs::Quick, Needs::Limited, Needs::Trio, Needs::Swift, Needs::Mixed] {
         let here: Vec<_> = chosen.iter().filter(|(_, built)| built.needs == needs).collect();
         let mut context: Option<Context> = None;
@@ -130,14 +129,13 @@ pub async fn run(settings: &Settings, mut tell: impl FnMut(&Report)) -> anyhow::
     Ok(summary)
 }
 
-fn choose(numbers: &[String]) -> anyhow::Result<Vec<(&'static Scenario, Built)>> {
-    if let Some(unknown) =
-        numbers.iter().find(|number| !table().iter().any(|one| one.number == number.as_str()))
+fn choose(selectors: &[String]) -> anyhow::Result<Vec<(&'static Scenario, Built)>> {
+    if let Some(unknown) = selectors.iter().find(|selector| !table().iter().any(|one| one.matches(selector)))
     {
-        anyhow::bail!("there is no scenario {unknown}");
+        anyhow::bail!("there is no scenario {unknown}; `conformance --list` shows them all");
     }
     let wanted =
-        |scenario: &Scenario| numbers.is_empty() || numbers.iter().any(|number| number == scenario.number);
+        |scenario: &Scenario| selectors.is_empty() || selectors.iter().any(|one| scenario.matches(one));
     let built = |scenario: &'static Scenario| match scenario.state {
         State::Built(built) => Some((scenario, built)),
         State::Later(_) => None,

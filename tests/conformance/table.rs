@@ -1,5 +1,7 @@
 //! The list of all scenarios, with those that wait and why. The numbers never change.
 
+use std::sync::LazyLock;
+
 use Encodings::{Both, Json};
 use Needs::{Calm, Limited, Mixed, Quick, Swift, Trio};
 
@@ -11,170 +13,171 @@ use super::scenarios::{
 };
 use super::{Built, Encodings, Needs, Scenario, State};
 
-macro_rules! built {
-    ($number:literal, $name:literal, $needs:expr, $encodings:expr, $run:path) => {
-        built!($number, $name, $needs, $encodings, $run, "")
-    };
-    ($number:literal, $name:literal, $needs:expr, $encodings:expr, $run:path, $lacks:literal) => {
-        Scenario {
-            number: $number,
-            name: $name,
-            state: State::Built(Built {
-                needs: $needs,
-                encodings: $encodings,
-                run: |context| Box::pin($run(context)),
-                lacks: $lacks,
-            }),
+/// Calls the macro `$callback` with one row for each scenario: `sNUMBER_NAME: built(…);` or `sNUMBER_NAME: later(…);`.
+///
+/// The table and the test functions are both made from this list.
+#[macro_export]
+macro_rules! conformance_scenarios {
+    ($callback:ident) => {
+        $callback! {
+            // A: the surface of the protocol.
+            s001_no_content_type: built(Calm, Both, a_protocol::no_content_type);
+            s002_unsupported_content_type: built(Calm, Both, a_protocol::unsupported_content_type);
+            s003_malformed_content: built(Calm, Both, a_protocol::malformed_content);
+            s004_accept_header: built(Calm, Both, a_protocol::accept_header);
+            s005_wrong_method: built(Calm, Json, a_protocol::method);
+            s006_first_events_of_a_stream: built(Calm, Both, a_subscribe::first_events);
+            s007_subscribe_with_stream_id: built(Calm, Both, a_protocol::subscribe_with_stream_id);
+            s008_wrong_stream_id: built(Calm, Both, a_protocol::wrong_stream_id);
+            s009_malformed_uuid: built(Calm, Both, a_protocol::malformed_uuid);
+            s010_unknown_and_disconnected_framework: built(Calm, Both, a_protocol::unknown_and_disconnected);
+            s011_invalid_roles: built(Calm, Both, a_subscribe::invalid_roles);
+            s012_contradicting_roles: built(Calm, Both, a_subscribe::contradicting_roles);
+            s013_invalid_failover_timeout: built(Calm, Both, a_subscribe::invalid_failover_timeout);
+            s014_empty_framework_id: built(Calm, Both, a_subscribe::empty_id);
+            s015_tolerant_json: built(Calm, Json, a_protocol::tolerant_json);
+            s016_authentication: built(Calm, Both, a_authentication::realms);
+            s017_redirects_of_followers: built(Trio, Json, a_masters::followers);
+            s018_redirect_endpoint: built(Trio, Json, a_masters::redirect_endpoint);
+            s019_one_record_per_chunk: built(Calm, Both, a_protocol::record_per_chunk);
+            s020_executor_endpoint: built(Calm, Both, c_executors::endpoint);
+            s021_agent_api_streams: built(Calm, Both, h_agent_endpoints::operator_api);
+            s022_operator_calls: built(Calm, Both, a_masters::operator_calls);
+            // B: offers and allocation.
+            s023_first_offer: built(Calm, Both, b_offers::whole_agents);
+            s024_decline_and_revive: built(Calm, Both, b_filters::decline_and_revive);
+            s025_offer_filter_hides_only_less: built(Calm, Json, b_filters::filter_of_less);
+            s026_shortest_filter: built(Calm, Json, b_filters::shortest_filter);
+            s027_odd_refuse_seconds: built(Calm, Both, b_filters::odd_filters);
+            s028_unused_resources_return: built(Calm, Both, b_filters::unused_part_returns);
+            s029_teardown_frees_resources: built(Calm, Json, b_offers::teardown_frees);
+            s030_task_error_returns_the_offer: built(Calm, Both, b_accept::error_returns_offer);
+            s031_offer_timeout: built(Quick, Json, b_filters::offer_timeout);
+            s032_suppress_and_revive: built(Calm, Both, b_filters::suppression);
+            s033_equal_shares: built(Calm, Json, b_offers::equal_shares);
+            s034_weights: built(Calm, Both, b_allocation::weights);
+            s035_nested_roles: built(Calm, Json, b_offers::nested_roles);
+            s036_smallest_offer: built(Calm, Json, b_offers::smallest_offer);
+            s037_excluded_from_fairness: built(Mixed, Json, b_allocation::excluded_from_fairness);
+            s038_gpu_capability: built(Mixed, Both, b_allocation::gpu_capability);
+            s039_whitelist_and_regions: built(Mixed, Json, b_allocation::whitelist_and_regions);
+            s040_several_roles: built(Calm, Both, b_offers::several_roles);
+            s041_offer_constraints: built(Mixed, Both, b_allocation::offer_constraints);
+            s042_combined_offers: built(Calm, Json, b_accept::combined_offers);
+            s043_invalid_combinations: built(Calm, Both, b_accept::invalid_combinations);
+            s044_stale_offers: built(Calm, Both, b_accept::stale_offers);
+            s045_scalar_rounding: built(Calm, Both, b_accept::rounding);
+            // C: the life of tasks.
+            s046_task_running: built(Calm, Both, c_tasks::running);
+            s047_exit_codes: built(Calm, Both, c_tasks::exit_codes);
+            s048_kill_task: built(Calm, Both, c_kills::killing);
+            s049_kill_unknown_task: built(Calm, Both, c_kills::unknown_tasks);
+            s050_kill_during_launch: built(Calm, Json, c_executors::killed_during_launch);
+            s051_repeated_updates: built(Quick, Both, c_tasks::repeated_updates);
+            s052_unacknowledged_end: built(Quick, Both, c_tasks::unacknowledged_end);
+            s053_invalid_tasks: built(Calm, Both, c_executors::invalid);
+            s054_executor_reuse: built(Calm, Both, c_executors::reuse);
+            s055_framework_message: built(Calm, Both, c_executors::messages);
+            s056_shutdown_of_an_executor: built(Calm, Json, c_executors::shutdowns);
+            s057_lost_executor: built(Calm, Json, c_executors::lost);
+            s058_executor_timeouts: built(Quick, Json, c_executors::timeouts);
+            s059_task_groups: built(Calm, Both, c_containers::groups);
+            s060_task_group_validation: built(Calm, Both, c_executors::group_validation);
+            s061_max_completion_time: built(Calm, Json, c_tasks::longest_run);
+            s062_health_checks: built(Calm, Both, c_containers::health_checks);
+            s063_checks: built(Calm, Both, c_containers::checks);
+            s064_resource_limits: built(Calm, Json, c_containers::limits);
+            s065_fetcher: built(Calm, Json, c_containers::fetcher);
+            s066_labels_and_discovery: built(Calm, Both, c_executors::labels);
+            s067_commands_and_their_environment: built(Calm, Both, c_tasks::commands);
+            s068_environment_of_executors: built(Calm, Json, c_executors::environment);
+            // D: frameworks that fail and come back.
+            s069_replaced_framework: built(Calm, Both, d_reconnect::replaced);
+            s070_failover_timeout: built(Calm, Json, d_reconnect::failover_timeout);
+            s071_back_in_time: built(Calm, Json, d_reconnect::back_in_time);
+            s072_missed_update: built(Quick, Both, d_reconnect::missed_update);
+            s073_changed_on_return: built(Calm, Both, d_frameworks::changed_on_return);
+            s074_update_framework: built(Calm, Both, d_frameworks::update_call);
+            s075_framework_with_its_own_id: built(Calm, Both, d_reconnect::own_id);
+            s076_operator_teardown: built(Calm, Both, d_frameworks::operator_teardown, "permissions are not built yet");
+            // E: reconciliation.
+            s077_reconcile_known_tasks: built(Calm, Both, e_reconciliation::match_and_mismatch);
+            s078_reconcile_unknown_tasks: built(Quick, Both, e_reconciliation::all_unknown);
+            s079_reconcile_before_agents_are_back: built(Trio, Json, e_reconciliation::agent_not_back);
+            s080_reconcile_operations: built(Trio, Json, e_operations::reconcile);
+            // F: agents that are cut off, restarted, gone.
+            s081_partitioned_agent: built(Quick, Both, f_partitions::partitioned);
+            s082_partitioned_agent_returns: built(Quick, Both, f_partitions::comes_back);
+            s083_task_ends_during_partition: built(Quick, Json, f_partitions::ended_meanwhile);
+            s084_rate_limited_removal: built(Limited, Both, f_fates::limited_removals);
+            s085_agent_never_back: built(Quick, Json, f_agents::never_back);
+            s086_brief_absence_of_an_agent: built(Calm, Json, f_agents::brief_absence);
+            s087_agent_recovery: built(Calm, Both, f_restarts::recovery);
+            s088_lost_launch: built(Calm, Json, f_agents::lost_launch);
+            s089_agent_gone: built(Quick, Both, f_fates::agent_gone);
+            s090_reconfigured_agent: built(Calm, Json, f_restarts::reconfigured);
+            s091_reservations_survive_restarts: built(Trio, Json, f_reservations::survive);
+            s092_forgotten_agents: built(Limited, Json, f_fates::forgotten_agents);
+            s093_agent_unavailable_during_recovery: built(Calm, Both, h_agent_endpoints::recovery);
+            // G: the leading master fails.
+            s094_tasks_survive_the_leader: built(Swift, Both, g_failover::tasks_survive);
+            s095_killed_after_accept: built(Trio, Json, g_failover::killed_after_accept);
+            s096_killed_during_acknowledgement: built(Trio, Json, g_failover::killed_during_acknowledgement);
+            s097_exact_agents_after_failover: built(Trio, Json, g_leaders::exact_agents);
+            s098_former_leader: built(Trio, Json, g_leaders::former_leader);
+            s099_absent_framework_is_torn_down: built(Trio, Json, g_leaders::absent_framework);
+            s100_failover_deadline_survives: built(Trio, Json, g_failover::deadline_survives);
+            // H: what operators use.
+            s101_quota: built(Calm, Both, h_quota::quota, "permissions are not built yet");
+            s102_weights_by_operators: built(Trio, Both, h_quota::weights);
+            s103_reservations: built(Calm, Both, h_reservations::all, "permissions are not built yet");
+            s104_maintenance: built(Calm, Both, h_maintenance::maintenance);
+            s105_draining: built(Quick, Both, h_drain::draining);
+            s106_operator_events: built(Quick, Both, h_subscribers::whole_stream);
+            s107_endpoints: built(Calm, Json, h_summary::all_endpoints);
+            s108_authorization: later(PERMISSIONS);
+            s109_nested_containers: built(Calm, Both, h_nested::nested);
+            s110_oversubscription: built(Mixed, Both, b_allocation::oversubscription, "agents lend a fixed number of processors, and end nobody for it");
+            s110b_prefixes_of_paths: built(Calm, Both, h_endpoints::prefixes);
         }
     };
 }
 
-const fn later(number: &'static str, name: &'static str, reason: &'static str) -> Scenario {
-    Scenario { number, name, state: State::Later(reason) }
+macro_rules! state {
+    (built($needs:expr, $encodings:expr, $run:path)) => {
+        state!(built($needs, $encodings, $run, ""))
+    };
+    (built($needs:expr, $encodings:expr, $run:path, $lacks:literal)) => {
+        State::Built(Built {
+            needs: $needs,
+            encodings: $encodings,
+            run: |context| Box::pin($run(context)),
+            lacks: $lacks,
+        })
+    };
+    (later($reason:expr)) => {
+        State::Later($reason)
+    };
+}
+
+macro_rules! rows {
+    ($($name:ident: $kind:ident $details:tt;)*) => {
+        vec![$(scenario(stringify!($name), state!($kind $details))),*]
+    };
 }
 
 const PERMISSIONS: &str = "permissions are not built yet";
 
 /// All scenarios, in order.
 pub fn table() -> &'static [Scenario] {
-    TABLE
+    static TABLE: LazyLock<Vec<Scenario>> = LazyLock::new(|| conformance_scenarios!(rows));
+    &TABLE
 }
 
-static TABLE: &[Scenario] = &[
-    // A: the surface of the protocol.
-    built!("1", "no_content_type", Calm, Both, a_protocol::no_content_type),
-    built!("2", "unsupported_content_type", Calm, Both, a_protocol::unsupported_content_type),
-    built!("3", "malformed_content", Calm, Both, a_protocol::malformed_content),
-    built!("4", "accept_header", Calm, Both, a_protocol::accept_header),
-    built!("5", "wrong_method", Calm, Json, a_protocol::method),
-    built!("6", "first_events_of_a_stream", Calm, Both, a_subscribe::first_events),
-    built!("7", "subscribe_with_stream_id", Calm, Both, a_protocol::subscribe_with_stream_id),
-    built!("8", "wrong_stream_id", Calm, Both, a_protocol::wrong_stream_id),
-    built!("9", "malformed_uuid", Calm, Both, a_protocol::malformed_uuid),
-    built!("10", "unknown_and_disconnected_framework", Calm, Both, a_protocol::unknown_and_disconnected),
-    built!("11", "invalid_roles", Calm, Both, a_subscribe::invalid_roles),
-    built!("12", "contradicting_roles", Calm, Both, a_subscribe::contradicting_roles),
-    built!("13", "invalid_failover_timeout", Calm, Both, a_subscribe::invalid_failover_timeout),
-    built!("14", "empty_framework_id", Calm, Both, a_subscribe::empty_id),
-    built!("15", "tolerant_json", Calm, Json, a_protocol::tolerant_json),
-    built!("16", "authentication", Calm, Both, a_authentication::realms),
-    built!("17", "redirects_of_followers", Trio, Json, a_masters::followers),
-    built!("18", "redirect_endpoint", Trio, Json, a_masters::redirect_endpoint),
-    built!("19", "one_record_per_chunk", Calm, Both, a_protocol::record_per_chunk),
-    built!("20", "executor_endpoint", Calm, Both, c_executors::endpoint),
-    built!("21", "agent_api_streams", Calm, Both, h_agent_endpoints::operator_api),
-    built!("22", "operator_calls", Calm, Both, a_masters::operator_calls),
-    // B: offers and allocation.
-    built!("23", "first_offer", Calm, Both, b_offers::whole_agents),
-    built!("24", "decline_and_revive", Calm, Both, b_filters::decline_and_revive),
-    built!("25", "offer_filter_hides_only_less", Calm, Json, b_filters::filter_of_less),
-    built!("26", "shortest_filter", Calm, Json, b_filters::shortest_filter),
-    built!("27", "odd_refuse_seconds", Calm, Both, b_filters::odd_filters),
-    built!("28", "unused_resources_return", Calm, Both, b_filters::unused_part_returns),
-    built!("29", "teardown_frees_resources", Calm, Json, b_offers::teardown_frees),
-    built!("30", "task_error_returns_the_offer", Calm, Both, b_accept::error_returns_offer),
-    built!("31", "offer_timeout", Quick, Json, b_filters::offer_timeout),
-    built!("32", "suppress_and_revive", Calm, Both, b_filters::suppression),
-    built!("33", "equal_shares", Calm, Json, b_offers::equal_shares),
-    built!("34", "weights", Calm, Both, b_allocation::weights),
-    built!("35", "nested_roles", Calm, Json, b_offers::nested_roles),
-    built!("36", "smallest_offer", Calm, Json, b_offers::smallest_offer),
-    built!("37", "excluded_from_fairness", Mixed, Json, b_allocation::excluded_from_fairness),
-    built!("38", "gpu_capability", Mixed, Both, b_allocation::gpu_capability),
-    built!("39", "whitelist_and_regions", Mixed, Json, b_allocation::whitelist_and_regions),
-    built!("40", "several_roles", Calm, Both, b_offers::several_roles),
-    built!("41", "offer_constraints", Mixed, Both, b_allocation::offer_constraints),
-    built!("42", "combined_offers", Calm, Json, b_accept::combined_offers),
-    built!("43", "invalid_combinations", Calm, Both, b_accept::invalid_combinations),
-    built!("44", "stale_offers", Calm, Both, b_accept::stale_offers),
-    built!("45", "scalar_rounding", Calm, Both, b_accept::rounding),
-    // C: the life of tasks.
-    built!("46", "task_running", Calm, Both, c_tasks::running),
-    built!("47", "exit_codes", Calm, Both, c_tasks::exit_codes),
-    built!("48", "kill_task", Calm, Both, c_kills::killing),
-    built!("49", "kill_unknown_task", Calm, Both, c_kills::unknown_tasks),
-    built!("50", "kill_during_launch", Calm, Json, c_executors::killed_during_launch),
-    built!("51", "repeated_updates", Quick, Both, c_tasks::repeated_updates),
-    built!("52", "unacknowledged_end", Quick, Both, c_tasks::unacknowledged_end),
-    built!("53", "invalid_tasks", Calm, Both, c_executors::invalid),
-    built!("54", "executor_reuse", Calm, Both, c_executors::reuse),
-    built!("55", "framework_message", Calm, Both, c_executors::messages),
-    built!("56", "shutdown_of_an_executor", Calm, Json, c_executors::shutdowns),
-    built!("57", "lost_executor", Calm, Json, c_executors::lost),
-    built!("58", "executor_timeouts", Quick, Json, c_executors::timeouts),
-    built!("59", "task_groups", Calm, Both, c_containers::groups),
-    built!("60", "task_group_validation", Calm, Both, c_executors::group_validation),
-    built!("61", "max_completion_time", Calm, Json, c_tasks::longest_run),
-    built!("62", "health_checks", Calm, Both, c_containers::health_checks),
-    built!("63", "checks", Calm, Both, c_containers::checks),
-    built!("64", "resource_limits", Calm, Json, c_containers::limits),
-    built!("65", "fetcher", Calm, Json, c_containers::fetcher),
-    built!("66", "labels_and_discovery", Calm, Both, c_executors::labels),
-    built!("67", "commands_and_their_environment", Calm, Both, c_tasks::commands),
-    built!("68", "environment_of_executors", Calm, Json, c_executors::environment),
-    // D: frameworks that fail and come back.
-    built!("69", "replaced_framework", Calm, Both, d_reconnect::replaced),
-    built!("70", "failover_timeout", Calm, Json, d_reconnect::failover_timeout),
-    built!("71", "back_in_time", Calm, Json, d_reconnect::back_in_time),
-    built!("72", "missed_update", Quick, Both, d_reconnect::missed_update),
-    built!("73", "changed_on_return", Calm, Both, d_frameworks::changed_on_return),
-    built!("74", "update_framework", Calm, Both, d_frameworks::update_call),
-    built!("75", "framework_with_its_own_id", Calm, Both, d_reconnect::own_id),
-    built!(
-        "76",
-        "operator_teardown",
-        Calm,
-        Both,
-        d_frameworks::operator_teardown,
-        "permissions are not built yet"
-    ),
-    // E: reconciliation.
-    built!("77", "reconcile_known_tasks", Calm, Both, e_reconciliation::match_and_mismatch),
-    built!("78", "reconcile_unknown_tasks", Quick, Both, e_reconciliation::all_unknown),
-    built!("79", "reconcile_before_agents_are_back", Trio, Json, e_reconciliation::agent_not_back),
-    built!("80", "reconcile_operations", Trio, Json, e_operations::reconcile),
-    // F: agents that are cut off, restarted, gone.
-    built!("81", "partitioned_agent", Quick, Both, f_partitions::partitioned),
-    built!("82", "partitioned_agent_returns", Quick, Both, f_partitions::comes_back),
-    built!("83", "task_ends_during_partition", Quick, Json, f_partitions::ended_meanwhile),
-    built!("84", "rate_limited_removal", Limited, Both, f_fates::limited_removals),
-    built!("85", "agent_never_back", Quick, Json, f_agents::never_back),
-    built!("86", "brief_absence_of_an_agent", Calm, Json, f_agents::brief_absence),
-    built!("87", "agent_recovery", Calm, Both, f_restarts::recovery),
-    built!("88", "lost_launch", Calm, Json, f_agents::lost_launch),
-    built!("89", "agent_gone", Quick, Both, f_fates::agent_gone),
-    built!("90", "reconfigured_agent", Calm, Json, f_restarts::reconfigured),
-    built!("91", "reservations_survive_restarts", Trio, Json, f_reservations::survive),
-    built!("92", "forgotten_agents", Limited, Json, f_fates::forgotten_agents),
-    built!("93", "agent_unavailable_during_recovery", Calm, Both, h_agent_endpoints::recovery),
-    // G: the leading master fails.
-    built!("94", "tasks_survive_the_leader", Swift, Both, g_failover::tasks_survive),
-    built!("95", "killed_after_accept", Trio, Json, g_failover::killed_after_accept),
-    built!("96", "killed_during_acknowledgement", Trio, Json, g_failover::killed_during_acknowledgement),
-    built!("97", "exact_agents_after_failover", Trio, Json, g_leaders::exact_agents),
-    built!("98", "former_leader", Trio, Json, g_leaders::former_leader),
-    built!("99", "absent_framework_is_torn_down", Trio, Json, g_leaders::absent_framework),
-    built!("100", "failover_deadline_survives", Trio, Json, g_failover::deadline_survives),
-    // H: what operators use.
-    built!("101", "quota", Calm, Both, h_quota::quota, "permissions are not built yet"),
-    built!("102", "weights_by_operators", Trio, Both, h_quota::weights),
-    built!("103", "reservations", Calm, Both, h_reservations::all, "permissions are not built yet"),
-    built!("104", "maintenance", Calm, Both, h_maintenance::maintenance),
-    built!("105", "draining", Quick, Both, h_drain::draining),
-    built!("106", "operator_events", Quick, Both, h_subscribers::whole_stream),
-    built!("107", "endpoints", Calm, Json, h_summary::all_endpoints),
-    later("108", "authorization", PERMISSIONS),
-    built!("109", "nested_containers", Calm, Both, h_nested::nested),
-    built!(
-        "110",
-        "oversubscription",
-        Mixed,
-        Both,
-        b_allocation::oversubscription,
-        "agents lend a fixed number of processors, and end nobody for it"
-    ),
-    built!("110b", "prefixes_of_paths", Calm, Both, h_endpoints::prefixes),
-];
+fn scenario(full_name: &'static str, state: State) -> Scenario {
+    let (tag, name) = full_name.split_once('_').expect("a scenario is named sNUMBER_NAME");
+    Scenario { number: tag.trim_start_matches(['s', '0']), name, state }
+}
 
 #[cfg(test)]
 mod tests {

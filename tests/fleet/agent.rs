@@ -11,7 +11,7 @@ use tepui_agent_core::checkpoint::State;
 use tepui_agent_core::{Agent, Config, Effect, Exit, Input, Note, Now};
 use tepui_proto::tepui::agent_link::{Call, call::Type};
 use tepui_proto::tepui::masters::News;
-use tepui_scheduler_core::testing::agent_info;
+use tepui_scheduler_testing::agent_info;
 use tokio::time::Instant;
 
 use crate::Fleet;

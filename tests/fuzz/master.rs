@@ -8,7 +8,7 @@ use tepui_proto::tepui::agent_link;
 use tepui_proto::v1::{self, scheduler};
 use tepui_proto::wire;
 use tepui_scheduler_core::master::{Input, Reply};
-use tepui_scheduler_core::testing::{AgentPeer, FrameworkPeer, Harness, framework_info};
+use tepui_scheduler_testing::{AgentPeer, FrameworkPeer, Harness, framework_info};
 
 use super::random::Chance;
 use super::schema::Schema;
@@ -160,7 +160,7 @@ impl World {
                 for info in launched {
                     info.agent_id.clone_from(&agent);
                     if chance.percent(80) {
-                        info.resources = tepui_scheduler_core::testing::resources("cpus:0.5;mem:32");
+                        info.resources = tepui_scheduler_testing::resources("cpus:0.5;mem:32");
                     }
                     if chance.percent(60) {
                         info.executor = None;

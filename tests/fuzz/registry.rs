@@ -6,7 +6,7 @@ use sha2::{Digest, Sha256};
 use tepui_proto::v1::TaskState;
 use tepui_scheduler_core::master::OperatorCall;
 use tepui_scheduler_core::registry::{Envelope, Registry, decode_envelope, encode_envelope};
-use tepui_scheduler_core::testing::{Harness, driver_spec, task, uuid};
+use tepui_scheduler_testing::{Harness, driver_spec, task, uuid};
 
 use super::random::Chance;
 use super::{Target, ensure};

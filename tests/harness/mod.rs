@@ -1,48 +1,29 @@
-//! Real clusters for tests: one at a time on a machine, slow timers unless timing is the subject, everything cleaned up at the end.
-//! Owns no assertions.
+//! Real clusters for tests: slow election timers, and everything cleaned up at the end. Any number of them can run at once.
 
 mod framework;
+mod lock;
 mod stream;
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use nix::fcntl::{Flock, FlockArg};
 use tepui::cluster::{LocalCluster, Options};
 
 pub use framework::{TestFramework, task};
+pub use lock::MachineLock;
 pub use stream::{SteadyStream, Struck, Victim, doors, megabytes, stream_processes, was_logged};
+pub use tepui_testkit::pss;
 
 /// How long anything may take on the slowest machine. No test judges speed by it.
 pub const PATIENCE: Duration = Duration::from_secs(120);
-
-/// The right to run a cluster: held by one test of the whole machine at a time.
-#[derive(Debug)]
-pub struct ClusterLock(#[expect(dead_code, reason = "held for its lock")] Flock<File>);
-
-/// Waits for the right to run a cluster.
-///
-/// # Errors
-/// When the lock file cannot be had.
-pub fn lock() -> anyhow::Result<ClusterLock> {
-    let file = File::create(std::env::temp_dir().join("tepui-tests-cluster.lock"))?;
-    let file = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
-        Ok(lock) => return Ok(ClusterLock(lock)),
-        Err((file, _taken)) => file,
-    };
-    eprintln!("waiting for the end of another cluster on this machine");
-    let lock = Flock::lock(file, FlockArg::LockExclusive);
-    Ok(ClusterLock(lock.map_err(|(_, error)| anyhow::anyhow!("lock the machine: {error}"))?))
-}
 
 /// A cluster with its folder and the lock.
 #[derive(Debug)]
 pub struct TestCluster {
     pub cluster: LocalCluster,
     _folder: tempfile::TempDir,
-    _lock: ClusterLock,
+    _lock: MachineLock,
 }
 
 /// Timers for tests in which timing is not the subject: two cores in a debug build would elect spuriously with the real ones.
@@ -67,7 +48,7 @@ pub fn options(executable: &str, masters: usize, agents: usize) -> Options {
 /// # Errors
 /// When it does not come up; the message holds the servers' last lines.
 pub async fn start(options: Options) -> anyhow::Result<TestCluster> {
-    let lock = lock()?;
+    let lock = MachineLock::shared()?;
     let folder = tempfile::Builder::new().prefix("tepui-test-").tempdir()?;
     let agents = options.agents;
     let cluster = LocalCluster::start(Options { dir: folder.path().join("cluster"), ..options })?;
@@ -82,7 +63,7 @@ pub async fn start(options: Options) -> anyhow::Result<TestCluster> {
 /// # Errors
 /// When folders or ports cannot be had.
 pub fn prepare(options: Options) -> anyhow::Result<TestCluster> {
-    let lock = lock()?;
+    let lock = MachineLock::shared()?;
     let folder = tempfile::Builder::new().prefix("tepui-test-").tempdir()?;
     let cluster = LocalCluster::prepare(Options { dir: folder.path().join("cluster"), ..options })?;
     Ok(TestCluster { cluster, _folder: folder, _lock: lock })
@@ -164,15 +145,4 @@ pub async fn written(path: &Path, text: &str) -> anyhow::Result<String> {
     let what = format!("{text:?} in {}", path.display());
     let found = eventually(&what, || async { read().filter(|all| all.contains(text)) }).await;
     found.with_context(|| format!("the file holds {:?}", read()))
-}
-
-/// Memory of a process, its share of what it has in common with others included (PSS), MB.
-///
-/// # Errors
-/// When there is no such process, or it is somebody else's.
-pub fn pss(pid: i32) -> anyhow::Result<f64> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).context("read the memory map")?;
-    let line = text.lines().find_map(|line| line.strip_prefix("Pss:")).context("find the Pss line")?;
-    let kib: f64 = line.trim().trim_end_matches("kB").trim().parse()?;
-    Ok(kib / 1024.0)
 }

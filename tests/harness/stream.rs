@@ -19,7 +19,7 @@ use tepui_proto::tepui::operator::RaftMember;
 use tepui_sdk::operator::Client;
 use tepui_streaming::Job;
 use tepui_streaming::submit::driver_spec;
-use tepui_streaming::testing::recount;
+use tepui_testkit::recount;
 
 use super::{PATIENCE, pss, within};
 

@@ -12,7 +12,7 @@ use crate::TEPUI;
 
 /// Starts a command over its folder, interrupts it as soon as `is_time`, and returns its exit code.
 async fn interrupt(command: &str, is_time: impl Fn(&Path) -> bool) -> anyhow::Result<Option<i32>> {
-    let _lock = harness::lock()?;
+    let _lock = harness::MachineLock::shared()?;
     let folder = tempfile::tempdir()?;
     let dir = folder.path().canonicalize()?.join("cluster");
     let mut child = Command::new(TEPUI).arg(command).arg("--dir").arg(&dir).spawn()?;

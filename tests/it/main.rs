@@ -1,23 +1,30 @@
-//! Real processes on loopback: what only an operating system, sockets and signals can show. One cluster at a time.
+//! Real processes on loopback: what only an operating system, sockets and signals can show.
+//!
+//! One executable, so that its tests, which mostly wait, overlap: Cargo runs test executables one after the other.
+//! Tests start in alphabetical order, so one that takes a minute should not come last.
 
 mod basics;
 mod benches;
 mod changes;
+mod chaos;
+mod clients;
+mod compat;
+mod conformance;
 mod crashes;
 mod damage;
 mod disk;
 mod drivers;
 mod failover;
-mod folders;
+mod flights;
 mod input;
 mod interrupts;
 mod jobs;
+mod kafka;
 mod logs;
 mod matrix;
 mod members;
 mod memory;
 mod page;
-mod pipeline;
 mod pods;
 mod procedures;
 mod programs;
@@ -28,9 +35,6 @@ mod recovery;
 mod replaced;
 mod rolling;
 mod savepoints;
-mod seeds;
-mod sinks;
-mod stream;
 mod terminals;
 mod together;
 

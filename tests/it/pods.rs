@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use tepui_scheduler_core::testing::{launch_group, resources};
+use tepui_scheduler_testing::{launch_group, resources};
 use tepui_sdk::scheduler::Event;
 use tepui_sdk::v1;
 use tepui_sdk::v1::TaskState::{TaskFailed, TaskFinished, TaskKilled, TaskRunning, TaskStarting};

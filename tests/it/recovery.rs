@@ -2,7 +2,6 @@
 //! cluster is a stranger.
 
 use std::fs;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
@@ -218,9 +217,7 @@ async fn a_backup_of_a_standby_begins_a_new_cluster() -> anyhow::Result<()> {
 
     // The drill, while the real cluster works: another address, and no agent.
     let restored = test.cluster.dir().join("restored");
-    let ports: Vec<u16> = (0..2)
-        .map(|_| Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.port()))
-        .collect::<anyhow::Result<_>>()?;
+    let ports = [(); 2].map(|()| tepui_testkit::reserve_port());
     let founded = page.json(RESTORE, &["--output", "json"])?;
     assert_eq!(founded["index"], taken["index"]);
     assert!(restored.join("raft").exists());

@@ -80,7 +80,7 @@ async fn status(test: &TestCluster, master: usize) -> Option<GetRaft> {
 }
 
 /// Stops one master, changes what it is started with, starts it, and waits until it has what the leader had by then.
-async fn restart(
+pub(crate) async fn restart(
     test: &mut TestCluster,
     master: usize,
     change: impl FnOnce(&mut Vec<String>),
@@ -100,7 +100,7 @@ async fn restart(
 }
 
 /// Standbys first.
-async fn order(test: &TestCluster) -> anyhow::Result<Vec<usize>> {
+pub(crate) async fn order(test: &TestCluster) -> anyhow::Result<Vec<usize>> {
     let leader = test.cluster.wait_for_leader(PATIENCE).await?;
     let mut order: Vec<usize> = (0..3).filter(|master| *master != leader).collect();
     order.push(leader);

@@ -143,6 +143,45 @@ fn packages_depend_only_on_what_they_may() {
     assert_never("framework-sdk/streaming/Cargo.toml", &servers);
 }
 
+/// Every package that `cargo build -p PACKAGE` compiles, each with its features.
+fn resolved_features(package: &str) -> BTreeSet<String> {
+    let output = tepui_tests::cargo::command("tree")
+        .args(["--package", package, "--edges=normal,build", "--prefix=none", "--format={p} {f}"])
+        .output()
+        .expect("run cargo tree");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout)
+        .lines()
+        .map(|line| line.trim_end_matches(" (*)").to_owned())
+        .collect()
+}
+
+#[test]
+fn the_benchmarks_link_the_libraries_of_the_release_build() {
+    let (product, benchmarks) = (resolved_features("tepui"), resolved_features("tepui-tests"));
+    assert!(product.len() > 100, "{product:?}");
+    let changed: Vec<&String> = product.difference(&benchmarks).collect();
+    assert!(
+        changed.is_empty(),
+        "tepui-tests enables more features of these; use a dev-dependency: {changed:#?}"
+    );
+    let is_test_feature = |word: &str| ["test-util", "test-broker", "testing", "simulation"].contains(&word);
+    let with_test_code: Vec<&String> =
+        product.iter().filter(|line| line.split([' ', ',']).any(is_test_feature)).collect();
+    assert!(with_test_code.is_empty(), "the product has test features: {with_test_code:#?}");
+}
+
+#[test]
+fn ci_runs_the_test_command_of_the_readme() {
+    let read = |path: &str| fs::read_to_string(root().join(path)).expect("read a file");
+    let readme = read("README.md");
+    let command = readme
+        .lines()
+        .find_map(|line| line.strip_prefix("    ").filter(|line| line.starts_with("cargo test")));
+    let stage = format!("stage tests {}", command.expect("README.md has a test command"));
+    assert!(read(".ci/run").lines().any(|line| line == stage), ".ci/run lacks `{stage}`");
+}
+
 /// Link targets `](target)` in a page of Markdown.
 fn links(text: &str) -> Vec<String> {
     text.split("](")

@@ -12,7 +12,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tepui_agent::FAIL_POINTS;
 use tepui_proto::v1;
-use tepui_scheduler_core::testing::{launch, launch_group, resources};
+use tepui_scheduler_testing::{launch, launch_group, resources};
 use tepui_sdk::scheduler::Event;
 
 use crate::harness::{self, PATIENCE, TestCluster, TestFramework};

@@ -7,7 +7,7 @@ use tepui_agent_core::checkpoint::{Record, State};
 use tepui_agent_core::{Agent, Effect, ExecutorKey, Exit, Found, Input, TaskKey, VolumeName};
 use tepui_proto::tepui::agent_link;
 use tepui_proto::v1;
-use tepui_scheduler_core::testing as make;
+use tepui_scheduler_testing as make;
 
 use super::agenda::{MS, Micros, SECOND};
 use super::event::{Event, ToClient, ToMaster};

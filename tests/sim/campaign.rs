@@ -1,5 +1,4 @@
-//! Many seeds on all cores of the machine, until there are enough of them or enough processor time is used. What a seed does depends on
-//! nothing but itself: threads only take turns in fetching numbers.
+//! Runs a range of seeds on all cores. The result of a seed does not depend on the thread that runs it.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,10 +16,8 @@ use super::{Report, Settings};
 pub struct Plan {
     /// The first seed; the others follow.
     pub first: u64,
-    /// Never fewer, unless one fails and `stop_at_failure` is set.
-    pub at_least: u64,
-    /// More seeds are taken until this much processor time is used.
-    pub cpu: Duration,
+    /// Number of seeds; fewer run if one fails and `stop_at_failure` is set.
+    pub count: u64,
     pub threads: usize,
     pub stop_at_failure: bool,
     /// A known bug that is switched on; needs the feature `mutants`.
@@ -31,7 +28,7 @@ impl Plan {
     /// Exactly these seeds.
     pub fn exactly(first: u64, count: u64) -> Self {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        Plan { first, at_least: count, cpu: Duration::ZERO, threads, stop_at_failure: false, mutant: None }
+        Plan { first, count, threads, stop_at_failure: false, mutant: None }
     }
 }
 
@@ -60,8 +57,7 @@ pub fn campaign(
         let mut before = thread_time();
         loop {
             let number = next.fetch_add(1, Ordering::Relaxed);
-            let enough = number >= plan.at_least && used.load(Ordering::Relaxed) >= nanos(plan.cpu);
-            if enough || (plan.stop_at_failure && failed.load(Ordering::Relaxed)) {
+            if number >= plan.count || (plan.stop_at_failure && failed.load(Ordering::Relaxed)) {
                 return outcome;
             }
             let result = run(plan.first + number, settings);

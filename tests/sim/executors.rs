@@ -371,7 +371,7 @@ pub(crate) fn executor_info(id: &str) -> v1::ExecutorInfo {
         executor_id: Some(v1::ExecutorId { value: Some(id.to_owned()) }),
         r#type: Some(v1::executor_info::Type::Custom as i32),
         command: Some(v1::CommandInfo { value: Some("executor".to_owned()), ..Default::default() }),
-        resources: tepui_scheduler_core::testing::resources("cpus:0.1;mem:32;disk:1"),
+        resources: tepui_scheduler_testing::resources("cpus:0.1;mem:32;disk:1"),
         ..v1::ExecutorInfo::default()
     }
 }

@@ -7,7 +7,7 @@ use tepui_proto::v1;
 use tepui_proto::v1::framework_info::capability::Type as Can;
 use tepui_proto::v1::scheduler::{Call, Event as Told, call, event};
 
-use tepui_scheduler_core::testing as make;
+use tepui_scheduler_testing as make;
 
 use super::Settings;
 use super::agenda::{MS, SECOND};

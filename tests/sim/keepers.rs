@@ -7,7 +7,7 @@ use tepui_proto::v1::scheduler::{Event as Told, call};
 use tepui_proto::v1::{self, OperationState, Resource};
 use tepui_scheduler_core::conversion::{self, without_volume};
 use tepui_scheduler_core::ids::AgentId;
-use tepui_scheduler_core::testing as make;
+use tepui_scheduler_testing as make;
 
 use super::agenda::MS;
 use super::event::Event;

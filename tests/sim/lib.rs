@@ -151,7 +151,7 @@ pub fn counts(reports: &[Report]) -> BTreeMap<&'static str, u64> {
 /// The one line that repeats a run.
 pub fn reproduction(seed: u64, settings: &Settings) -> String {
     format!(
-        "cargo run -p tepui-tests --bin sim -- --seed {seed} --minutes {} --milliseconds {} --agents {} --frameworks {}",
+        "cargo run --release -p tepui-simulate -- --seed {seed} --minutes {} --milliseconds {} --agents {} --frameworks {}",
         // It also says how much there is to do.
         settings.tasks_per_framework / Settings::short().tasks_per_framework,
         settings.fault_ms,

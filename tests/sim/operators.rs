@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use tepui_proto::v1::Resource;
 use tepui_scheduler_core as core;
+use tepui_scheduler_core::conversion;
 use tepui_scheduler_core::ids::AgentId;
 use tepui_scheduler_core::registry::unallocated;
-use tepui_scheduler_core::{conversion, testing as make};
+use tepui_scheduler_testing as make;
 
 use super::agenda::MS;
 use super::event::Event;

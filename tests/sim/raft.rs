@@ -68,7 +68,7 @@ pub fn hunt(mutant: Mutant, seeds: u64, threads: usize) -> Option<Violation> {
 /// The one line that repeats a run.
 pub fn reproduction(seed: u64, settings: &Settings) -> String {
     format!(
-        "cargo run --release -p tepui-tests --bin sim -- --raft --seed {seed} --milliseconds {}",
+        "cargo run --release -p tepui-simulate -- --raft --seed {seed} --milliseconds {}",
         settings.fault_ms
     )
 }

@@ -65,11 +65,7 @@ async fn a_command_looks_from_inside_the_container() {
 
 #[tokio::test]
 async fn who_does_not_answer_is_killed() {
-    let port = {
-        // Free a moment ago.
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        u32::from(listener.local_addr().unwrap().port())
-    };
+    let port = u32::from(tepui_testkit::reserve_port());
     let master = Master::start().await;
     let _rig = Rig::start(&master).await;
     master.registration(1).await;

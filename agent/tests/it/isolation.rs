@@ -337,8 +337,7 @@ async fn who_listens_on_a_port_of_others_is_ended() {
         skipped("needs python3");
         return;
     }
-    let held = [(); 4].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-    let [own, of_task, strange, stranger] = held.map(|socket| socket.local_addr().unwrap().port());
+    let [own, of_task, strange, stranger] = [(); 4].map(|()| tepui_testkit::reserve_port());
     let master = Master::start().await;
     let rig = Rig::start_with(vec![master.address.clone()], |config| {
         let ports = [own, of_task, strange, stranger].map(|port| format!("{port}-{port}")).join(",");

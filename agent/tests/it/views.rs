@@ -62,7 +62,8 @@ async fn a_task_has_volumes_a_tmp_and_processes_of_its_own() {
         return;
     }
     let master = Master::start().await;
-    let outside_tmp = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    // The task gets its own /tmp, which would hide a work directory below it. The clone itself may be there.
+    let outside_tmp = Path::new("/var/tmp");
     let rig = Rig::start_below(outside_tmp, vec![master.address.clone()], |config| {
         config.isolation.set("filesystem/linux,namespaces/pid").unwrap();
     })

@@ -5,7 +5,7 @@ use std::fs;
 
 use anyhow::Context;
 
-use super::{LocalCluster, Node, Place, free_ports};
+use super::{LocalCluster, Node, Place};
 
 impl LocalCluster {
     /// Lays out a further master, without starting it: one that comes into the cluster through those that there are.
@@ -13,7 +13,7 @@ impl LocalCluster {
     /// # Errors
     /// When no ports can be had.
     pub fn add_master(&mut self) -> anyhow::Result<usize> {
-        let [api, peer] = free_ports(2)?[..] else { anyhow::bail!("too few free ports") };
+        let (api, peer) = (self.ports.reserve_any()?, self.ports.reserve_any()?);
         let (index, secret) = (self.masters.len(), self.secret_file());
         let mut node = Node::new(&self.options, "master", index + 1, api, &secret, Place::default());
         node.peer_port = Some(peer);
@@ -68,7 +68,7 @@ impl LocalCluster {
     /// # Errors
     /// When no ports can be had.
     pub fn move_master(&mut self, index: usize) -> anyhow::Result<String> {
-        let [api, peer] = free_ports(2)?[..] else { anyhow::bail!("too few free ports") };
+        let (api, peer) = (self.ports.reserve_any()?, self.ports.reserve_any()?);
         let node = &mut self.masters[index];
         let host = node.place.reached;
         let there = format!("{host}:{peer}/{api}");

@@ -3,12 +3,12 @@
 
 mod members;
 mod place;
+mod ports;
 mod processes;
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;
-use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 
 pub use place::Place;
+use ports::PortReservations;
 pub use processes::{Process, find as find_processes};
 use processes::{pause, resume, sweep};
 
@@ -91,6 +92,7 @@ pub struct LocalCluster {
     masters: Vec<Node>,
     agents: Vec<Node>,
     client: reqwest::Client,
+    ports: PortReservations,
     keep: bool,
 }
 
@@ -125,12 +127,8 @@ impl LocalCluster {
             let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&secret)?;
             writeln!(file, "{}", uuid::Uuid::new_v4()).context("write the secret")?;
         }
-        let mut ports = ports(&options)?.into_iter();
-        let mut port = || ports.next().context("too few free ports");
-        let mut addresses = Vec::new();
-        for _ in 0..options.masters {
-            addresses.push((port()?, port()?));
-        }
+        let mut ports = PortReservations::default();
+        let addresses = ports.reserve_for_masters(&options.dir, options.masters)?;
         let place = |index: usize| options.places.get(index).cloned().unwrap_or_default();
         let mut gateways = options.peer_gateways.iter();
         let members: Vec<String> = addresses
@@ -162,7 +160,7 @@ impl LocalCluster {
         let mut agents = Vec::new();
         for id in 1..=options.agents {
             let place = place(options.masters + id - 1);
-            let mut node = Node::new(&options, "agent", id, port()?, &secret, place);
+            let mut node = Node::new(&options, "agent", id, ports.reserve_any()?, &secret, place);
             let common = (options.resources.clone(), Vec::new());
             let (resources, own) = options.agent_variants.get(id - 1).unwrap_or(&common);
             node.arguments.extend(["--masters", &list, "--resources", resources].map(str::to_owned));
@@ -180,7 +178,7 @@ impl LocalCluster {
             .redirect(reqwest::redirect::Policy::none())
             .build()
             .context("make an HTTP client")?;
-        Ok(LocalCluster { options, masters, agents, client, keep: false })
+        Ok(LocalCluster { options, masters, agents, client, ports, keep: false })
     }
 
     /// The cluster's folder.
@@ -206,6 +204,11 @@ impl LocalCluster {
     /// What is run as `tepui`.
     pub fn executable(&self) -> &Path {
         &self.options.executable
+    }
+
+    /// Makes servers run another executable from their next start on.
+    pub fn set_executable(&mut self, executable: PathBuf) {
+        self.options.executable = executable;
     }
 
     /// The cluster's secret file.
@@ -476,35 +479,4 @@ impl Node {
         let Some(mut process) = self.process.take() else { return Ok(()) };
         process.stop(within).await.with_context(|| format!("stop {}", self.name))
     }
-}
-
-/// Returns two ports for each master and one for each agent. The masters' log names theirs, so a folder keeps those that it had.
-fn ports(options: &Options) -> anyhow::Result<Vec<u16>> {
-    let (path, count) = (options.dir.join("ports"), options.masters * 2);
-    let Ok(text) = fs::read_to_string(&path) else {
-        let ports = free_ports(count + options.agents)?;
-        let kept: Vec<String> = ports[..count].iter().map(u16::to_string).collect();
-        fs::write(&path, kept.join("\n") + "\n").with_context(|| format!("write {}", path.display()))?;
-        return Ok(ports);
-    };
-    let kept: Result<Vec<u16>, _> = text.split_whitespace().map(str::parse).collect();
-    let mut ports = kept.with_context(|| format!("read {}", path.display()))?;
-    let dir = options.dir.display();
-    anyhow::ensure!(ports.len() == count, "the cluster in {dir} needs --masters {}", ports.len() / 2);
-    let hold = |port: &u16| {
-        let held = TcpListener::bind((Ipv4Addr::LOCALHOST, *port));
-        held.with_context(|| format!("the cluster in {dir} needs port {port}; does it run already?"))
-    };
-    let _held = ports.iter().map(hold).collect::<anyhow::Result<Vec<_>>>()?;
-    ports.extend(free_ports(options.agents)?);
-    Ok(ports)
-}
-
-/// Distinct ports of loopback that are free now.
-fn free_ports(count: usize) -> anyhow::Result<Vec<u16>> {
-    let listeners: Vec<TcpListener> = (0..count)
-        .map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
-        .collect::<Result<_, _>>()
-        .context("find free ports")?;
-    listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -266,10 +266,8 @@ impl Cluster {
     }
 }
 
-/// An address that was free a moment ago.
 fn free_peer(id: NodeId) -> Peer {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    Peer { peer_addr: listener.local_addr().unwrap().to_string(), api_addr: format!("api-{id}") }
+    Peer { peer_addr: format!("127.0.0.1:{}", tepui_testkit::reserve_port()), api_addr: format!("api-{id}") }
 }
 
 /// Waits for something, with a deadline that only a hang reaches.

@@ -26,7 +26,7 @@ pub mod master;
 pub mod rate_limits;
 pub mod registry;
 pub mod status;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(test)]
 pub mod testing;
 pub mod validation;
 

@@ -1,25 +1,19 @@
 //! Three real masters in this process: standbys send frameworks to the leader and show the cluster themselves; a leader that is
 //! told to stop hands over, and its frameworks find the next one.
 
-use std::net::TcpListener;
 use std::path::Path;
 
 use crate::support::{Client, LONG, Records, serving};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use serde_json::Value;
+use tepui_raft_store::Timing;
 use tepui_scheduler::{Config, MasterAddress, Server};
 
 const SUBSCRIBE: &str = r#"{"type":"SUBSCRIBE","subscribe":{"framework_info":{"user":"root","name":"test","failover_timeout":60.0}}}"#;
 
-/// Ports that were free a moment ago.
-fn ports(count: usize) -> Vec<u16> {
-    let held: Vec<TcpListener> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-    held.iter().map(|listener| listener.local_addr().unwrap().port()).collect()
-}
-
 pub(crate) fn configs(dir: &Path) -> Vec<Config> {
-    let ports = ports(6);
+    let ports = [(); 6].map(|()| tepui_testkit::reserve_port());
     let masters: Vec<MasterAddress> = (1..=3_u16)
         .map(|id| {
             let index = usize::from(id - 1) * 2;
@@ -31,6 +25,8 @@ pub(crate) fn configs(dir: &Path) -> Vec<Config> {
         (config.port, config.peer_port) = (master.api_port, master.peer_port);
         config.bootstrap = master.node_id == 1;
         config.masters = masters.clone();
+        // The default timers cause spurious elections in a debug build on a busy machine.
+        config.raft_timing = Timing::WAN;
         config
     };
     masters.iter().map(config).collect()

@@ -2,20 +2,15 @@
 //!
 //! Where `.ci/kafka` has not installed the latter, its tests are skipped with a word, unless `TEPUI_KAFKA_REQUIRED` is `1`.
 
-use std::fs::File;
 use std::io::{BufRead, BufReader};
-use std::net::{TcpListener, TcpStream};
-use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Stdio;
+use std::time::Duration;
 
 use krafka::admin::{CreateTopicsOptions, NewTopic};
 use krafka::testing::FakeBroker;
 use krafka::{Kafka, Record};
 use serde_json::Value;
-use tempfile::TempDir;
-
-use super::tied;
+use tepui_testkit::KafkaServer;
 
 const PATIENCE: Duration = Duration::from_secs(120);
 /// The last message of a partition, for its reader.
@@ -35,7 +30,7 @@ impl Broker {
     pub fn servers(&self) -> String {
         match self {
             Self::Fake(broker) => broker.bootstrap_servers(),
-            Self::Apache(server) => format!("127.0.0.1:{}", server.port),
+            Self::Apache(server) => server.0.address(),
         }
     }
 
@@ -62,7 +57,7 @@ impl Broker {
             }
         };
         let mut open = self.end(topics).await;
-        let mut command = server.java("org.apache.kafka.tools.consumer.ConsoleConsumer");
+        let mut command = server.0.java("org.apache.kafka.tools.consumer.ConsoleConsumer");
         command
             .args(["--bootstrap-server", &self.servers(), "--include", &topics.join("|"), "--from-beginning"])
             .args(["--isolation-level", "read_committed", "--timeout-ms", &PATIENCE.as_millis().to_string()]);
@@ -99,94 +94,21 @@ impl Broker {
 }
 
 /// One node of Apache Kafka, which is broker and controller.
-pub struct Apache {
-    folder: TempDir,
-    libraries: PathBuf,
-    port: u16,
-    process: Option<Child>,
-}
+pub struct Apache(KafkaServer);
 
 impl Apache {
-    /// Returns a server that answers; `None` if it is not installed.
+    /// Starts a server; `None` if Kafka is not installed.
     pub fn start() -> Option<Self> {
-        let Some(libraries) = libraries() else {
-            let required = std::env::var("TEPUI_KAFKA_REQUIRED").is_ok_and(|value| value == "1");
-            assert!(!required, "Apache Kafka is required and not installed");
-            println!("skipped: Apache Kafka is not installed; .ci/kafka installs it");
-            return None;
-        };
-        let folder = tempfile::tempdir().unwrap();
-        let free = || TcpListener::bind("127.0.0.1:0").unwrap();
-        // Both at once, so that they are two.
-        let listeners = [free(), free()];
-        let [port, controller] = listeners.each_ref().map(|listener| listener.local_addr().unwrap().port());
-        drop(listeners);
-        let settings = format!(
-            "process.roles=broker,controller\nnode.id=1\ncontroller.quorum.voters=1@127.0.0.1:{controller}\n\
-             listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller}\n\
-             advertised.listeners=PLAINTEXT://127.0.0.1:{port}\ncontroller.listener.names=CONTROLLER\n\
-             listener.security.protocol.map=CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT\nlog.dirs={}/data\n\
-             offsets.topic.num.partitions=1\noffsets.topic.replication.factor=1\n\
-             transaction.state.log.num.partitions=4\ntransaction.state.log.replication.factor=1\n\
-             transaction.state.log.min.isr=1\ngroup.initial.rebalance.delay.ms=0\n",
-            folder.path().display()
-        );
-        std::fs::write(folder.path().join("settings"), settings).unwrap();
-        let mut server = Self { folder, libraries, port, process: None };
-        let formatted = server
-            .java("kafka.tools.StorageTool")
-            .args(["format", "--cluster-id", "AAAAAAAAAAAAAAAAAAAAAQ", "--config", "settings"])
-            .output()
-            .unwrap();
-        assert!(formatted.status.success(), "format: {}", String::from_utf8_lossy(&formatted.stderr));
-        server.begin();
-        Some(server)
+        KafkaServer::start().map(Self)
     }
 
-    /// Starts the process, and waits until it takes connections.
+    /// Restarts a stopped server and waits until it accepts connections.
     pub fn begin(&mut self) {
-        let log = File::create(self.folder.path().join("log")).unwrap();
-        let mut command = self.java("kafka.Kafka");
-        command.arg("settings").stdout(log.try_clone().unwrap()).stderr(log);
-        self.process = Some(tied::start(command));
-        let began = Instant::now();
-        while TcpStream::connect(("127.0.0.1", self.port)).is_err() {
-            let log = std::fs::read_to_string(self.folder.path().join("log")).unwrap();
-            assert!(began.elapsed() < PATIENCE, "Kafka does not start: {log}");
-            std::thread::sleep(Duration::from_millis(100));
-        }
+        self.0.restart();
     }
 
-    /// Ends the process at once, as a crash would.
+    /// Kills the server.
     pub fn stop(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            process.kill().unwrap();
-            process.wait().unwrap();
-        }
+        self.0.stop();
     }
-
-    fn java(&self, class: &str) -> Command {
-        let mut command = tied::command("java");
-        command
-            .args(["-Xmx400m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp"])
-            .arg(self.libraries.join("*"))
-            .arg(class)
-            .current_dir(self.folder.path())
-            .stdin(Stdio::null());
-        command
-    }
-}
-
-impl Drop for Apache {
-    fn drop(&mut self) {
-        self.stop();
-    }
-}
-
-/// The folder into which `.ci/kafka` installs: beside the programs that Cargo makes, which are one or two folders further down.
-fn libraries() -> Option<PathBuf> {
-    let named = std::env::var_os("TEPUI_KAFKA_DIR").map(PathBuf::from);
-    let program = std::env::current_exe().unwrap_or_default();
-    let beside = program.ancestors().skip(2).take(2).map(|folder| folder.join("kafka"));
-    named.into_iter().chain(beside).map(|folder| folder.join("lib")).find(|folder| folder.is_dir())
 }

@@ -3,14 +3,13 @@
 //! Where it is not installed, its tests are skipped with a word, unless `TEPUI_MINIO_REQUIRED` is `1`.
 
 use std::fs::{self, File};
-use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
+use tepui_testkit::tied;
 
-use super::tied;
 use crate::job::{Job, edit};
 
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -44,7 +43,7 @@ impl Minio {
             fs::write(folder.path().join("public.crt"), include_str!("tls/server.pem")).unwrap();
             fs::write(folder.path().join("private.key"), include_str!("tls/server.key")).unwrap();
         }
-        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let port = tepui_testkit::reserve_port();
         let mut server = Self { folder, program, port, tls, process: None };
         server.hand_out(Self::SECRET);
         server.begin();

@@ -4,13 +4,25 @@
 mod kafka;
 mod minio;
 mod postgres;
-mod recount;
-mod tied;
+
+use std::path::Path;
 
 pub use kafka::{Apache, Broker};
 pub use minio::Minio;
 pub use postgres::Postgres;
-pub use recount::{EACH_ONCE, recount, recount_lines};
+
+/// The result of a recount that found every record exactly once.
+pub const EACH_ONCE: &str = tepui_testkit::EACH_ONCE;
+
+/// Recounts the `records` or `sums` in a sink's directory with an independent program; `None` without `python3`.
+pub fn recount(what: &str, dir: &Path, partitions: u64, last: u64) -> Option<String> {
+    tepui_testkit::recount(what, dir, partitions, last)
+}
+
+/// Recounts the rows of one partition that were read from a table or a topic.
+pub fn recount_lines(what: &str, lines: &[String], last: u64) -> Option<String> {
+    tepui_testkit::recount_lines(what, lines, last)
+}
 
 /// Seeds of the test run; `TEPUI_STREAM_SEEDS=1000` runs more, `TEPUI_STREAM_SEED=7` one of them.
 pub fn seeds(default: u64) -> std::ops::Range<u64> {

@@ -3,7 +3,6 @@
 //! Where PostgreSQL is not installed its tests are skipped with a word, unless `TEPUI_POSTGRES_REQUIRED` is `1`.
 
 use std::fs::File;
-use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
@@ -38,7 +37,7 @@ impl Postgres {
             std::os::unix::fs::chown(folder.path(), Some(user.uid.as_raw()), Some(user.gid.as_raw()))
                 .unwrap();
         }
-        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let port = tepui_testkit::reserve_port();
         let mut server = Self { folder, programs, port, process: None };
         let made = server
             .command("initdb")

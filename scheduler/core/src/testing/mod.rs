@@ -1,7 +1,7 @@
 //! Helps tests to tell a story: a `Master` whose log commits at once, and the words to speak to it.
 //!
-//! Owns the harness, builders of messages and accessors of what came out. Only for tests, ours and others' (feature
-//! `testing`); panics freely.
+//! Owns the harness, builders of messages and accessors of what came out. Only for tests, ours and others' (package
+//! `tepui-scheduler-testing`); panics freely.
 
 #![expect(clippy::unwrap_used, reason = "a test stops at the first surprise")]
 

@@ -9,7 +9,7 @@ use tepui_proto::v1::scheduler::{Call, call};
 use tepui_proto::v1::task_status::{Reason, Source};
 use tepui_proto::v1::{TaskState, TaskStatus, value};
 use tepui_scheduler_core::OperatorCall;
-use tepui_scheduler_core::testing::{
+use tepui_scheduler_testing::{
     Harness, create, framework_info, launch, reserve, reserved, resources, task, uuid,
 };
 

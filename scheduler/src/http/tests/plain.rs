@@ -346,8 +346,8 @@ async fn methods_are_refused_with_those_that_are_allowed() {
 /// Both a framework that knows several roles and one that does not: operators see the whole offer.
 #[tokio::test]
 async fn frameworks_are_shown_with_offers_inverse_offers_executors_and_constraints() {
-    use tepui_scheduler_core::testing::{Harness, executor_task, framework_info};
     use tepui_scheduler_core::{FleetCall, OperatorCall};
+    use tepui_scheduler_testing::{Harness, executor_task, framework_info};
     let mut harness = Harness::new();
     let mut agent = harness.agent("cpus:4;mem:1024");
     let mut info = framework_info("f");

@@ -2,7 +2,7 @@
 
 use tepui_proto::v1;
 use tepui_proto::v1::scheduler::call;
-use tepui_scheduler_core::testing::Harness;
+use tepui_scheduler_testing::Harness;
 
 use super::fixture::{Fixture, json};
 

@@ -3,7 +3,7 @@
 use tepui_proto::MediaType;
 use tepui_proto::wire;
 use tepui_scheduler_core::Input;
-use tepui_scheduler_core::testing::{FrameworkPeer, Harness, framework_info};
+use tepui_scheduler_testing::{FrameworkPeer, Harness, framework_info};
 use tokio::task::JoinSet;
 
 use super::fixture::Fixture;

@@ -6,14 +6,14 @@ use std::sync::mpsc;
 use std::thread;
 
 /// Returns a command that the kernel kills when the *thread* ends that has started it.
-pub(super) fn command(program: impl AsRef<OsStr>) -> Command {
+pub fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("setpriv");
     command.arg("--pdeathsig=KILL").arg(program);
     command
 }
 
 /// Starts it from a thread that stays: those of a pool end when they are idle.
-pub(super) fn start(mut command: Command) -> Child {
+pub fn start(mut command: Command) -> Child {
     let (started, child) = mpsc::channel();
     thread::spawn(move || {
         drop((started.send(command.spawn()), command));

@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
-use crate::client::Client;
-use crate::cluster::{self, kill_leader, leader_and_follower, marked, marks, open_gate, torn_down};
-use crate::installation::{Library, Runner, find};
+use super::client::Client;
+use super::cluster::{self, kill_leader, leader_and_follower, marked, marks, open_gate, torn_down};
+use super::installation::{Library, Runner, find};
 
 const SCRIPT: &str = "mesoshttp_framework.py";
 
@@ -67,7 +67,7 @@ async fn mh_2_and_3_text_beyond_ascii_and_a_dead_master_before_a_follower() -> a
     let Some(runner) = find(Library::Mesoshttp)? else { return Ok(()) };
     let test = cluster::start(3, 1).await?;
     let (leader, follower) = leader_and_follower(&test).await?;
-    let dead = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+    let dead = format!("127.0.0.1:{}", tepui_testkit::reserve_port());
     let masters = [dead, test.cluster.masters()[follower].clone(), test.cluster.masters()[leader].clone()];
     let name = "Überwachung 日本 🗻";
     let (mut client, id) = subscribe(&runner, &masters, name).await?;

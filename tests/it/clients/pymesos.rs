@@ -7,9 +7,9 @@ use tepui_sdk::scheduler::Event;
 use tepui_sdk::v1::TaskState::TaskFinished;
 use tepui_tests::harness::{self, PATIENCE, TestCluster, TestFramework, task};
 
-use crate::client::Client;
-use crate::cluster::{self, kill_leader, leader_and_follower, marked, marks, note, open_gate, torn_down};
-use crate::installation::{Library, Runner, find, scripts};
+use super::client::Client;
+use super::cluster::{self, kill_leader, leader_and_follower, marked, marks, note, open_gate, torn_down};
+use super::installation::{Library, Runner, find, scripts};
 
 const SCHEDULER: &str = "pymesos_scheduler.py";
 const OPERATOR: &str = "pymesos_operator.py";

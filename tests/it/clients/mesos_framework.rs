@@ -7,9 +7,9 @@ use tepui_sdk::v1;
 use tepui_sdk::v1::TaskState::{TaskFinished, TaskKilled, TaskRunning};
 use tepui_tests::harness::{self, PATIENCE, TestCluster, TestFramework, task};
 
-use crate::client::Client;
-use crate::cluster::{self, kill_leader, leader_and_follower, marked, marks, open_gate, torn_down};
-use crate::installation::{Library, Runner, find, scripts};
+use super::client::Client;
+use super::cluster::{self, kill_leader, leader_and_follower, marked, marks, open_gate, torn_down};
+use super::installation::{Library, Runner, find, scripts};
 
 const SCRIPT: &str = "mesos_framework.js";
 

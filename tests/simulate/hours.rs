@@ -10,9 +10,8 @@ use rand::{Rng, SeedableRng};
 use tepui_streaming::driver::{EngineError, Point, Probe, Stopped};
 use tepui_streaming::local::{self, MemoryRegister};
 use tepui_streaming::{Disk, Job};
+use tepui_testkit::pss;
 use tokio::time::{Instant, sleep};
-
-use crate::harness::pss;
 
 const PARTITIONS: u64 = 2;
 /// Records a second of each partition.
@@ -35,21 +34,21 @@ const BACKOFF: Duration = Duration::from_millis(500);
 
 /// How far the stream has come after one more of its hours.
 #[derive(Clone, Copy, Debug)]
-pub struct Hour {
-    pub number: u64,
-    pub drivers: u64,
+pub(crate) struct Hour {
+    pub(crate) number: u64,
+    pub(crate) drivers: u64,
     /// Memory of this process, MB.
-    pub memory: f64,
+    pub(crate) memory: f64,
 }
 
 /// The whole run.
 #[derive(Clone, Copy, Debug)]
-pub struct Streamed {
+pub(crate) struct Streamed {
     /// From the first driver to the end.
-    pub simulated: Duration,
-    pub drivers: u64,
-    pub batches: u64,
-    pub records: u64,
+    pub(crate) simulated: Duration,
+    pub(crate) drivers: u64,
+    pub(crate) batches: u64,
+    pub(crate) records: u64,
 }
 
 /// Stops an engine where it is, once its time has come.
@@ -69,7 +68,7 @@ impl Probe for Death {
 ///
 /// # Errors
 /// When the stream stops by itself, or a record is lost or counts twice.
-pub fn stream(seed: u64, minutes: u64, tell: impl FnMut(Hour)) -> anyhow::Result<Streamed> {
+pub(crate) fn stream(seed: u64, minutes: u64, tell: impl FnMut(Hour)) -> anyhow::Result<Streamed> {
     // The clock stands while files are written, and goes on to the next moment at which something is due.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build()?;
     runtime.block_on(Box::pin(live(seed, minutes * 60, tell)))

@@ -17,12 +17,15 @@ struct Fixture {
     _dir: tempfile::TempDir,
 }
 
+/// Uses the slower election timers of the `wan` profile: the default ones cause spurious elections in a debug build on a busy machine.
+fn options(dir: &Path, masters: usize, agents: usize) -> Options {
+    let master_args = ["--raft-profile", "wan"].map(str::to_owned).to_vec();
+    Options { masters, agents, master_args, ..Options::new(EXECUTABLE, dir) }
+}
+
 async fn cluster(masters: usize, agents: usize) -> Fixture {
     let dir = tempfile::tempdir().expect("a folder");
-    let mut options = Options::new(EXECUTABLE, dir.path());
-    options.masters = masters;
-    options.agents = agents;
-    let cluster = LocalCluster::start(options).expect("the cluster starts");
+    let cluster = LocalCluster::start(options(dir.path(), masters, agents)).expect("the cluster starts");
     cluster.wait_for_leader(LIMIT).await.expect("a leader");
     Fixture { cluster, _dir: dir }
 }
@@ -210,7 +213,7 @@ async fn a_cluster_goes_on_in_its_folder_and_a_driver_without_room_says_so() {
     let submitted =
         tepui(&cluster, &["submit", "--name", "big", "--resources", "cpus:64", "--", "true"]).await;
     assert!(submitted.status.success(), "{}", text(&submitted.stderr));
-    let options = |masters| Options { masters, agents: 1, ..Options::new(EXECUTABLE, dir.path()) };
+    let options = |masters| options(dir.path(), masters, 1);
     for (masters, words) in [(3, "does it run already"), (1, "needs --masters 3")] {
         let refused = LocalCluster::start(options(masters)).expect_err("a second cluster in one folder");
         assert!(refused.to_string().contains(words), "{refused:#}");

@@ -1,15 +1,11 @@
-//! The simulation as a test: as many seeds as fit in four minutes of processor time, never fewer than 200, counted from 1, so that
-//! what fails is the change's doing; `.ci/full` draws fresh ones. A failing seed is printed as the one line that repeats it. Nothing is judged by time.
+//! The simulation as a test: seeds 1 to 200 on every machine, so a failure is caused by a change and not by chance. `.ci/full` adds
+//! fresh seeds. A failure prints the command that reproduces it.
 
 use std::process::Command;
-use std::time::Duration;
 
-use tepui_tests::sim::{self, Plan, Settings};
+use tepui_sim::{self as sim, Plan, Settings};
 
-/// Never fewer.
 const FIXED_SEEDS: u64 = 200;
-/// Further seeds are added until this much processor time is used.
-const BUDGET: Duration = Duration::from_secs(240);
 
 /// What a campaign is for must have happened in it.
 const MUST_HAPPEN: [&str; 27] = [
@@ -52,7 +48,7 @@ fn run(seed: u64, settings: &Settings) -> sim::Report {
 #[test]
 fn a_cluster_survives_every_seed() {
     let settings = Settings::short();
-    let plan = Plan { cpu: BUDGET, stop_at_failure: true, ..Plan::exactly(1, FIXED_SEEDS) };
+    let plan = Plan { stop_at_failure: true, ..Plan::exactly(1, FIXED_SEEDS) };
     let outcome = sim::campaign(&plan, &settings, &|_| {});
     if let Some(violation) = outcome.violations.first() {
         panic!("{violation}\nrepeat with: {}", sim::reproduction(violation.seed, &settings));
@@ -116,7 +112,8 @@ fn the_same_seed_is_the_same_cluster() {
         let threads = sim::campaign(&Plan::exactly(seed - 1, 3), &settings, &|_| {});
         let again = threads.reports.iter().find(|report| report.seed == seed).map(|report| report.trace);
         assert_eq!(again, Some(one.trace), "seed {seed} on another thread");
-        let command = Command::new(env!("CARGO_BIN_EXE_sim")).args(["--seed", &seed.to_string()]).output();
+        let command =
+            Command::new(env!("CARGO_BIN_EXE_simulate")).args(["--seed", &seed.to_string()]).output();
         let output = command.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
         let line = format!("trace {:016x}", one.trace);
         assert!(output.as_ref().is_ok_and(|text| text.contains(&line)), "seed {seed}: {line} in {output:?}");
@@ -127,7 +124,11 @@ fn the_same_seed_is_the_same_cluster() {
 /// Half an hour of what the command `sim --stream` does for eight.
 #[test]
 fn a_stream_counts_each_record_once_for_hours() -> anyhow::Result<()> {
-    let streamed = tepui_tests::hours::stream(1, 30, |_| {})?;
-    assert!(streamed.simulated.as_secs() >= 1_800 && streamed.drivers > 3, "{streamed:?}");
+    let arguments = ["--stream", "--seed", "1", "--minutes", "30", "--json"];
+    let output = Command::new(env!("CARGO_BIN_EXE_simulate")).args(arguments).output()?;
+    assert!(output.status.success(), "{output:?}");
+    let figure: serde_json::Value = serde_json::from_slice(&output.stdout)?;
+    let (hours, drivers) = (figure["value"].as_f64(), figure["n"].as_u64());
+    assert!(hours >= Some(0.5) && drivers > Some(3), "{figure}");
     Ok(())
 }

@@ -29,7 +29,7 @@ pub(crate) struct Runner {
 
 /// The folder with the scripts.
 pub(crate) fn scripts() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/scripts")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("it/clients/scripts")
 }
 
 /// The folder with the libraries: beside the build's own output unless the environment names another.

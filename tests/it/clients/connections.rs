@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tepui_tests::conformance::chunks::{self, RawAnswer};
 use tepui_tests::harness::{self, TestCluster};
 
-use crate::cluster;
+use super::cluster;
 
 const SCHEDULER: &str = "/api/v1/scheduler";
 const OPERATOR: &str = "/api/v1/operator";

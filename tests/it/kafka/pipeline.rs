@@ -62,7 +62,7 @@ async fn send(broker: &Broker) -> anyhow::Result<Visits> {
 }
 
 fn job(name: &str, broker: &Broker, database: &Postgres, folder: &Path) -> anyhow::Result<Job> {
-    let example = include_str!("../../examples/clicks.toml");
+    let example = include_str!("../../../examples/clicks.toml");
     let text = |text: String| Value::String(text);
     let changes = [
         ("name", text(name.to_owned())),

@@ -10,6 +10,3 @@ mod installation;
 mod mesos_framework;
 mod mesoshttp;
 mod pymesos;
-
-/// The binary under test.
-const TEPUI: &str = env!("CARGO_BIN_EXE_tepui-under-test");

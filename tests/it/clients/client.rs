@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tepui_tests::harness::PATIENCE;
 use tokio::sync::mpsc;
 
-use crate::installation::{Runner, scripts};
+use super::installation::{Runner, scripts};
 
 /// One script on one library.
 #[derive(Debug)]

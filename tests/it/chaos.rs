@@ -3,11 +3,18 @@
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context;
 use tepui_tests::chaos::{self, Fault, Settings, Way, inside};
 use tepui_tests::harness;
+use tokio::sync::Semaphore;
+
+use crate::TEPUI;
+
+/// Unlike the other tests, a campaign keeps its cluster under load, and goes on launching tasks when the machine falls behind. Two cores
+/// can carry two of them.
+static CAMPAIGNS: Semaphore = Semaphore::const_new(2);
 
 /// A three-master cluster for these faults, one after the other.
 fn settings(first: Vec<Fault>) -> Settings {
@@ -15,12 +22,13 @@ fn settings(first: Vec<Fault>) -> Settings {
         cycles: first.len() as u64,
         master_args: harness::slow_timers(),
         first,
-        ..Settings::new(env!("CARGO_BIN_EXE_tepui-under-test"))
+        ..Settings::new(TEPUI)
     }
 }
 
 /// Carries them out and expects that nothing is lost.
 async fn clean(first: Vec<Fault>) -> anyhow::Result<chaos::Report> {
+    let _permit = CAMPAIGNS.acquire().await?;
     let settings = settings(first);
     let report = Box::pin(chaos::run(&settings, |_, _| Ok(()))).await?;
     assert!(report.losses.is_empty(), "{}", report.losses.join("\n"));
@@ -107,6 +115,7 @@ async fn nothing_is_lost_when_masters_are_replaced_and_the_leadership_moves() ->
 #[tokio::test(flavor = "multi_thread")]
 async fn a_scheduler_goes_on_after_brief_interruptions_of_every_link_without_a_person() -> anyhow::Result<()>
 {
+    let _permit = CAMPAIGNS.acquire().await?;
     let settings = settings(Vec::new());
     let brief = Box::pin(chaos::interrupt(&settings, 1)).await?;
     assert!(brief.losses.is_empty(), "{}", brief.losses.join("\n"));
@@ -115,12 +124,13 @@ async fn a_scheduler_goes_on_after_brief_interruptions_of_every_link_without_a_p
 }
 
 /// No process of a campaign outlives it, even if it is killed and cannot clean up.
-#[test]
-fn a_campaign_that_is_killed_leaves_no_process() -> anyhow::Result<()> {
+#[tokio::test]
+async fn a_campaign_that_is_killed_leaves_no_process() -> anyhow::Result<()> {
     if let Err(why) = inside::is_possible() {
         println!("skipped: no full form here: {why}");
         return Ok(());
     }
+    let _permit = CAMPAIGNS.acquire().await?;
     let mut campaign = Command::new(env!("CARGO_BIN_EXE_chaos"))
         .args(["--form", "full", "--no-stream", "--slow-timers"])
         .stdout(Stdio::piped())
@@ -134,11 +144,7 @@ fn a_campaign_that_is_killed_leaves_no_process() -> anyhow::Result<()> {
     assert!(left() >= 5, "masters and agents");
     campaign.kill()?;
     campaign.wait()?;
-    let until = Instant::now() + harness::PATIENCE;
-    while left() > 0 {
-        assert!(Instant::now() < until, "{} processes are left", left());
-        std::thread::yield_now();
-    }
+    harness::eventually("end of the campaign's processes", || async { (left() == 0).then_some(()) }).await?;
     inside::sweep();
     let folder = format!("tepui-chaos-{number}-");
     let mut folders = std::fs::read_dir(std::env::temp_dir())?.filter_map(Result::ok);
@@ -147,12 +153,13 @@ fn a_campaign_that_is_killed_leaves_no_process() -> anyhow::Result<()> {
 }
 
 /// The command, in network namespaces of its own.
-#[test]
-fn nothing_is_lost_with_a_network_namespace_for_each_server() -> anyhow::Result<()> {
+#[tokio::test]
+async fn nothing_is_lost_with_a_network_namespace_for_each_server() -> anyhow::Result<()> {
     if let Err(why) = inside::is_possible() {
         println!("skipped: no full form here: {why}");
         return Ok(());
     }
+    let _permit = CAMPAIGNS.acquire().await?;
     let output = Command::new(env!("CARGO_BIN_EXE_chaos"))
         .args(["--form", "full", "--no-stream", "--cycles", "6", "--seed", "2", "--slow-timers"])
         .output()?;
@@ -166,12 +173,9 @@ fn nothing_is_lost_with_a_network_namespace_for_each_server() -> anyhow::Result<
 /// Every named point once; the command `chaos --fail-points` does it for as long as wanted.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_agent_killed_anywhere_loses_no_task_and_no_word_of_one() -> anyhow::Result<()> {
+    let _permit = CAMPAIGNS.acquire().await?;
     let cycles = tepui_agent::FAIL_POINTS.len() as u64;
-    let settings = tepui_tests::points::Settings {
-        executable: env!("CARGO_BIN_EXE_tepui-under-test").into(),
-        cycles,
-        seed: 1,
-    };
+    let settings = tepui_tests::points::Settings { executable: TEPUI.into(), cycles, seed: 1 };
     let report = Box::pin(tepui_tests::points::run(&settings)).await?;
     assert!(report.losses.is_empty(), "{}", report.losses.join("\n"));
     assert!(report.killed.len() as u64 == cycles && report.ran > 10, "{report:?}");
@@ -181,6 +185,7 @@ async fn an_agent_killed_anywhere_loses_no_task_and_no_word_of_one() -> anyhow::
 /// Some seconds of what the command `chaos --stream 60` does for an hour.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_counts_each_record_once_whatever_of_it_is_killed() -> anyhow::Result<()> {
+    let _permit = CAMPAIGNS.acquire().await?;
     let (length, pause) = (Duration::from_secs(15), Duration::from_secs(2));
     let endured = Box::pin(chaos::endure(&settings(Vec::new()), length, pause, |_| {})).await?;
     assert!(endured.is_whole() && !endured.deaths.is_empty(), "{endured:?}");

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-const PROGRAM: &str = include_str!("../../../../tests/it/recount.py");
+const PROGRAM: &str = include_str!("recount.py");
 
 /// What it says if nothing is wrong.
 pub const EACH_ONCE: &str = "each once";

@@ -1,0 +1,8 @@
+//! Test harness of the master's core, for other packages. The core's unit tests compile the same source as a module.
+
+#[path = "../core/src/testing/mod.rs"]
+mod testing;
+
+// The harness refers to these as `crate::…`.
+use tepui_scheduler_core::{ids, master, registry};
+pub use testing::*;

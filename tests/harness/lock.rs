@@ -1,0 +1,39 @@
+//! Machine-wide lock that keeps test clusters from running during a benchmark.
+
+use std::fs::File;
+
+use anyhow::Context;
+use nix::fcntl::{Flock, FlockArg};
+
+/// Held for as long as a cluster runs.
+#[derive(Debug)]
+pub struct MachineLock(#[expect(dead_code, reason = "held for its lock")] Flock<File>);
+
+impl MachineLock {
+    /// For tests and campaigns: waits until no benchmark runs.
+    ///
+    /// # Errors
+    /// When the lock file cannot be opened or locked.
+    pub fn shared() -> anyhow::Result<Self> {
+        Self::acquire(FlockArg::LockSharedNonblock, FlockArg::LockShared)
+    }
+
+    /// For benchmarks: waits until no other cluster runs.
+    ///
+    /// # Errors
+    /// When the lock file cannot be opened or locked.
+    pub fn exclusive() -> anyhow::Result<Self> {
+        Self::acquire(FlockArg::LockExclusiveNonblock, FlockArg::LockExclusive)
+    }
+
+    fn acquire(attempt: FlockArg, wait: FlockArg) -> anyhow::Result<Self> {
+        // One file for each user: a user cannot open the file that root has left.
+        let path = std::env::temp_dir().join(format!("tepui-tests-{}.lock", nix::unistd::geteuid()));
+        let file = File::create(&path).with_context(|| format!("create {}", path.display()))?;
+        let locked = Flock::lock(file, attempt).or_else(|(file, _busy)| {
+            eprintln!("waiting for another cluster on this machine to stop");
+            Flock::lock(file, wait)
+        });
+        locked.map(Self).map_err(|(_, error)| error).with_context(|| format!("lock {}", path.display()))
+    }
+}

@@ -1,0 +1,110 @@
+//! A single-node Apache Kafka server.
+//!
+//! `.ci/kafka` installs it. Without it a test is reported as skipped, or fails if `TEPUI_KAFKA_REQUIRED` is `1`.
+
+use std::fs::File;
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use tempfile::TempDir;
+
+use crate::{reserve_port, tied};
+
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// One node of Apache Kafka, which is broker and controller.
+pub struct KafkaServer {
+    dir: TempDir,
+    libraries: PathBuf,
+    port: u16,
+    process: Option<Child>,
+}
+
+impl KafkaServer {
+    /// Returns a server that answers; `None` if it is not installed.
+    pub fn start() -> Option<Self> {
+        let Some(libraries) = libraries() else {
+            let required = std::env::var("TEPUI_KAFKA_REQUIRED").is_ok_and(|value| value == "1");
+            assert!(!required, "Apache Kafka is required and not installed");
+            println!("skipped: Apache Kafka is not installed; .ci/kafka installs it");
+            return None;
+        };
+        let dir = tempfile::tempdir().unwrap();
+        let (port, controller) = (reserve_port(), reserve_port());
+        let settings = format!(
+            "process.roles=broker,controller\nnode.id=1\ncontroller.quorum.voters=1@127.0.0.1:{controller}\n\
+             listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller}\n\
+             advertised.listeners=PLAINTEXT://127.0.0.1:{port}\ncontroller.listener.names=CONTROLLER\n\
+             listener.security.protocol.map=CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT\nlog.dirs={}/data\n\
+             offsets.topic.num.partitions=1\noffsets.topic.replication.factor=1\n\
+             transaction.state.log.num.partitions=4\ntransaction.state.log.replication.factor=1\n\
+             transaction.state.log.min.isr=1\ngroup.initial.rebalance.delay.ms=0\n",
+            dir.path().display()
+        );
+        std::fs::write(dir.path().join("settings"), settings).unwrap();
+        let mut server = Self { dir, libraries, port, process: None };
+        let formatted = server
+            .java("kafka.tools.StorageTool")
+            .args(["format", "--cluster-id", "AAAAAAAAAAAAAAAAAAAAAQ", "--config", "settings"])
+            .output()
+            .unwrap();
+        assert!(formatted.status.success(), "format: {}", String::from_utf8_lossy(&formatted.stderr));
+        server.restart();
+        Some(server)
+    }
+
+    /// Starts the process, and waits until it takes connections.
+    pub fn restart(&mut self) {
+        let log = File::create(self.dir.path().join("log")).unwrap();
+        let mut command = self.java("kafka.Kafka");
+        command.arg("settings").stdout(log.try_clone().unwrap()).stderr(log);
+        self.process = Some(tied::start(command));
+        let began = Instant::now();
+        while TcpStream::connect(("127.0.0.1", self.port)).is_err() {
+            let log = std::fs::read_to_string(self.dir.path().join("log")).unwrap();
+            assert!(began.elapsed() < START_TIMEOUT, "Kafka does not start: {log}");
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+
+    /// Ends the process at once, as a crash would.
+    pub fn stop(&mut self) {
+        if let Some(mut process) = self.process.take() {
+            process.kill().unwrap();
+            process.wait().unwrap();
+        }
+    }
+
+    /// The `host:port` for clients.
+    pub fn address(&self) -> String {
+        format!("127.0.0.1:{}", self.port)
+    }
+
+    /// A command that runs a class of the Kafka distribution.
+    pub fn java(&self, class: &str) -> Command {
+        let mut command = tied::command("java");
+        command
+            .args(["-Xmx400m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp"])
+            .arg(self.libraries.join("*"))
+            .arg(class)
+            .current_dir(self.dir.path())
+            .stdin(Stdio::null());
+        command
+    }
+}
+
+impl Drop for KafkaServer {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+/// The jars that `.ci/kafka` installs in the target directory, one or two levels above the running executable.
+fn libraries() -> Option<PathBuf> {
+    let named = std::env::var_os("TEPUI_KAFKA_DIR").map(PathBuf::from);
+    let program = std::env::current_exe().unwrap_or_default();
+    let beside = program.ancestors().skip(2).take(2).map(|dir| dir.join("kafka"));
+    named.into_iter().chain(beside).map(|dir| dir.join("lib")).find(|dir| dir.is_dir())
+}

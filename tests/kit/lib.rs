@@ -1,0 +1,17 @@
+//! Test utilities shared by all packages: reserved ports, child processes tied to a test, an Apache Kafka server and an independent
+//! recount of stream output.
+//!
+//! Depends on no Tepui package, so any of them can use it. Panics on failure.
+
+#![expect(clippy::unwrap_used, clippy::print_stdout, reason = "test code")]
+
+mod kafka;
+mod memory;
+mod ports;
+mod recount;
+pub mod tied;
+
+pub use kafka::KafkaServer;
+pub use memory::pss;
+pub use ports::reserve_port;
+pub use recount::{EACH_ONCE, recount, recount_lines};

@@ -1,0 +1,14 @@
+//! Memory use of a process.
+
+use anyhow::Context;
+
+/// Returns the proportional set size (PSS) of a process in MB.
+///
+/// # Errors
+/// When the process does not exist or belongs to another user.
+pub fn pss(pid: i32) -> anyhow::Result<f64> {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).context("read the memory map")?;
+    let line = text.lines().find_map(|line| line.strip_prefix("Pss:")).context("find the Pss line")?;
+    let kib: f64 = line.trim().trim_end_matches("kB").trim().parse()?;
+    Ok(kib / 1024.0)
+}
