@@ -1,0 +1,54 @@
+//! Archive format of the fixtures: gzip over a sequence of files, each as a path and its contents, both prefixed by a 64-bit length.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use flate2::Compression;
+use flate2::read::GzDecoder;
+use flate2::write::GzEncoder;
+
+/// The space that a master reserves on its disk. It is recreated at every start, and would be most of a fixture.
+const RESERVE: &str = "reserve";
+
+/// Archives the regular files in these `parts` of a directory.
+pub(crate) fn pack(dir: &Path, parts: &[&str]) -> anyhow::Result<Vec<u8>> {
+    let mut out = GzEncoder::new(Vec::new(), Compression::best());
+    let mut open: Vec<PathBuf> = parts.iter().map(|part| dir.join(part)).collect();
+    while let Some(path) = open.pop() {
+        let kind = fs::symlink_metadata(&path)?.file_type();
+        if kind.is_dir() {
+            let mut inner: Vec<PathBuf> =
+                fs::read_dir(&path)?.map(|entry| Ok(entry?.path())).collect::<anyhow::Result<_>>()?;
+            inner.sort();
+            open.extend(inner);
+        } else if kind.is_file() && path.file_name().is_some_and(|name| name != RESERVE) {
+            let (name, bytes) = (path.strip_prefix(dir)?.display().to_string(), fs::read(&path)?);
+            out.write_all(&(name.len() as u64).to_le_bytes())?;
+            out.write_all(name.as_bytes())?;
+            out.write_all(&(bytes.len() as u64).to_le_bytes())?;
+            out.write_all(&bytes)?;
+        }
+    }
+    Ok(out.finish()?)
+}
+
+pub(crate) fn unpack(packed: &Path, dir: &Path) -> anyhow::Result<()> {
+    let mut bytes = Vec::new();
+    GzDecoder::new(fs::File::open(packed)?).read_to_end(&mut bytes)?;
+    let mut rest = bytes.as_slice();
+    let mut next = |what| -> anyhow::Result<Option<&[u8]>> {
+        let Some((length, after)) = rest.split_first_chunk::<8>() else { return Ok(None) };
+        let length = usize::try_from(u64::from_le_bytes(*length))?;
+        let (piece, after) = after.split_at_checked(length).context(what)?;
+        rest = after;
+        Ok(Some(piece))
+    };
+    while let Some(name) = next("a name is cut short")? {
+        let path = dir.join(std::str::from_utf8(name)?);
+        fs::create_dir_all(path.parent().context("a file without a directory")?)?;
+        fs::write(path, next("a file is cut short")?.context("a name without a file")?)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,249 @@
+//! A running cluster still serves the released routes, JSON keys and metrics, and its commands print the released JSON keys and exit with
+//! the released codes.
+
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use serde_json::Value;
+use tepui_sdk::v1::TaskState::{TaskFinished, TaskRunning};
+use tepui_streaming::Job;
+use tepui_tests::harness::{self, PATIENCE, TestCluster, TestFramework, doors, eventually, task};
+
+use super::interface::Interface;
+use super::previous_build;
+use crate::TEPUI;
+use crate::jobs::Submitted;
+
+const FIXTURE: &str = "endpoints.txt";
+
+/// Each is requested with GET: a route for other methods responds with 405, an unknown one with 404.
+const MASTER_ROUTES: &str = "/ /allocator(1)/offer_constraints_debug /api/v1 /api/v1/scheduler /create-volumes /destroy-volumes
+    /files/browse /files/browse.json /files/debug /files/debug.json /files/download /files/download.json /files/read /files/read.json
+    /flags /flags.json /frameworks /frameworks.json /health /help /hierarchical-allocator(1)/offer_constraints_debug /logging/toggle
+    /machine/down /machine/up /maintenance/schedule /maintenance/status /master/state /metrics /metrics/snapshot /quota /redirect
+    /registrar(1)/registry /reserve /roles /roles.json /slaves /slaves.json /state /state-summary /state-summary.json /state.json
+    /stats.json /system/stats.json /tasks /tasks.json /teardown /tepui/assets/app.css /tepui/assets/app.js /tepui/v1/agent
+    /tepui/v1/backup /tepui/v1/events /tepui/v1/masters /tepui/v1/operator /tepui/v1/sandbox /tepui/v1/scheduler /unreserve /version
+    /weights";
+const AGENT_ROUTES: &str = "/api/v1 /api/v1/executor /containers /files/browse /files/debug /files/download /files/read /flags /health
+    /help /logging/toggle /metrics /metrics/snapshot /monitor/statistics /monitor/statistics.json /slave(1)/state /state /state.json
+    /stats /system/stats /tepui/v1/sandbox /version";
+const RECEIVER_ROUTES: &str = "/health /records";
+/// Other names of `/state` and its like, whose keys are not recorded a second time.
+const ALIASES: [&str; 4] = [".json", "/master/", "/slave(1)/", "/stats"];
+/// Their keys are data: paths of sandboxes.
+const UNSTRUCTURED: [&str; 1] = ["/files/debug"];
+
+/// Run with `--output json`. `DIR` is a temporary directory, `FRAMEWORK` the id of a framework.
+const JSON_COMMANDS: [&str; 21] = [
+    "agents",
+    "config show master",
+    "doctor",
+    "drivers",
+    "drivers events",
+    "explain FRAMEWORK",
+    "frameworks",
+    "maintenance schedule",
+    "maintenance status",
+    "raft backup DIR/backup --force",
+    "raft backup --verify DIR/backup",
+    "raft snapshot",
+    "raft status",
+    "state",
+    "stream plan DIR/job.toml",
+    "stream savepoint events DIR/savepoint",
+    "stream scale events 2",
+    "stream status events",
+    "submit --name once -- true",
+    "tasks",
+    "tasks --all",
+];
+/// Only the exit code counts.
+const FAILING_COMMANDS: [&str; 4] = [
+    "--no-such-flag",
+    "kill-driver no-such-driver",
+    "run --quiet exit\t7",
+    "tasks --timeout 100ms --masters NO_MASTER",
+];
+
+/// A cluster with a running and a finished task, a role with a quota and a weight, and a stream with a receiver and keyed state.
+struct Probe {
+    test: TestCluster,
+    job: Job,
+    http: reqwest::Client,
+    dir: tempfile::TempDir,
+    framework: TestFramework,
+}
+
+impl Probe {
+    async fn start(executable: &str) -> anyhow::Result<Self> {
+        let test = harness::start(harness::options(executable, 1, 1)).await?;
+        let http = reqwest::Client::builder()
+            .no_proxy()
+            .redirect(reqwest::redirect::Policy::none())
+            .timeout(PATIENCE)
+            .build()?;
+        let dir = tempfile::tempdir()?;
+        let root = dir.path().display();
+        let text = format!(
+            "name = 'events'
+            source.kind = 'http'
+            source.listen = '127.0.0.1:0'
+            source.wal = '{root}/wal'
+            source.copies = 1
+            source.columns = [{{ name = 'time', type = 'int' }}]
+            source.event_time = {{ column = 'time', format = 'unix_s' }}
+            window.size = '10s'
+            aggregate.values = [{{ function = 'count', as = 'n' }}]
+            sink = {{ kind = 'files', path = '{root}/out' }}
+            checkpoint.path = '{root}/state'
+            batch.interval_ms = 200
+            executors = {{ count = 2, cpus = 0.1 }}"
+        );
+        std::fs::write(dir.path().join("job.toml"), &text)?;
+        let job = Job::from_toml_str(&text)?;
+        let stream = Submitted::new(&test, job.clone(), &[]).await?;
+        for (sent, time) in [(1, 1), (2, 100)] {
+            stream.send(None, &format!("{{\"time\":{time}}}\n")).await?;
+            stream.until("the record", |register| register.totals.records >= sent).await?;
+        }
+        let mut framework = TestFramework::subscribe(test.cluster.masters(), "probe").await?;
+        for (id, command, state) in [("done", "true", TaskFinished), ("long", "exec sleep 1000", TaskRunning)]
+        {
+            framework.launch(vec![task(id, command)]).await?;
+            framework.wait_state(id, state).await?;
+        }
+        let operator = test.operator()?;
+        for call in [
+            r#"{"type":"UPDATE_WEIGHTS","update_weights":{"weight_infos":[{"role":"web","weight":2}]}}"#,
+            r#"{"type":"UPDATE_QUOTA","update_quota":{"force":true,"quota_configs":[{"role":"web","guarantees":{"cpus":{"value":0.1}}}]}}"#,
+            r#"{"type":"UPDATE_MAINTENANCE_SCHEDULE","update_maintenance_schedule":{"schedule":{"windows":[
+                {"machine_ids":[{"hostname":"other.test"}],"unavailability":{"start":{"nanoseconds":1}}}]}}}"#,
+        ] {
+            operator.call(&tepui_proto::wire::decode(tepui_proto::MediaType::Json, call.as_bytes())?).await?;
+        }
+        Ok(Self { test, job, http, dir, framework })
+    }
+
+    async fn observe(&self, interface: &mut Interface) -> anyhow::Result<()> {
+        let cluster = &self.test.cluster;
+        let (_, receiver) = eventually("a receiver", || async { doors(&self.job).pop() }).await?;
+        for (server, address, routes) in [
+            ("master", &cluster.masters()[0], MASTER_ROUTES),
+            ("agent", &cluster.agents()[0], AGENT_ROUTES),
+            ("receiver", &receiver, RECEIVER_ROUTES),
+        ] {
+            for route in routes.split_whitespace() {
+                let name = format!("{server} {route}");
+                self.observe_route(interface, &name, address, route).await.context(name.clone())?;
+            }
+        }
+        for line in JSON_COMMANDS {
+            let stdout = self.observe_command(interface, line, &["--output", "json"]).await?;
+            if let Ok(document) = serde_json::from_slice::<Value>(&stdout) {
+                interface.add_json(&format!("tepui {line} "), &document);
+            }
+        }
+        for line in FAILING_COMMANDS {
+            self.observe_command(interface, line, &[]).await?;
+        }
+        Ok(())
+    }
+
+    async fn observe_route(
+        &self,
+        interface: &mut Interface,
+        name: &str,
+        address: &str,
+        route: &str,
+    ) -> anyhow::Result<()> {
+        let response = self.http.get(format!("http://{address}{route}")).send().await?;
+        interface.add(format!("{name} responds with {}", response.status().as_u16()));
+        let content_type = response.headers().get("content-type").map(|value| value.to_str()).transpose()?;
+        let is_alias = ALIASES.iter().any(|part| route.contains(part)) && !route.starts_with("/system/");
+        match content_type.unwrap_or_default() {
+            _ if is_alias || UNSTRUCTURED.contains(&route) => {}
+            _ if route == "/metrics" => interface.add_metrics(name, &response.text().await?),
+            "text/event-stream" => observe_events(interface, name, response).await?,
+            json if json.starts_with("application/json") && route != "/tepui/v1/masters" => {
+                interface.add_json(&format!("{name} "), &response.json().await?);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Returns the command's standard output.
+    async fn observe_command(
+        &self,
+        interface: &mut Interface,
+        line: &str,
+        flags: &[&str],
+    ) -> anyhow::Result<Vec<u8>> {
+        let expanded = line
+            .replace("DIR", &self.dir.path().display().to_string())
+            .replace("FRAMEWORK", self.framework.id.value())
+            .replace("NO_MASTER", &format!("127.0.0.1:{}", *UNUSED_PORT));
+        let (own, command) =
+            expanded.split_once(" -- ").map_or((&*expanded, None), |(own, rest)| (own, Some(rest)));
+        let output = tokio::process::Command::new(self.test.cluster.executable())
+            .args(own.split(' '))
+            .args(flags)
+            .args(command.into_iter().flat_map(|command| ["--", command]))
+            .env("TEPUI_MASTERS", self.test.cluster.masters().join(","))
+            .stdin(Stdio::null())
+            .output()
+            .await?;
+        // The verdict of `doctor` depends on the host.
+        if line != "doctor" {
+            interface.add(format!("tepui {line} exits with {}", output.status.code().unwrap_or(-1)));
+        }
+        Ok(output.stdout)
+    }
+}
+
+/// Reads the initial picture of the cluster: one event for each object, then `ready`.
+async fn observe_events(
+    interface: &mut Interface,
+    name: &str,
+    mut response: reqwest::Response,
+) -> anyhow::Result<()> {
+    let mut text = String::new();
+    while !text.contains("event: ready") {
+        text.push_str(&String::from_utf8_lossy(&response.chunk().await?.context("the event stream ended")?));
+    }
+    for data in text.lines().filter_map(|line| line.strip_prefix("data:")) {
+        if let Ok(event) = serde_json::from_str::<Value>(data)
+            && let Some(kind) = event["kind"].as_str()
+        {
+            interface.add_json(&format!("{name} {kind} "), &event);
+        }
+    }
+    Ok(())
+}
+
+static UNUSED_PORT: std::sync::LazyLock<u16> = std::sync::LazyLock::new(tepui_testkit::reserve_port);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn released_routes_keys_metrics_and_exit_codes_are_served() -> anyhow::Result<()> {
+    let (released, probe) = (Interface::released(FIXTURE)?, Box::pin(Probe::start(TEPUI)).await?);
+    let (mut interface, deadline) = (Interface::default(), Instant::now() + PATIENCE);
+    // Some keys appear only once a status update is committed or a sample is taken.
+    loop {
+        Box::pin(probe.observe(&mut interface)).await?;
+        let covered = interface.ensure_covers(&released);
+        if covered.is_ok() || Instant::now() > deadline {
+            return covered;
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "writes a fixture into the source tree"]
+async fn record() -> anyhow::Result<()> {
+    let (probe, mut interface) = (Box::pin(Probe::start(&previous_build())).await?, Interface::default());
+    Box::pin(probe.observe(&mut interface)).await?;
+    interface.record(FIXTURE)
+}

@@ -1,0 +1,119 @@
+//! A recorded interface: one line for each command, flag, route, JSON key or metric that programs may rely on.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use serde_json::Value;
+
+use super::{fixtures, recording_dir};
+
+/// A set of interface items.
+#[derive(Debug, Default)]
+pub(super) struct Interface(BTreeSet<String>);
+
+impl Interface {
+    /// The items of all releases.
+    pub(super) fn released(fixture: &str) -> anyhow::Result<Self> {
+        let mut items = BTreeSet::new();
+        for path in fixtures(fixture)? {
+            items.extend(fs::read_to_string(path)?.lines().map(str::to_owned));
+        }
+        anyhow::ensure!(!items.is_empty(), "{fixture} is empty");
+        Ok(Self(items))
+    }
+
+    /// Writes the items as a fixture. If it exists, only the items in both are kept: recording again, and as another user, drops those
+    /// that depend on timing or on the host.
+    pub(super) fn record(mut self, fixture: &str) -> anyhow::Result<()> {
+        let path = recording_dir()?.join(fixture);
+        if path.exists() {
+            let earlier = fs::read_to_string(&path)?;
+            let earlier: BTreeSet<&str> = earlier.lines().collect();
+            self.0.retain(|item| earlier.contains(item.as_str()));
+        }
+        Ok(fs::write(path, self.0.into_iter().map(|item| item + "\n").collect::<String>())?)
+    }
+
+    pub(super) fn add(&mut self, item: String) {
+        self.0.insert(item);
+    }
+
+    /// Adds the path and the type of every value in a JSON document.
+    pub(super) fn add_json(&mut self, path: &str, value: &Value) {
+        let kind = match value {
+            Value::Null => None,
+            Value::Bool(_) => Some("boolean"),
+            Value::Number(_) => Some("number"),
+            Value::String(_) => Some("string"),
+            Value::Array(items) => {
+                items.iter().for_each(|item| self.add_json(&format!("{path}[]"), item));
+                Some("array")
+            }
+            Value::Object(members) => {
+                // Which `git_` keys there are depends on the checkout that was built.
+                for (key, member) in members.iter().filter(|(key, _)| !key.starts_with("git_")) {
+                    self.add_json(&format!("{path}.{}", without_ids(key)), member);
+                }
+                Some("object")
+            }
+        };
+        self.add(kind.map_or_else(|| path.to_owned(), |kind| format!("{path}: {kind}")));
+    }
+
+    /// Adds the name, type and label names of every metric in Prometheus' text format.
+    pub(super) fn add_metrics(&mut self, prefix: &str, text: &str) {
+        for line in text.lines() {
+            if let Some(declaration) = line.strip_prefix("# TYPE ") {
+                self.add(format!("{prefix} {}", declaration.replace(' ', ": ")));
+            } else if let Some((series, _value)) = line.rsplit_once(' ').filter(|_| !line.starts_with('#')) {
+                let (name, labels) = series.split_once('{').unwrap_or((series, ""));
+                self.add(format!("{prefix} {name}"));
+                for (label, _) in labels.split("\",").filter_map(|pair| pair.split_once('=')) {
+                    self.add(format!("{prefix} {name}{{{label}}}"));
+                }
+            }
+        }
+    }
+
+    /// Fails with the items of `released` that are missing here.
+    pub(super) fn ensure_covers(&self, released: &Self) -> anyhow::Result<()> {
+        // A key that was recorded as `null` has no type, and may have any now.
+        let has_any_type = |item: &str| {
+            let typed = format!("{item}: ");
+            self.0.range(typed.clone()..).next().is_some_and(|next| next.starts_with(&typed))
+        };
+        let missing: Vec<&str> =
+            released.0.difference(&self.0).map(String::as_str).filter(|item| !has_any_type(item)).collect();
+        anyhow::ensure!(missing.is_empty(), "released, but missing from this build:\n{}", missing.join("\n"));
+        Ok(())
+    }
+}
+
+/// Replaces the ids of frameworks and agents, which begin with a UUID, in a key such as `master/frameworks/NAME/ID/calls`.
+fn without_ids(key: &str) -> String {
+    let is_id = |part: &str| part.get(..36).is_some_and(|start| uuid::Uuid::parse_str(start).is_ok());
+    key.split('/').map(|part| if is_id(part) { "ID" } else { part }).collect::<Vec<_>>().join("/")
+}
+
+#[test]
+fn additions_are_allowed_but_removals_renames_and_type_changes_are_not() {
+    let of = |json: &str, metrics: &str| {
+        let mut interface = Interface::default();
+        interface.add_json("doc", &serde_json::from_str(json).unwrap());
+        interface.add_metrics("metric", metrics);
+        interface
+    };
+    let (json, metrics) = (r#"{"a":[{"b":1}],"c":null}"#, "# TYPE m gauge\nm{x=\"1\",y=\"a b\"} 3\n");
+    let released = of(json, metrics);
+    of(r#"{"a":[{"b":2,"d":1}],"c":"now"}"#, metrics).ensure_covers(&released).unwrap();
+    for (changed, missing) in [
+        (of(r#"{"a":[{"d":1}],"c":null}"#, metrics), "doc.a[].b: number"),
+        (of(r#"{"a":[{"b":"1"}],"c":null}"#, metrics), "doc.a[].b: number"),
+        (of(r#"{"a":[{"b":1}],"cc":1}"#, metrics), "doc.c"),
+        (of(json, &metrics.replace("y=", "z=")), "metric m{y}"),
+        (of(json, &metrics.replace("gauge", "counter")), "metric m: gauge"),
+    ] {
+        let error = changed.ensure_covers(&released).unwrap_err().to_string();
+        assert_eq!(error.lines().skip(1).collect::<Vec<_>>(), [missing]);
+    }
+}

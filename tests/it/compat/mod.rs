@@ -1,0 +1,48 @@
+//! The two compatibility promises: programs written against a release keep working, and what a release stored still opens.
+//!
+//! Each directory of `tests/fixtures` holds what one earlier build produced, and is never changed. The ignored tests named `record` write
+//! a new one; `docs/testing.md` has the command.
+
+mod archive;
+mod cluster;
+mod command_line;
+mod endpoints;
+mod interface;
+mod job_files;
+mod streams;
+mod upgrade;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+
+use crate::TEPUI;
+
+fn fixture_root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures")
+}
+
+/// Returns the fixture with this name of every build that has one.
+fn fixtures(name: &str) -> anyhow::Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for build in fs::read_dir(fixture_root())? {
+        found.extend(Some(build?.path().join(name)).filter(|path| path.exists()));
+    }
+    anyhow::ensure!(!found.is_empty(), "no build has the fixture {name}");
+    Ok(found)
+}
+
+/// The executable that is recorded, or upgraded from: `TEPUI_PREVIOUS_BUILD`, or else this build.
+fn previous_build() -> String {
+    std::env::var("TEPUI_PREVIOUS_BUILD").unwrap_or_else(|_| TEPUI.to_owned())
+}
+
+/// Creates the directory for new fixtures.
+fn recording_dir() -> anyhow::Result<PathBuf> {
+    let commit =
+        std::env::var("TEPUI_RECORD_AS").context("set TEPUI_RECORD_AS to the commit that is recorded")?;
+    let dir = fixture_root().join(commit);
+    fs::create_dir_all(&dir)?;
+    Ok(dir)
+}

@@ -1,0 +1,317 @@
+//! Streams that a release left in mid-run finish in this build with exact counts: from the work directories, from a backup of the masters,
+//! and from a savepoint.
+//!
+//! The fixture is a cluster that lost power with three jobs:
+//!
+//! - `sums` has read part of its files, published some windows, and holds others as keyed state;
+//! - `saved` is the same job, stopped with a savepoint;
+//! - `events` has acknowledged requests that are only in its receivers' write-ahead logs.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::Write;
+use std::path::Path;
+
+use anyhow::Context;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use nix::sys::signal::Signal;
+use serde_json::Value;
+use tepui_sdk::tepui::operator::DriverState;
+use tepui_streaming::Job;
+use tepui_tests::harness::{self, PATIENCE, TestCluster, doors, eventually, stream_processes};
+
+use super::archive::{pack, unpack};
+use super::{fixtures, previous_build, recording_dir};
+use crate::TEPUI;
+use crate::jobs::{DRIVER, signal, state};
+
+const FIXTURE: &str = "streams.gz";
+/// From a sandbox up to the cluster's directory.
+const SANDBOX_DEPTH: usize = 9;
+const ROWS_PER_FILE: u64 = 1_000;
+const ROWS: u64 = 3 * ROWS_PER_FILE;
+const KEYS: u64 = 7;
+const WINDOW_ROWS: u64 = 1_000;
+/// Requests that `events` has committed, and that it has acknowledged.
+const COMMITTED_REQUESTS: u64 = 10;
+const ACKNOWLEDGED_REQUESTS: u64 = 20;
+
+/// The cluster's `data` directory as a task sees it. Stored jobs hold absolute paths; this one is right wherever the fixture is unpacked.
+fn data_path() -> String {
+    format!("/proc/self/cwd/{}data", "../".repeat(SANDBOX_DEPTH))
+}
+
+fn sums_job(name: &str) -> String {
+    let data = data_path();
+    format!(
+        "name = '{name}'
+        source.kind = 'files'
+        source.path = '{data}/input'
+        source.finite = true
+        source.columns = [{{ name = 'n', type = 'int' }}, {{ name = 'key' }}]
+        source.event_time = {{ column = 'n', format = 'unix_s' }}
+        window.size = '{WINDOW_ROWS}s'
+        aggregate.keys = ['key']
+        aggregate.values = [{{ function = 'count', as = 'rows' }}, {{ function = 'sum', column = 'n', as = 'sum' }}]
+        sink = {{ kind = 'files', path = '{data}/{name}/out' }}
+        checkpoint.path = '{data}/{name}/state'
+        batch = {{ interval_ms = 200, max_records = 70 }}
+        executors = {{ count = 1, cpus = 0.1 }}"
+    )
+}
+
+fn events_job(data: &str) -> String {
+    format!(
+        "name = 'events'
+        source.kind = 'http'
+        source.listen = '127.0.0.1:0'
+        source.wal = '{data}/events/wal/{{agent}}'
+        source.numbered = true
+        source.columns = [{{ name = 'n', type = 'int' }}]
+        sink = {{ kind = 'files', path = '{data}/events/out' }}
+        checkpoint.path = '{data}/events/state'
+        batch.interval_ms = 200
+        executors = {{ count = 2, cpus = 0.1 }}"
+    )
+}
+
+/// Writes the rows `0..ROWS` into two plain files and a compressed one.
+fn write_input(dir: &Path) -> anyhow::Result<()> {
+    let file = |index: u64| {
+        let rows =
+            (index * ROWS_PER_FILE..(index + 1) * ROWS_PER_FILE).map(|n| format!("{n},k{}\n", n % KEYS));
+        format!("n,key\n{}", rows.collect::<String>())
+    };
+    fs::create_dir_all(dir)?;
+    fs::write(dir.join("a.csv"), file(0))?;
+    fs::write(dir.join("b.csv"), file(1))?;
+    let mut compressed = GzEncoder::new(fs::File::create(dir.join("c.csv.gz"))?, Compression::default());
+    compressed.write_all(file(2).as_bytes())?;
+    compressed.finish()?;
+    Ok(())
+}
+
+fn options(executable: &str) -> tepui::cluster::Options {
+    let mut options = harness::options(executable, 1, 2);
+    // So that the fixture has a snapshot, and log entries after it.
+    options.master_args.extend(["--raft-snapshot-entries", "50"].map(str::to_owned));
+    options
+}
+
+/// Runs the cluster's executable in a directory from which [`data_path`] is right.
+async fn run(test: &TestCluster, arguments: &[&str]) -> anyhow::Result<()> {
+    let dir = test.cluster.dir().join("cwd/".repeat(SANDBOX_DEPTH));
+    fs::create_dir_all(&dir)?;
+    let output = tokio::process::Command::new(test.cluster.executable())
+        .args(arguments)
+        .env("TEPUI_MASTERS", test.cluster.masters().join(","))
+        .current_dir(dir)
+        .output()
+        .await?;
+    anyhow::ensure!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
+
+async fn submit(test: &TestCluster, job: &str, flags: &[&str]) -> anyhow::Result<()> {
+    let file = test.cluster.dir().join("job.toml");
+    fs::write(&file, job)?;
+    run(test, &[&["submit", &file.display().to_string()], flags].concat()).await
+}
+
+/// Waits until a job has committed at least this many records, and returns how many.
+async fn committed(test: &TestCluster, job: &str, at_least: u64) -> anyhow::Result<u64> {
+    let operator = test.operator()?;
+    eventually(&format!("{at_least} records of {job}"), || async {
+        let register: Value =
+            serde_json::from_slice(operator.state_get(job, "stream").await.ok()?.value()).ok()?;
+        register["totals"]["records"].as_u64().filter(|records| *records >= at_least)
+    })
+    .await
+}
+
+/// Sends the record `number` as request `number`, until a receiver acknowledges it.
+async fn send(test: &TestCluster, number: u64) -> anyhow::Result<()> {
+    let job = Job::from_toml_str(&events_job(&test.cluster.dir().join("data").display().to_string()))?;
+    let http = reqwest::Client::builder().no_proxy().timeout(PATIENCE).build()?;
+    eventually(&format!("acknowledgement of request {number}"), || async {
+        for address in current_receivers(test, &job) {
+            let request =
+                http.post(format!("http://{address}/records")).body(format!("{{\"n\":{number}}}\n"));
+            let request = request.header("tepui-sender", "fixture").header("tepui-number", number);
+            if request.send().await.is_ok_and(|response| response.status().is_success()) {
+                return Some(());
+            }
+        }
+        None
+    })
+    .await
+}
+
+/// The addresses that receivers of this cluster have announced. Those in the fixture may belong to another test by now.
+fn current_receivers(test: &TestCluster, job: &Job) -> Vec<String> {
+    let stale = fs::read_to_string(test.cluster.dir().join(STALE_RECEIVERS)).unwrap_or_default();
+    let addresses = doors(job).into_iter().map(|(_agent, address)| address);
+    addresses.filter(|address| !stale.lines().any(|line| line == address)).collect()
+}
+
+/// Lists the addresses of the recorded cluster's receivers.
+const STALE_RECEIVERS: &str = "data/stale-receivers";
+
+/// The lines of a job's published output, without headers, sorted.
+fn output(test: &TestCluster, jobs: &[&str]) -> anyhow::Result<Vec<String>> {
+    let mut lines = Vec::new();
+    for job in jobs {
+        for file in
+            tepui_streaming::local::published_files(&test.cluster.dir().join("data").join(job).join("out"))?
+        {
+            lines.extend(fs::read_to_string(file)?.lines().skip(1).map(str::to_owned));
+        }
+    }
+    lines.sort();
+    Ok(lines)
+}
+
+/// Waits until the last of `jobs` has finished, and compares their combined output with the sums of the input.
+async fn assert_exact_sums(test: &TestCluster, jobs: &[&str]) -> anyhow::Result<()> {
+    let operator = test.operator()?;
+    eventually("end of the stream", || async {
+        let driver = operator.get_drivers(jobs.last().copied()).await.ok()?.pop()?;
+        (driver.state() == DriverState::DriverFinished).then_some(())
+    })
+    .await?;
+    let mut groups = BTreeMap::<(u64, u64), (u64, u64)>::new();
+    for n in 0..ROWS {
+        let (rows, sum) = groups.entry((n / WINDOW_ROWS, n % KEYS)).or_default();
+        (*rows, *sum) = (*rows + 1, *sum + n);
+    }
+    let time = |window: u64| {
+        format!("1970-01-01T00:{:02}:{:02}Z", window * WINDOW_ROWS / 60, window * WINDOW_ROWS % 60)
+    };
+    let line =
+        |((window, key), (rows, sum))| format!("{},{},k{key},{rows},{sum}", time(window), time(window + 1));
+    assert_eq!(output(test, jobs)?, groups.into_iter().map(line).collect::<Vec<_>>());
+    Ok(())
+}
+
+/// Checks that the requests in the write-ahead logs are processed, and that a repeated one is recognized.
+async fn assert_exact_events(test: &TestCluster) -> anyhow::Result<()> {
+    committed(test, "events", ACKNOWLEDGED_REQUESTS).await?;
+    let last = ACKNOWLEDGED_REQUESTS + 2;
+    for number in ACKNOWLEDGED_REQUESTS..=last {
+        send(test, number).await?;
+    }
+    let lines = eventually("the last event", || async {
+        output(test, &["events"]).ok().filter(|lines| lines.contains(&last.to_string()))
+    });
+    lines.await?;
+    committed(test, "events", last).await?;
+    run(test, &["stream", "stop", "events"]).await?;
+    let mut numbers =
+        output(test, &["events"])?.iter().map(|line| line.parse()).collect::<Result<Vec<u64>, _>>()?;
+    numbers.sort_unstable();
+    assert_eq!(numbers, (1..=last).collect::<Vec<_>>());
+    Ok(())
+}
+
+/// `HOST:PEER_PORT/API_PORT` of the master.
+fn master_address(test: &TestCluster) -> anyhow::Result<String> {
+    let api = test.cluster.masters().remove(0);
+    let (host, api_port) = api.rsplit_once(':').context("a master has a port")?;
+    Ok(format!("{host}:{}/{api_port}", test.cluster.peer_ports()[0]))
+}
+
+/// Unpacks each fixture, lets `prepare` change it, starts the cluster and runs `check`.
+async fn on_each_fixture(
+    prepare: impl AsyncFn(&TestCluster) -> anyhow::Result<()>,
+    check: impl AsyncFn(&TestCluster) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    for fixture in fixtures(FIXTURE)? {
+        let mut test = harness::prepare(options(TEPUI))?;
+        unpack(&fixture, test.cluster.dir())?;
+        prepare(&test).await?;
+        test.cluster.start_master(0)?;
+        // The log has the master's former ports, and drivers are told those.
+        run(&test, &["raft", "move", "1", &master_address(&test)?, "--timeout", "120secs"]).await?;
+        test.cluster.start_agent(0)?;
+        test.cluster.start_agent(1)?;
+        test.wait_for_agents(2).await?;
+        check(&test).await.with_context(|| format!("{}\n{}", fixture.display(), test.cluster.tails()))?;
+    }
+    Ok(())
+}
+
+async fn assert_running_jobs_resume(test: &TestCluster) -> anyhow::Result<()> {
+    assert_exact_events(test).await?;
+    assert_exact_sums(test, &["sums"]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn released_streams_resume_from_their_work_directories() -> anyhow::Result<()> {
+    on_each_fixture(async |_| Ok(()), assert_running_jobs_resume).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn released_streams_resume_from_a_released_backup() -> anyhow::Result<()> {
+    let restore = async |test: &TestCluster| {
+        let (cluster, backup) = (&test.cluster, format!("{}/backup", data_path()));
+        fs::remove_dir_all(cluster.master_dir(0))?;
+        let master = format!("1={}", master_address(test)?);
+        let work_dir = cluster.master_dir(0).display().to_string();
+        run(test, &["raft", "restore", &backup, "--work-dir", &work_dir, "--master", &master]).await
+    };
+    on_each_fixture(restore, assert_running_jobs_resume).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_job_starts_from_a_released_savepoint() -> anyhow::Result<()> {
+    let check = async |test: &TestCluster| {
+        submit(test, &sums_job("restored"), &["--from", &format!("{}/savepoint", data_path())]).await?;
+        assert_exact_sums(test, &["saved", "restored"]).await
+    };
+    on_each_fixture(async |_| Ok(()), check).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "writes a fixture into the source tree"]
+async fn record() -> anyhow::Result<()> {
+    let mut test = harness::start(options(&previous_build())).await?;
+    let (data, dir) = (data_path(), test.cluster.dir().to_owned());
+    let mid_run = ROWS_PER_FILE + 200;
+    write_input(&dir.join("data/input"))?;
+    submit(&test, &sums_job("saved"), &[]).await?;
+    committed(&test, "saved", mid_run).await?;
+    run(&test, &["stream", "stop", "saved", "--savepoint", &format!("{data}/savepoint")]).await?;
+
+    submit(&test, &events_job(&data), &[]).await?;
+    for number in 1..=COMMITTED_REQUESTS {
+        send(&test, number).await?;
+    }
+    committed(&test, "events", COMMITTED_REQUESTS).await?;
+    submit(&test, &sums_job("sums"), &[]).await?;
+    committed(&test, "sums", mid_run).await?;
+    let drivers = stream_processes(&dir, DRIVER);
+    signal(&drivers, Signal::SIGSTOP);
+    eventually("stopped drivers", || async {
+        drivers.iter().all(|pid| state(*pid) == Some('T')).then_some(())
+    })
+    .await?;
+    for number in COMMITTED_REQUESTS + 1..=ACKNOWLEDGED_REQUESTS {
+        send(&test, number).await?;
+    }
+    for job in ["saved", "sums"] {
+        assert!(committed(&test, job, 0).await? < 2 * ROWS_PER_FILE, "{job} is past its second file");
+        assert_eq!(output(&test, &[job])?.len() as u64, KEYS, "{job} has published one window");
+    }
+    assert_eq!(committed(&test, "events", 0).await?, COMMITTED_REQUESTS);
+    run(&test, &["raft", "backup", &format!("{data}/backup")]).await?;
+
+    let receivers =
+        current_receivers(&test, &Job::from_toml_str(&events_job(&dir.join("data").display().to_string()))?);
+    fs::write(dir.join(STALE_RECEIVERS), receivers.join("\n"))?;
+    test.cluster.kill_master(0);
+    test.cluster.kill_agent_host(0);
+    test.cluster.kill_agent_host(1);
+    let archive = pack(&dir, &["master-1/raft", "agent-1/meta", "agent-2/meta", "data"])?;
+    Ok(fs::write(recording_dir()?.join(FIXTURE), archive)?)
+}
