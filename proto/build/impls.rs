@@ -193,7 +193,10 @@ fn missing(out: &mut String, message: &Message) -> Result<(), Error> {
     if body.is_empty() {
         return Ok(());
     }
-    writeln!(out, "    fn missing_field(&self) -> Option<String> {{\n{body}        None\n    }}")
+    writeln!(
+        out,
+        "    #[inline(never)]\n    fn missing_field(&self) -> Option<String> {{\n{body}        None\n    }}"
+    )
 }
 
 fn missing_field(body: &mut String, message: &Message, field: &Field) -> Result<(), Error> {
@@ -256,7 +259,7 @@ fn with_enums(table: &Table) -> BTreeSet<&str> {
 }
 
 fn forget(out: &mut String, message: &Message, with_enums: &BTreeSet<&str>) -> Result<(), Error> {
-    writeln!(out, "    fn forget_unknown(&mut self) {{")?;
+    writeln!(out, "    #[inline(never)]\n    fn forget_unknown(&mut self) {{")?;
     for field in &message.fields {
         let ident = &field.ident;
         match (&field.kind, field.shape) {

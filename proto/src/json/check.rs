@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use super::{Enumeration, Message};
 
 /// Puts a name before the path of what is missing.
+#[cold]
+#[inline(never)]
 pub(crate) fn under(name: &str, path: &str) -> String {
     if path.starts_with('[') { format!("{name}{path}") } else { format!("{name}.{path}") }
 }

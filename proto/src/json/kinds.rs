@@ -45,9 +45,16 @@ pub(crate) trait Kind {
 
 /// The value of a wrong type is not repeated: it may be megabytes long.
 pub(crate) fn wrong<K: Kind + ?Sized, E: Error>(found: &str) -> E {
-    E::custom(format_args!("expected {}, found {found}", K::EXPECTED))
+    mismatch(K::EXPECTED, found)
 }
 
+#[cold]
+#[inline(never)]
+fn mismatch<E: Error>(expected: &str, found: &str) -> E {
+    E::custom(format_args!("expected {expected}, found {found}"))
+}
+
+#[cold]
 fn unreadable<K: Kind, E: Error>(value: impl Display) -> E {
     let mut shown: String = value.to_string();
     if let Some((end, _)) = shown.char_indices().nth(40) {

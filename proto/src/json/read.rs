@@ -1,4 +1,6 @@
 //! Reading: the lenient side. Errors name the dotted path of the field, and where in the text it is.
+//!
+//! The functions that generated code calls are never inlined: optimizing a message with all those inside it as one function takes minutes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,6 +19,7 @@ pub(crate) fn message<'de, T: Message, D: Deserializer<'de>>(deserializer: D) ->
 }
 
 /// Reads the members of an object into a message.
+#[inline(never)]
 pub(crate) fn fields<'de, T: Message, A: MapAccess<'de>>(mut input: A) -> Result<T, A::Error> {
     let mut message = T::default();
     while let Some(place) = input.next_key_seed(Place(T::place))? {
@@ -31,6 +34,7 @@ pub(crate) fn fields<'de, T: Message, A: MapAccess<'de>>(mut input: A) -> Result
     Ok(message)
 }
 
+#[inline(never)]
 pub(crate) fn one<'de, K, B, A>(input: &mut A, slot: &mut Option<B>) -> Result<(), A::Error>
 where
     K: Kind,
@@ -41,6 +45,7 @@ where
     Ok(())
 }
 
+#[inline(never)]
 pub(crate) fn member<'de, K, B, O, A>(
     input: &mut A,
     slot: &mut Option<O>,
@@ -58,6 +63,7 @@ where
     Ok(())
 }
 
+#[inline(never)]
 pub(crate) fn many<'de, K: Kind, A: MapAccess<'de>>(
     input: &mut A,
     slot: &mut Vec<K::Value>,
@@ -66,6 +72,7 @@ pub(crate) fn many<'de, K: Kind, A: MapAccess<'de>>(
     input.next_value_seed(Push::<K>(slot))
 }
 
+#[inline(never)]
 pub(crate) fn entries<'de, K, A>(input: &mut A, slot: &mut BTreeMap<String, K::Value>) -> Result<(), A::Error>
 where
     K: Kind,
@@ -78,6 +85,8 @@ where
 const PREFIX: &str = "field `";
 
 /// Puts a part of a path before an error: ``field `accept.offer_ids[2].value`: expected a string``.
+#[cold]
+#[inline(never)]
 fn within<E: Error>(part: &str, error: &E) -> E {
     let text = error.to_string();
     E::custom(match text.strip_prefix(PREFIX) {

@@ -9,12 +9,14 @@ use serde::{Serialize, Serializer};
 use super::Message;
 use super::kinds::Kind;
 
+#[inline(never)]
 pub(crate) fn message<T: Message, S: Serializer>(message: &T, serializer: S) -> Result<S::Ok, S::Error> {
     let mut output = serializer.serialize_map(None)?;
     message.write(&mut output)?;
     output.end()
 }
 
+#[inline(never)]
 pub(crate) fn value<K, B, S>(output: &mut S, name: &'static str, value: &B) -> Result<(), S::Error>
 where
     K: Kind,
