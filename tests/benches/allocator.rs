@@ -147,7 +147,7 @@ impl Grid {
     }
 }
 
-/// The process that [`Grid::peak`] starts: prints megabytes.
+/// The process that `Grid::peak` starts: prints megabytes.
 #[expect(clippy::print_stdout, reason = "the answer to the process that asked")]
 pub fn peak(mut arguments: impl Iterator<Item = String>) -> std::process::ExitCode {
     let grids = [Grid::OneRole, Grid::Declining, Grid::NoQuotas, Grid::SmallQuotas, Grid::LargeQuotas];

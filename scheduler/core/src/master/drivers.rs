@@ -14,7 +14,7 @@
 //! occasion, so that a new leader goes on where the old one stopped. Refuses to touch a driver while a proposal about it is
 //! in flight.
 //!
-//! `Master` owns one `Supervisor`, lends it a [`Context`] at each call and performs the [`Request`]s in order.
+//! `Master` owns one `Supervisor`, lends it a `Context` at each call and performs the `Request`s in order.
 
 mod calls;
 mod fate;
