@@ -195,6 +195,7 @@ impl Context {
             _folder: folder,
         };
         context.settled().await.with_context(|| context.cluster.tails())?;
+        crate::harness::wait_for_followers(&context.cluster).await?;
         Ok(context)
     }
 
@@ -234,7 +235,8 @@ impl Context {
             anyhow::ensure!(Instant::now() < until, "what operators wanted stays: {error:#}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        self.settled().await
+        self.settled().await?;
+        crate::harness::wait_for_followers(&self.cluster).await
     }
 
     /// Takes back what operators wanted of roles, agents and machines.

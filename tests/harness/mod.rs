@@ -43,7 +43,7 @@ pub fn options(executable: &str, masters: usize, agents: usize) -> Options {
     options
 }
 
-/// Starts a cluster and waits until it has a leader and all its agents.
+/// Starts a cluster and waits until all its masters know the leader and all its agents are registered.
 ///
 /// # Errors
 /// When it does not come up; the message holds the servers' last lines.
@@ -55,7 +55,26 @@ pub async fn start(options: Options) -> anyhow::Result<TestCluster> {
     let started = TestCluster { cluster, _folder: folder, _lock: lock };
     started.cluster.wait_for_leader(PATIENCE).await?;
     started.wait_for_agents(agents).await?;
+    wait_for_followers(&started.cluster).await?;
     Ok(started)
+}
+
+/// Waits until every master names the same leader. A majority elects one, and the other masters may not even listen by then.
+///
+/// # Errors
+/// When they do not after [`PATIENCE`].
+pub async fn wait_for_followers(cluster: &LocalCluster) -> anyhow::Result<()> {
+    let http = reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none());
+    let http = http.timeout(PATIENCE).build()?;
+    let agreed = eventually("leader that all masters name", || async {
+        let mut leaders = Vec::new();
+        for master in cluster.masters() {
+            let response = http.get(format!("http://{master}/redirect")).send().await.ok()?;
+            leaders.push(response.headers().get("location")?.clone());
+        }
+        leaders.windows(2).all(|pair| pair[0] == pair[1]).then_some(())
+    });
+    agreed.await.with_context(|| cluster.tails())
 }
 
 /// Lays out a cluster and starts nothing of it.

@@ -73,11 +73,12 @@ struct Probe {
     job: Job,
     http: reqwest::Client,
     dir: tempfile::TempDir,
-    framework: TestFramework,
+    framework: Option<TestFramework>,
 }
 
 impl Probe {
-    async fn start(executable: &str) -> anyhow::Result<Self> {
+    /// Adds the exit codes of failing commands on the way.
+    async fn start(executable: &str, interface: &mut Interface) -> anyhow::Result<Self> {
         let test = harness::start(harness::options(executable, 1, 1)).await?;
         let http = reqwest::Client::builder()
             .no_proxy()
@@ -108,13 +109,18 @@ impl Probe {
             stream.send(None, &format!("{{\"time\":{time}}}\n")).await?;
             stream.until("the record", |register| register.totals.records >= sent).await?;
         }
-        let mut framework = TestFramework::subscribe(test.cluster.masters(), "probe").await?;
+        let mut probe = Self { test, job, http, dir, framework: None };
+        // Before the framework subscribes: it holds on to its offers, so `tepui run` would get none.
+        for line in FAILING_COMMANDS {
+            probe.observe_command(interface, line, &[]).await?;
+        }
+        let mut framework = TestFramework::subscribe(probe.test.cluster.masters(), "probe").await?;
         for (id, command, state) in [("done", "true", TaskFinished), ("long", "exec sleep 1000", TaskRunning)]
         {
             framework.launch(vec![task(id, command)]).await?;
             framework.wait_state(id, state).await?;
         }
-        let operator = test.operator()?;
+        let operator = probe.test.operator()?;
         for call in [
             r#"{"type":"UPDATE_WEIGHTS","update_weights":{"weight_infos":[{"role":"web","weight":2}]}}"#,
             r#"{"type":"UPDATE_QUOTA","update_quota":{"force":true,"quota_configs":[{"role":"web","guarantees":{"cpus":{"value":0.1}}}]}}"#,
@@ -123,7 +129,8 @@ impl Probe {
         ] {
             operator.call(&tepui_proto::wire::decode(tepui_proto::MediaType::Json, call.as_bytes())?).await?;
         }
-        Ok(Self { test, job, http, dir, framework })
+        probe.framework = Some(framework);
+        Ok(probe)
     }
 
     async fn observe(&self, interface: &mut Interface) -> anyhow::Result<()> {
@@ -144,9 +151,6 @@ impl Probe {
             if let Ok(document) = serde_json::from_slice::<Value>(&stdout) {
                 interface.add_json(&format!("tepui {line} "), &document);
             }
-        }
-        for line in FAILING_COMMANDS {
-            self.observe_command(interface, line, &[]).await?;
         }
         Ok(())
     }
@@ -183,7 +187,7 @@ impl Probe {
     ) -> anyhow::Result<Vec<u8>> {
         let expanded = line
             .replace("DIR", &self.dir.path().display().to_string())
-            .replace("FRAMEWORK", self.framework.id.value())
+            .replace("FRAMEWORK", self.framework.as_ref().map_or("", |framework| framework.id.value()))
             .replace("NO_MASTER", &format!("127.0.0.1:{}", *UNUSED_PORT));
         let (own, command) =
             expanded.split_once(" -- ").map_or((&*expanded, None), |(own, rest)| (own, Some(rest)));
@@ -227,8 +231,9 @@ static UNUSED_PORT: std::sync::LazyLock<u16> = std::sync::LazyLock::new(tepui_te
 
 #[tokio::test(flavor = "multi_thread")]
 async fn released_routes_keys_metrics_and_exit_codes_are_served() -> anyhow::Result<()> {
-    let (released, probe) = (Interface::released(FIXTURE)?, Box::pin(Probe::start(TEPUI)).await?);
-    let (mut interface, deadline) = (Interface::default(), Instant::now() + PATIENCE);
+    let (released, mut interface) = (Interface::released(FIXTURE)?, Interface::default());
+    let probe = Box::pin(Probe::start(TEPUI, &mut interface)).await?;
+    let deadline = Instant::now() + PATIENCE;
     // Some keys appear only once a status update is committed or a sample is taken.
     loop {
         Box::pin(probe.observe(&mut interface)).await?;
@@ -243,7 +248,8 @@ async fn released_routes_keys_metrics_and_exit_codes_are_served() -> anyhow::Res
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "writes a fixture into the source tree"]
 async fn record() -> anyhow::Result<()> {
-    let (probe, mut interface) = (Box::pin(Probe::start(&previous_build())).await?, Interface::default());
+    let mut interface = Interface::default();
+    let probe = Box::pin(Probe::start(&previous_build(), &mut interface)).await?;
     Box::pin(probe.observe(&mut interface)).await?;
     interface.record(FIXTURE)
 }
