@@ -135,8 +135,8 @@ async fn connect(
     folders: Folders,
     weather: watch::Receiver<Weather>,
 ) {
-    let Ok(peer) = stream.peer_addr() else { return };
-    let found = tokio::task::spawn_blocking(move || owner(peer.port(), &folders)).await;
+    let (Ok(peer), Ok(gateway)) = (stream.peer_addr(), stream.local_addr()) else { return };
+    let found = tokio::task::spawn_blocking(move || owner(peer.port(), gateway.port(), &folders)).await;
     let Ok(from) = found else { return };
     let (there, back) = ((from, to), (to, from));
     let is = |weather: &Weather, trouble| [there, back].iter().any(|way| weather.get(way) == Some(&trouble));
@@ -241,19 +241,28 @@ async fn drip(
     to.write_all(rest).await
 }
 
-/// Who has a socket with this local port.
-fn owner(port: u16, folders: &[(Site, String)]) -> Site {
-    find_owner(port, folders).unwrap_or(Site::Clients)
+/// Who has the connection from this local port to that remote one.
+fn owner(local: u16, remote: u16, folders: &[(Site, String)]) -> Site {
+    find_owner(local, remote, folders).unwrap_or(Site::Clients)
 }
 
-fn find_owner(port: u16, folders: &[(Site, String)]) -> Option<Site> {
-    let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
-    let inode = table.lines().skip(1).find_map(|line| {
-        let mut columns = line.split_whitespace();
-        let local = columns.nth(1)?.rsplit_once(':')?.1;
-        let inode = columns.nth(7)?;
-        (u16::from_str_radix(local, 16) == Ok(port)).then(|| inode.to_owned())
-    })?;
+/// Finds a connection in the text of `/proc/net/tcp`. The local port alone does not identify it: connections to other servers, and
+/// closed ones, which have the inode 0, may share that.
+fn socket_inode(table: &str, local: u16, remote: u16) -> Option<String> {
+    let port = |address: &str| u16::from_str_radix(address.rsplit_once(':')?.1, 16).ok();
+    table.lines().skip(1).find_map(|line| {
+        let mut columns = line.split_whitespace().skip(1);
+        let ports = (port(columns.next()?)?, port(columns.next()?)?);
+        let inode = columns.nth(6)?;
+        (ports == (local, remote) && inode != "0").then(|| inode.to_owned())
+    })
+}
+
+fn find_owner(local: u16, remote: u16, folders: &[(Site, String)]) -> Option<Site> {
+    // The kernel writes the table page by page, and may skip a row when others come and go meanwhile.
+    const SCANS: usize = 3;
+    let scan = |_| socket_inode(&std::fs::read_to_string("/proc/net/tcp").ok()?, local, remote);
+    let inode = (0..SCANS).find_map(scan)?;
     let wanted = format!("socket:[{inode}]");
     let has = |process: &str| {
         let descriptors = std::fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten();
@@ -356,8 +365,32 @@ mod tests {
     #[test]
     fn whoever_is_not_known_is_a_client() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = listener.local_addr().unwrap().port();
-        assert_eq!(owner(port, &[(Site::Agent(0), "/nobody/has/this/folder".to_owned())]), Site::Clients);
-        assert_eq!(owner(port, &[]), Site::Clients);
+        let server = listener.local_addr().unwrap();
+        let client = std::net::TcpStream::connect(server).unwrap();
+        let (local, remote) = (client.local_addr().unwrap().port(), server.port());
+        let strangers = [(Site::Agent(0), "/nobody/has/this/folder".to_owned())];
+        assert_eq!(find_owner(local, remote, &strangers), Some(Site::Clients));
+        assert_eq!(owner(local, 0, &strangers), Site::Clients);
+    }
+
+    #[test]
+    fn a_connection_is_told_from_others_with_its_local_port() {
+        let row = |remote, inode| {
+            format!(
+                "0: 0100007F:8000 0100007F:{remote} 01 0:0 00:0 0 0 0 {inode} 1
+"
+            )
+        };
+        let table = [
+            "header
+"
+            .to_owned(),
+            row("9000", 0),
+            row("9001", 11),
+            row("9000", 12),
+        ]
+        .concat();
+        assert_eq!(socket_inode(&table, 0x8000, 0x9000).as_deref(), Some("12"));
+        assert_eq!(socket_inode(&table, 0x8000, 0x9002), None);
     }
 }
