@@ -1,19 +1,20 @@
-//! Writes one trait implementation per message: its JSON mapping, and the checks that follow decoding.
+//! Code generator for each message's `json::Message` implementation: its JSON mapping and post-decode validation.
 //!
-//! What does not depend on the message is in `src/json/`, so that the generated code stays small and quick to compile.
+//! Logic that does not depend on the message lives in `src/json/`, which keeps the generated code small and fast to
+//! compile.
 
 use std::collections::BTreeSet;
 use std::fmt::{Error, Write};
 
 use crate::table::{Field, Kind, Message, Shape, Table};
 
-/// Messages that may also be written as one text, such as `"10mins"`.
+/// Messages that also accept a string form, such as `"10mins"`.
 const TEXT_FORMS: [&str; 2] = ["mesos.v1.DurationInfo", "google.protobuf.Duration"];
 
-/// Endings of the names of the messages that are whole request and response bodies.
+/// Name suffixes of the messages that are complete request or response bodies.
 const ENVELOPES: [&str; 3] = [".Call", ".Event", ".Response"];
 
-/// The only message that can contain itself.
+/// The only message type with a nesting limit of its own.
 const NESTS: &str = "mesos.v1.ContainerID";
 
 pub(crate) fn generate(table: &Table) -> Result<String, Error> {
@@ -66,7 +67,7 @@ fn codec(kind: &Kind) -> String {
     }
 }
 
-/// Maps a name in the input to the field's place; everything unknown is `None`.
+/// Generates the lookup from a JSON key to its field index. Unknown keys map to `None`.
 fn field_names(out: &mut String, message: &Message) -> Result<(), Error> {
     writeln!(out, "    const FIELDS: &'static [&'static str] = &[")?;
     for field in &message.fields {
@@ -146,7 +147,7 @@ fn write(out: &mut String, message: &Message) -> Result<(), Error> {
     writeln!(out, "        Ok(())\n    }}")
 }
 
-/// Where the fields lie in the bytes, and how each is shown.
+/// Generates the field table for transcoding protobuf bytes directly to JSON.
 fn packed(out: &mut String, message: &Message) -> Result<(), Error> {
     if message.fields.is_empty() {
         return Ok(());
@@ -237,7 +238,7 @@ fn missing_field(body: &mut String, message: &Message, field: &Field) -> Result<
     }
 }
 
-/// Paths of the messages in which an enum can occur at any depth.
+/// Returns the Rust paths of the messages that contain an enum at any depth.
 fn with_enums(table: &Table) -> BTreeSet<&str> {
     let mut found: BTreeSet<&str> = BTreeSet::new();
     loop {

@@ -1,7 +1,8 @@
-//! Compiles every `.proto` file under `protos/` without `protoc`.
+//! Build script that compiles every `.proto` file under `protos/` without `protoc`.
 //!
-//! `.proto` files → descriptors (protox) → every `required` becomes `optional`, since prost would silently fill in a default
-//! for a required field that is not there → Rust types (prost). What was required is checked by generated code instead.
+//! protox parses the files into descriptors, and prost generates the Rust types. In between, every `required` field is
+//! relabeled `optional`, because prost would silently use a default for a missing required field. Generated code checks
+//! the required fields instead.
 
 mod impls;
 mod table;
@@ -15,7 +16,8 @@ use prost::Message as _;
 use prost_types::field_descriptor_proto::Label;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
 
-/// Large and seldom there, in messages of which there are very many: a resource would have 1,208 bytes with its disk in place.
+/// Large, rarely set fields of very numerous messages. For example, a `Resource` would take 1,208 bytes with `disk`
+/// inline.
 const BOXED: [&str; 3] =
     [".tepui.agent_link.Event.run_task", ".mesos.v1.Resource.disk", ".mesos.v1.TaskStatus.container_status"];
 
@@ -53,8 +55,8 @@ fn find(folder: &Path, files: &mut Vec<PathBuf>) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Takes out of the descriptors what prost would turn into something unwanted: `required` labels, and `deprecated` options
-/// (which become Rust deprecations, although the wire contract obliges us to go on using such fields).
+/// Removes `required` labels and `deprecated` options from the descriptors. prost would turn the latter into Rust
+/// deprecations, although wire compatibility requires using those fields.
 fn relabel(descriptors: &mut FileDescriptorSet) {
     fn message(descriptor: &mut DescriptorProto) {
         for field in &mut descriptor.field {
@@ -74,7 +76,7 @@ fn relabel(descriptors: &mut FileDescriptorSet) {
         }
     }
     for file in &mut descriptors.file {
-        // Google's Duration is written in another syntax, in which fields are never absent.
+        // `google.protobuf.Duration` is proto3, whose fields have no presence, so treat every file as proto2.
         file.syntax = Some("proto2".to_owned());
         file.message_type.iter_mut().for_each(message);
         file.enum_type.iter_mut().for_each(enumeration);

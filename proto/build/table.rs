@@ -1,5 +1,5 @@
-//! The facts about the messages that prost does not keep: what was required, what has a default, what is deprecated, and
-//! under which Rust path prost puts each type.
+//! Message metadata for code generation that prost does not preserve: required fields, defaults, deprecation, and the
+//! Rust path of each type.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use heck::{ToSnakeCase, ToUpperCamelCase};
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 
-/// Every message and enum of all files.
+/// All messages and enums of all `.proto` files.
 #[derive(Default)]
 pub(crate) struct Table {
     pub(crate) messages: Vec<Message>,
@@ -15,7 +15,7 @@ pub(crate) struct Table {
 }
 
 pub(crate) struct Message {
-    /// Full name in the protocol, without a leading dot.
+    /// Fully qualified protobuf name, without a leading dot.
     pub(crate) name: String,
     /// Absolute Rust path.
     pub(crate) path: String,
@@ -24,11 +24,11 @@ pub(crate) struct Message {
 }
 
 pub(crate) struct Field {
-    /// Name on the wire.
+    /// Protobuf field name, which is also the JSON key.
     pub(crate) name: String,
-    /// Number in the bytes.
+    /// Protobuf field number.
     pub(crate) number: i32,
-    /// Rust field, or variant of a oneof.
+    /// Name of the Rust field or oneof variant.
     pub(crate) ident: String,
     pub(crate) shape: Shape,
     pub(crate) kind: Kind,
@@ -53,7 +53,7 @@ pub(crate) enum Shape {
 
 #[derive(Clone, PartialEq)]
 pub(crate) enum Kind {
-    /// A codec of `src/json/kinds.rs`.
+    /// Name of a codec in `src/json/kinds.rs`.
     Plain(&'static str),
     Enum(String),
     Message(String),
@@ -134,12 +134,7 @@ impl Field {
             None => kind_of(field),
             Some(entry) => {
                 let [key, value] = &entry.field[..] else { panic!("{scope}.{}: not a map", field.name()) };
-                assert_eq!(
-                    key.r#type(),
-                    Type::String,
-                    "{scope}.{}: only text can be a map key",
-                    field.name()
-                );
+                assert_eq!(key.r#type(), Type::String, "{scope}.{}: map keys must be strings", field.name());
                 kind_of(value)
             }
         };
@@ -153,7 +148,9 @@ impl Field {
                 (_, Type::Double | Type::Float) if !text.contains(['.', 'e', 'i', 'n']) => {
                     format!("{text}.0")
                 }
-                (_, Type::Bytes) => panic!("{scope}.{}: default for bytes", field.name()),
+                (_, Type::Bytes) => {
+                    panic!("{scope}.{}: defaults for bytes fields are not supported", field.name())
+                }
                 _ => text.clone(),
             });
         let required = field.label() == Label::Required;
@@ -174,7 +171,7 @@ fn kind_of(field: &FieldDescriptorProto) -> Kind {
         Type::Bytes => "Binary",
         Type::Bool => "Bool",
         Type::Double => "Double",
-        other => panic!("{}: there is no codec for {other:?}", field.name()),
+        other => panic!("{}: no JSON codec for {other:?}", field.name()),
     })
 }
 
@@ -200,7 +197,7 @@ fn rust_path(full: &str) -> String {
     format!("{modules}::{}", last.to_upper_camel_case())
 }
 
-/// The name that prost gives to a field or module.
+/// Returns the identifier that prost generates for a field or module.
 fn snake(name: &str) -> String {
     const KEYWORDS: [&str; 22] = [
         "as", "box", "break", "const", "continue", "do", "enum", "final", "fn", "for", "if", "in", "loop",

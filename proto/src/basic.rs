@@ -1,7 +1,7 @@
-//! HTTP Basic authentication as masters and agents know it: who may show which secret, and how a request shows it.
+//! HTTP Basic authentication for masters and agents.
 //!
-//! Owns the two forms of a credentials file (JSON, and the older lines of text) and the comparison. Reads no file; which
-//! endpoint needs a principal is not its business.
+//! Parses credentials files (JSON, or the legacy line format) and verifies `Authorization` headers. The servers read
+//! the file and decide which endpoints require authentication.
 
 use std::fmt;
 use std::hint::black_box;
@@ -10,7 +10,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 
-/// Who may show which secret.
+/// The known principals and their secrets.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Credentials {
     known: Vec<Credential>,
@@ -23,7 +23,7 @@ struct Credential {
     secret: String,
 }
 
-/// Why a credentials file was refused. Never quotes a secret.
+/// Error from parsing a credentials file. Never includes a secret.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CredentialsError {
     #[error(
@@ -32,7 +32,7 @@ pub enum CredentialsError {
     Json(String),
     #[error("line {0} of the credentials is not of the form: principal secret")]
     Line(usize),
-    #[error("a principal must not be empty nor contain a colon: {0:?}")]
+    #[error("a principal must not be empty or contain a colon: {0:?}")]
     Principal(String),
     #[error("principal {0:?} is listed twice")]
     Twice(String),
@@ -51,13 +51,13 @@ struct Entry {
 }
 
 impl Credentials {
-    /// Reads the text of a credentials file: JSON, or lines of a principal, white space and its secret.
+    /// Parses a credentials file: either JSON, or one whitespace-separated principal and secret per line.
     ///
     /// # Errors
-    /// Names what is wrong, without any secret.
+    /// The file is malformed, or a principal is invalid or duplicated. The error includes no secret.
     pub fn parse(text: &str) -> Result<Credentials, CredentialsError> {
         let known = if text.trim_start().starts_with('{') {
-            // Of an error only the place is told: its words could quote what stands in the file.
+            // Report only the position: serde's message could quote a secret.
             let file: File = serde_json::from_str(text).map_err(|error| {
                 CredentialsError::Json(format!("line {}, column {}", error.line(), error.column()))
             })?;
@@ -68,7 +68,7 @@ impl Credentials {
         };
         let mut seen = std::collections::BTreeSet::new();
         for Credential { principal, .. } in &known {
-            // A colon ends the name in the header, so such a principal could never come in.
+            // A colon ends the user name in the header, so such a principal could never authenticate.
             if principal.is_empty() || principal.contains(':') {
                 return Err(CredentialsError::Principal(principal.clone()));
             }
@@ -79,13 +79,13 @@ impl Credentials {
         Ok(Credentials { known })
     }
 
-    /// Whether nobody is known.
+    /// Returns whether there are no principals.
     pub fn is_empty(&self) -> bool {
         self.known.is_empty()
     }
 
-    /// The principal that this `Authorization` header proves. How long the answer takes tells nothing about how much of a
-    /// secret was right, nor about which principals there are.
+    /// Returns the principal that this `Authorization` header authenticates. The timing reveals neither how much of a
+    /// secret matched nor which principals exist.
     pub fn principal(&self, authorization: Option<&str>) -> Option<&str> {
         let shown = pair(authorization?)?;
         let (principal, secret) = shown.split_once(':')?;
@@ -100,7 +100,7 @@ impl Credentials {
     }
 }
 
-/// The `Authorization` header that shows this pair.
+/// Returns the `Authorization` header value for a principal and its secret.
 pub fn authorization(principal: &str, secret: &str) -> String {
     format!("Basic {}", STANDARD.encode(format!("{principal}:{secret}")))
 }
@@ -120,7 +120,7 @@ fn lines(text: &str) -> Result<Vec<Credential>, CredentialsError> {
     Ok(known)
 }
 
-/// `principal:secret` of a header with the scheme Basic, which is written in any case.
+/// Decodes `principal:secret` from a Basic header. The scheme name is case-insensitive.
 fn pair(header: &str) -> Option<String> {
     let (scheme, encoded) = header.trim().split_once(' ')?;
     if !scheme.eq_ignore_ascii_case("basic") {
@@ -129,7 +129,7 @@ fn pair(header: &str) -> Option<String> {
     String::from_utf8(STANDARD.decode(encoded.trim()).ok()?).ok()
 }
 
-/// Compares without stopping at the first difference; the time depends on the length of what was shown only.
+/// Constant-time comparison: the running time depends only on the length of `shown`.
 fn same(shown: &str, known: &str) -> bool {
     let known = known.as_bytes();
     let mut different = shown.len() ^ known.len();
@@ -154,7 +154,7 @@ mod tests {
         r#"{"credentials": [{"principal": "alice", "secret": "s:1"}, {"principal": "bob", "secret": "t"}]}"#;
 
     #[test]
-    fn both_forms_of_the_file_are_read() {
+    fn both_file_formats_are_parsed() {
         let json = Credentials::parse(JSON).unwrap();
         assert_eq!(json, Credentials::parse("alice s:1\n\n  bob\tt  \n").unwrap());
         assert!(Credentials::parse("").unwrap().is_empty());
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named_without_the_secret() {
+    fn parse_errors_do_not_include_secrets() {
         for (text, expected) in [
             ("alice", CredentialsError::Line(1)),
             ("alice a\nbob b c", CredentialsError::Line(2)),
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_exact_pair_is_taken() {
+    fn only_an_exact_principal_and_secret_authenticate() {
         let credentials = Credentials::parse(JSON).unwrap();
         let shown = |pair: &str| format!("Basic {}", STANDARD.encode(pair));
         assert_eq!(credentials.principal(Some(&authorization("alice", "s:1"))), Some("alice"));

@@ -1,8 +1,8 @@
-//! What a connection to one of our servers is doing, so that it can be ended when it does nothing for too long: it waits for a request
-//! head, works, or is kept open without use.
+//! Header and idle timeouts for server-side HTTP connections.
 //!
-//! Owns the bounds and the watch over one connection, which sees what passes between it and the HTTP library. Opens nothing, owns no
-//! clock and looks into no request: the accept loops of the servers bring a timer and do the rest.
+//! Wraps a connection's stream and service to track whether it is waiting for request headers, serving a request, or
+//! idle, and closes it when the matching timeout expires. This module opens no sockets and does not inspect requests;
+//! the servers' accept loops supply the timer and do the rest.
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -16,20 +16,20 @@ use hyper::rt::{Read, ReadBufCursor, Timer, Write};
 use hyper::service::Service;
 use hyper::{Request, Response, Version};
 
-/// What a server grants to those who connect.
+/// Connection limits and timeouts of a server.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// Open connections; whoever comes beyond is turned away.
+    /// Maximum number of open connections. Further connections are rejected.
     pub connections: usize,
-    /// How long a request head may take, from its first byte, or from the beginning of the connection.
+    /// Timeout for receiving request headers, from their first byte or from the start of the connection.
     pub head: Duration,
-    /// How long a connection is kept that has served a request and is not used.
+    /// Timeout for an idle connection that has served a request.
     pub idle: Duration,
 }
 
 impl Bounds {
-    /// Returns the usual times. Heads are small, so that half a minute is enough for the slowest line. Idle connections are another
-    /// matter: schedulers and executors call when something happens, which may be seldom.
+    /// Returns limits with the default timeouts. Headers are small, so 30 seconds suffices on the slowest link. The
+    /// idle timeout is long because schedulers and executors may call only rarely.
     pub fn new(connections: usize) -> Self {
         Self { connections, head: Duration::from_secs(30), idle: Duration::from_secs(3_600) }
     }
@@ -37,25 +37,25 @@ impl Bounds {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// The first head has not come, or a later one has begun.
+    /// Waiting for the first request's headers, or partway through those of a later request.
     Head,
-    /// Requests are being answered.
+    /// At least one request is in flight.
     Busy,
-    /// Nothing has come since the last answer.
+    /// Nothing has been received since the last response.
     Idle,
 }
 
 #[derive(Debug)]
 struct State {
     phase: Phase,
-    /// When that was first seen.
+    /// When the current phase was first observed.
     since: Option<Instant>,
     in_flight: usize,
-    /// Requests share the connection (HTTP/2), so that not everything that comes is the beginning of one.
+    /// Whether the connection is HTTP/2, where incoming bytes do not necessarily start a request.
     multiplexed: bool,
 }
 
-/// Sees what one connection does. Clones watch the same one.
+/// Activity tracker for one connection. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct Watch {
     bounds: Bounds,
@@ -63,13 +63,13 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Watches a connection that has just been opened.
+    /// Creates a tracker for a newly opened connection.
     pub fn new(bounds: Bounds) -> Self {
         let state = State { phase: Phase::Head, since: None, in_flight: 0, multiplexed: false };
         Self { bounds, state: Arc::new(Mutex::new(state)) }
     }
 
-    /// Drives a connection to its end and returns that, or `None` as soon as it has done nothing for too long.
+    /// Drives a connection to completion and returns its output, or returns `None` as soon as it times out.
     pub async fn over<F: Future>(&self, mut connection: Pin<&mut F>, timer: impl Timer) -> Option<F::Output> {
         let mut wake = timer.now() + self.bounds.head;
         let mut alarm = timer.sleep_until(wake);
@@ -80,7 +80,7 @@ impl Watch {
             }
             loop {
                 let Some(at) = self.look(timer.now()) else { return Poll::Ready(None) };
-                // One that rings too early costs less than setting it anew with every request.
+                // An early wake-up is cheaper than resetting the timer on every request.
                 if at < wake || is_over {
                     (wake, is_over) = (at, false);
                     timer.reset(&mut alarm, at);
@@ -92,8 +92,8 @@ impl Watch {
         .await
     }
 
-    /// Returns when to look again, or `None` if the connection has done nothing for too long. To be asked whenever the connection was
-    /// polled, and at the instant that it named.
+    /// Returns the time of the next check, or `None` if the connection has timed out. Call it after every poll of the
+    /// connection, and at the time that it returned.
     fn look(&self, now: Instant) -> Option<Instant> {
         let mut state = self.state();
         let since = *state.since.get_or_insert(now);
@@ -105,12 +105,12 @@ impl Watch {
         (end > now).then_some(end)
     }
 
-    /// Returns `stream` with the watch over what is read from it.
+    /// Wraps `stream` so that its reads are tracked.
     pub fn stream<T>(&self, stream: T) -> Watched<T> {
         Watched { inner: stream, watch: self.clone() }
     }
 
-    /// Returns `service` with the watch over the requests that it gets, until their answers are sent.
+    /// Wraps `service` so that its requests are tracked until their responses are sent.
     pub fn service<S>(&self, service: S) -> WatchedService<S> {
         WatchedService { inner: service, watch: self.clone() }
     }
@@ -131,7 +131,7 @@ impl Watch {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Nothing panics while it is held, and each change is whole.
+        // No code panics while holding the lock, and every update leaves the state consistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -142,7 +142,7 @@ impl State {
     }
 }
 
-/// One request that is not answered to the end.
+/// Guard for a request whose response has not been fully sent.
 #[derive(Debug)]
 struct InFlight {
     watch: Watch,
@@ -158,7 +158,7 @@ impl Drop for InFlight {
     }
 }
 
-/// A stream under watch.
+/// A stream whose reads are tracked.
 #[derive(Debug)]
 pub struct Watched<T> {
     inner: T,
@@ -172,7 +172,7 @@ impl<T: Read + Unpin> Read for Watched<T> {
         buf: ReadBufCursor<'_>,
     ) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.inner).poll_read(cx, buf))?;
-        // Or it is the end, after which nothing matters.
+        // This may also be EOF, after which the state is irrelevant.
         self.watch.on_bytes();
         Poll::Ready(Ok(()))
     }
@@ -204,7 +204,7 @@ impl<T: Write + Unpin> Write for Watched<T> {
     }
 }
 
-/// A service under watch.
+/// A service whose requests are tracked.
 #[derive(Clone, Debug)]
 pub struct WatchedService<S> {
     inner: S,
@@ -232,7 +232,7 @@ where
     }
 }
 
-/// The body of an answer; the request is over when it is dropped.
+/// A response body. Dropping it marks the request as complete.
 #[derive(Debug)]
 pub struct WatchedBody<B> {
     inner: B,
@@ -270,22 +270,22 @@ mod tests {
     }
 
     #[test]
-    fn a_head_has_its_time_from_the_first_byte_and_idling_has_another() {
+    fn header_and_idle_timeouts_apply_separately() {
         let (watch, start) = watch();
         let at = |seconds: u32| start + seconds * SECOND;
-        assert_eq!(watch.look(at(0)), Some(at(3)), "nothing has come, and something must");
+        assert_eq!(watch.look(at(0)), Some(at(3)), "the header timeout starts on connect");
         watch.on_bytes();
-        assert_eq!(watch.look(at(2)), Some(at(3)), "bytes that are no whole head win no time");
+        assert_eq!(watch.look(at(2)), Some(at(3)), "partial headers do not extend the timeout");
         let request = watch.on_request(Version::HTTP_11);
         for seconds in [2, 5, 5_000] {
             watch.on_bytes();
-            assert!(watch.look(at(seconds)).is_some(), "an answer takes its time");
+            assert!(watch.look(at(seconds)).is_some(), "a request in flight does not time out");
         }
         drop(request);
         assert_eq!(watch.look(at(6_000)), Some(at(6_100)));
         assert_eq!(watch.look(at(6_099)), Some(at(6_100)));
         watch.on_bytes();
-        assert_eq!(watch.look(at(6_099)), Some(at(6_102)), "the next head has begun");
+        assert_eq!(watch.look(at(6_099)), Some(at(6_102)), "the next request has started");
         watch.on_bytes();
         assert_eq!(watch.look(at(6_101)), Some(at(6_102)));
         assert_eq!(watch.look(at(6_102)), None);
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_that_is_shared_is_idle_when_all_requests_are_over() {
+    fn an_http2_connection_is_idle_when_all_requests_are_complete() {
         let (watch, start) = watch();
         let (first, second) = (watch.on_request(Version::HTTP_2), watch.on_request(Version::HTTP_2));
         drop(first);
@@ -303,7 +303,7 @@ mod tests {
         drop(second);
         let idle = start + 5_000 * SECOND;
         assert_eq!(watch.look(idle), Some(idle + 100 * SECOND));
-        // A ping, or the end of a window: no beginning of a head.
+        // A ping or a window update does not start a request.
         watch.on_bytes();
         assert_eq!(watch.look(idle + 50 * SECOND), Some(idle + 100 * SECOND));
         assert_eq!(watch.look(idle + 100 * SECOND), None);

@@ -1,4 +1,4 @@
-//! Durations as Mesos writes them in flags and environment variables: `5secs`, `1.5hrs`, `2weeks`.
+//! Parsing and formatting of Mesos-style durations in flags and environment variables: `5secs`, `1.5hrs`, `2weeks`.
 
 use std::time::Duration;
 
@@ -14,21 +14,21 @@ const UNITS: [(&str, i64); 8] = [
     ("weeks", 604_800_000_000_000),
 ];
 
-/// Why a text is not a duration.
+/// Error from parsing a duration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DurationError {
-    /// No number in front.
+    /// The text does not start with a number.
     #[error("'{0}' does not begin with a number")]
     Number(String),
-    /// No unit, or one nobody knows.
-    #[error("'{0}' has no unit; known are ns, us, ms, secs, mins, hrs, days and weeks")]
+    /// The unit is missing or unknown.
+    #[error("'{0}' has a missing or unknown unit; use ns, us, ms, secs, mins, hrs, days or weeks")]
     Unit(String),
-    /// Longer than 292 years, or negative where that makes no sense.
+    /// The duration is longer than 292 years, or negative where that is not allowed.
     #[error("'{0}' is out of range")]
     Range(String),
 }
 
-/// Reads a duration that is not negative.
+/// Parses a non-negative duration.
 ///
 /// # Errors
 /// See [`DurationError`].
@@ -37,7 +37,7 @@ pub fn parse(text: &str) -> Result<Duration, DurationError> {
     u64::try_from(nanos).map(Duration::from_nanos).map_err(|_| DurationError::Range(text.to_owned()))
 }
 
-/// Reads a duration in nanoseconds; it may be negative.
+/// Parses a possibly negative duration into nanoseconds.
 ///
 /// # Errors
 /// See [`DurationError`].
@@ -60,7 +60,7 @@ pub fn parse_nanos(text: &str) -> Result<i64, DurationError> {
     if nanos.abs() < 9.2e18 { Ok(nanos as i64) } else { Err(DurationError::Range(text.to_owned())) }
 }
 
-/// Writes a duration with the largest unit that divides it: `90secs`, `15mins`.
+/// Formats a duration in the largest unit that divides it exactly: `90secs`, `15mins`.
 #[must_use]
 pub fn format(duration: Duration) -> String {
     let nanos = duration.as_nanos();
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts() {
+    fn durations_are_parsed() {
         let cases = [
             ("5secs", 5_000_000_000),
             ("10mins", 600_000_000_000),
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn formatting_reads_back() {
+    fn formatting_round_trips() {
         let cases =
             [(0, "0ns"), (1_500, "1500ms"), (5_000, "5secs"), (90_000, "90secs"), (900_000, "15mins")];
         for (millis, text) in cases {

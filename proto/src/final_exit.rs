@@ -1,30 +1,31 @@
-//! Exit codes by which a supervised program says that another launch would end as this one did.
+//! Non-retryable exit codes, with which a supervised driver signals that a restart would fail in the same way.
 //!
-//! Owns how they are named and recognised. They stand in a label of the program's specification, so that masters of builds that do not know
-//! them launch the program again, as before.
+//! The codes are stored in a label of the driver's spec, so masters that do not support the feature ignore it and
+//! restart the driver as usual. This module builds the label and matches status messages against it.
 
 use crate::v1::Label;
 
-/// The value is a list such as `65,78`.
+/// Label key. The value is a comma-separated list such as `65,78`.
 const KEY: &str = "tepui.final-exit-codes";
-/// How agents begin to tell of a command that has ended by itself; its exit code follows.
+/// Prefix of an agent's status message for a command that exited on its own. The exit code follows.
 pub const EXITED: &str = "command exited with status ";
 
-/// Returns the label that names these exit codes.
+/// Returns the label that declares these exit codes non-retryable.
 #[must_use]
 pub fn label(codes: &[u8]) -> Label {
     let codes: Vec<String> = codes.iter().map(ToString::to_string).collect();
     Label { key: Some(KEY.to_owned()), value: Some(codes.join(",")) }
 }
 
-/// Returns the exit code that the message of a status tells, whatever stands before it: masters and agents may have put more there.
+/// Extracts the exit code from a status message. Ignores any prefix that a master or an agent has added.
 #[must_use]
 pub fn code_in(message: &str) -> Option<u8> {
     let (_, code) = message.rsplit_once("exited with status ")?;
     code.split_whitespace().next()?.parse().ok()
 }
 
-/// Whether a run ended by itself with one of the exit codes that these labels name. `message` is that of its last status.
+/// Returns whether a run exited on its own with a code that these labels declare non-retryable. `message` is the
+/// message of its last status.
 #[must_use]
 pub fn is_told(labels: &[Label], message: &str) -> bool {
     let Some(code) = code_in(message).filter(|_| message.starts_with(EXITED)) else { return false };
@@ -37,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_was_named_is_final() {
+    fn only_declared_exit_codes_are_final() {
         let labels = [Label { key: Some("other".to_owned()), value: None }, label(&[65, 78])];
         for (message, expected) in [
             ("command exited with status 65", true),
@@ -56,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_tell_exit_codes() {
+    fn exit_codes_are_extracted_from_messages() {
         for (message, expected) in [
             ("command exited with status 65", Some(65)),
             ("gave up after 3 restarts within 60000 ms: command exited with status 1", Some(1)),

@@ -1,6 +1,7 @@
-//! Identifiers as checked-later string newtypes, cheap to clone and ordered, so that one kind is never taken for another.
+//! Typed IDs: ordered, cheaply cloneable string newtypes that keep different kinds of ID from being mixed up.
 //!
-//! Owns the conversions from and to the protocol's id messages and the rule for what an id may look like. Does not mint ids.
+//! Provides conversions to and from the protobuf ID messages, and the ID syntax rules. Construction does not validate,
+//! and this module does not generate IDs.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -12,30 +13,30 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::v1;
 
-/// Longest id in bytes: it becomes a file name in a sandbox path.
+/// Maximum ID length in bytes. An ID becomes a file name in a sandbox path.
 pub const MAX_ID_BYTES: usize = 255;
 
-/// Why a text cannot be an id.
+/// Why a string is not a valid ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdError {
-    /// No text at all.
+    /// The ID is empty.
     #[error("id is empty")]
     Empty,
-    /// More than [`MAX_ID_BYTES`].
+    /// The ID is longer than [`MAX_ID_BYTES`].
     #[error("id has {0} bytes, more than {MAX_ID_BYTES}")]
     TooLong(usize),
-    /// `.` or `..`, which mean other folders.
+    /// The ID is `.` or `..`, which refer to other directories.
     #[error("id is '.' or '..'")]
     Dots,
-    /// A slash, a backslash or a control character.
+    /// The ID contains a slash, a backslash or a control character.
     #[error("id contains {0:?}")]
     Character(char),
 }
 
-/// Checks the rules for task, executor, agent, framework and persistence ids.
+/// Validates a task, executor, agent, framework or persistence ID.
 ///
 /// # Errors
-/// The first rule that is broken.
+/// The first rule that the ID violates.
 pub fn validate_id(id: &str) -> Result<(), IdError> {
     match id {
         "" => return Err(IdError::Empty),
@@ -45,7 +46,7 @@ pub fn validate_id(id: &str) -> Result<(), IdError> {
     if id.len() > MAX_ID_BYTES {
         return Err(IdError::TooLong(id.len()));
     }
-    // Nearly every id is plain ASCII, and is looked at several times on its way.
+    // Fast path: almost every ID is printable ASCII, and each is validated several times.
     if id.bytes().all(|byte| matches!(byte, b' '..=b'~') && !matches!(byte, b'/' | b'\\')) {
         return Ok(());
     }
@@ -55,11 +56,11 @@ pub fn validate_id(id: &str) -> Result<(), IdError> {
     }
 }
 
-/// What an id knows of its place among others without looking at its text.
+/// An inline sort key that orders IDs without reading their strings.
 trait Rank: Copy {
     fn of(text: &str) -> Self;
 
-    /// Returns the order of the two texts, if the ranks tell it.
+    /// Returns the order of the two strings, if the keys determine it.
     fn order(&self, other: &Self) -> Option<Ordering>;
 }
 
@@ -72,10 +73,11 @@ impl Rank for () {
     }
 }
 
-/// An id as masters give it to agents, `<UUID>-S<number>`, in three numbers; zeros for any other text.
+/// Sort key for a master-assigned agent ID (`<UUID>-S<number>`), packed into three integers. All zeros for any other
+/// string.
 ///
-/// A master has some twenty tables of agents, and such ids differ only behind their 38th byte: each step of a search would fetch a text from
-/// memory, which took a fifth of a new leader's time.
+/// A master has about twenty tables keyed by agent, and these IDs differ only after their 38th byte. Without the key,
+/// every search step loads a string from memory, which costs a new leader a fifth of its time.
 #[derive(Clone, Copy)]
 struct Minted([u64; 3]);
 
@@ -92,7 +94,7 @@ impl Minted {
                 _ => return None,
             }
         }
-        // Filled up behind, so that it is in the order of texts and not of numbers.
+        // Pad on the right, so that the order is lexicographic rather than numeric.
         let mut digits = [0; 8];
         digits.get_mut(..number.len())?.copy_from_slice(number);
         Some(Self([(uuid >> 64) as u64, uuid as u64, u64::from_be_bytes(digits)]))
@@ -117,7 +119,8 @@ macro_rules! id {
         #[derive(Clone)]
         pub struct $name(Arc<str>, $rank);
 
-        /// By the text. Keys of large tables share the names that they have in common, and those need not be read.
+        /// Orders by the string. Keys of large tables often share one allocation, and are then equal without being
+        /// read.
         impl Ord for $name {
             #[inline]
             fn cmp(&self, other: &Self) -> Ordering {
@@ -150,29 +153,29 @@ macro_rules! id {
         }
 
         impl $name {
-            /// Wraps any text; see [`validate_id`] for what is acceptable from a peer.
+            /// Wraps any string without validation. Use [`validate_id`] for input from a peer.
             pub fn new(value: impl Into<Arc<str>>) -> Self {
                 let text = value.into();
                 let rank = <$rank>::of(&text);
                 Self(text, rank)
             }
 
-            /// Returns the text of the id.
+            /// Returns the ID as a string.
             #[must_use]
             pub fn as_str(&self) -> &str {
                 &self.0
             }
 
-            /// Returns the protocol's message for this id.
+            /// Converts this ID to its protobuf message.
             #[must_use]
             pub fn to_proto(&self) -> v1::$name {
                 v1::$name { value: Some(self.0.to_string()) $(, $extra: None)* }
             }
 
-            /// Checks this id against [`validate_id`].
+            /// Validates this ID with [`validate_id`].
             ///
             /// # Errors
-            /// The first rule that is broken.
+            /// The first rule that the ID violates.
             pub fn validate(&self) -> Result<(), IdError> {
                 validate_id(&self.0)
             }
@@ -265,31 +268,31 @@ macro_rules! id {
 }
 
 id!(
-    /// A framework; given by the master, or chosen by the framework itself.
+    /// ID of a framework, assigned by the master or chosen by the framework.
     FrameworkId, ()
 );
 id!(
-    /// An agent; given by the master.
+    /// ID of an agent, assigned by the master.
     AgentId, Minted
 );
 id!(
-    /// An offer; valid under one leadership only.
+    /// ID of an offer, valid only under the leadership that made it.
     OfferId, ()
 );
 id!(
-    /// A task; chosen by its framework and unique within it.
+    /// ID of a task, chosen by its framework and unique within it.
     TaskId, ()
 );
 id!(
-    /// An executor; chosen by its framework and unique per agent.
+    /// ID of an executor, chosen by its framework and unique per agent.
     ExecutorId, ()
 );
 id!(
-    /// A top-level container; chosen by the agent. The parent of a nested container is not part of it.
+    /// ID of a top-level container, chosen by the agent. Does not include the parent of a nested container.
     ContainerId, (), parent
 );
 id!(
-    /// An operation that its framework wants to hear about.
+    /// ID of an operation for which its framework requested status updates.
     OperationId, ()
 );
 
@@ -321,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_in_the_order_of_their_texts_whether_or_not_they_are_shared() {
+    fn ids_sort_like_their_strings_whether_or_not_they_are_shared() {
         let shared = TaskId::from("b");
         let others = [("a", Ordering::Greater), ("b", Ordering::Equal), ("ba", Ordering::Less)];
         for (other, expected) in others {
@@ -331,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_cross_the_protocol_unchanged() {
+    fn ids_round_trip_through_protobuf_and_json() {
         let id = ContainerId::from("c-1");
         let proto = v1::ContainerId::from(&id);
         assert_eq!(proto.value(), "c-1");
@@ -342,14 +345,14 @@ mod tests {
         assert_eq!(serde_json::from_str::<ContainerId>(&text).unwrap(), id);
     }
 
-    /// As masters give them, and nearly so; with few digits, so that many are alike.
+    /// Master-assigned agent IDs and near misses, drawn from few digits so that many are similar.
     const AGENTS: &str =
         "[09af]0000000-0000-000[0a][-_]0000-00000000000[09afA]-[SO][129\\x00]{0,3}(1111111)?|[0a]{0,2}";
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(200))]
         #[test]
-        fn agents_are_in_the_order_of_their_texts(texts in prop::collection::vec(AGENTS, 24)) {
+        fn agent_ids_sort_like_their_strings(texts in prop::collection::vec(AGENTS, 24)) {
             for (one, other) in texts.iter().flat_map(|one| texts.iter().map(move |other| (one, other))) {
                 let ids = (AgentId::from(one.as_str()), AgentId::from(other.as_str()));
                 prop_assert_eq!((ids.0.cmp(&ids.1), ids.0 == ids.1), (one.cmp(other), one == other));
@@ -358,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn what_masters_give_is_compared_without_its_text() {
+    fn master_assigned_agent_ids_are_compared_by_their_sort_key() {
         let [nine, ten] =
             [9, 10].map(|number| Minted::of(&format!("5f0b6e1c-33a1-4f5f-9f2e-0c4b7a1d2e3f-S{number}")));
         assert_eq!(nine.order(&ten), Some(Ordering::Greater));

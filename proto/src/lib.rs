@@ -1,7 +1,8 @@
-//! Everything that is on a wire: the messages, both of their encodings, framing, identifiers and resource arithmetic.
+//! Wire protocol: protobuf messages, their JSON and protobuf encodings, RecordIO framing, IDs and resource arithmetic.
 //!
-//! Owns the v1 protocol of Mesos (`mesos`), our own messages (`tepui`), what both encodings share, and rules that hold wherever we answer
-//! HTTP (`basic`, `plain`, `routes`, `connections`, `lines`). Does no I/O, reads no clock, knows no state of a cluster.
+//! Contains the Mesos v1 protocol (`mesos`), Tepui's own messages (`tepui`), the logic common to both encodings, and
+//! HTTP helpers shared by all servers (`basic`, `plain`, `routes`, `connections`, `lines`). The crate performs no I/O,
+//! reads no clock and holds no cluster state.
 
 mod generated {
     include!(concat!(env!("OUT_DIR"), "/modules.rs"));
@@ -11,7 +12,7 @@ mod impls {
     include!(concat!(env!("OUT_DIR"), "/impls.rs"));
 }
 
-/// The descriptors of all messages as they are declared, a `FileDescriptorSet` in protobuf.
+/// A protobuf-encoded `FileDescriptorSet` of all messages, as declared in the `.proto` files.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
 pub mod basic;

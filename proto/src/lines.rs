@@ -1,26 +1,27 @@
-//! How many lines of one kind go to a log, where peers decide how often there is a reason for one.
+//! Rate limiter for log lines whose frequency is controlled by peers.
 //!
-//! Owns the count, and that nothing is left out without a word. Pure: the caller brings the time and writes the lines.
+//! Suppressed lines are counted, so that the caller can report them. The caller supplies the time and does the logging.
 
 const WINDOW_MS: u64 = 1_000;
 
-/// Lets a number of lines a second pass, and counts the others.
+/// Allows a fixed number of log lines per second, and counts the suppressed ones.
 #[derive(Clone, Debug)]
 pub struct Lines {
     per_second: u32,
-    /// Beginning of the second that is counted.
+    /// Start of the current one-second window.
     began_ms: u64,
     passed: u32,
     left_out: u64,
 }
 
 impl Lines {
-    /// Lets `per_second` lines pass in any second, counted from its first line.
+    /// Creates a limiter that allows `per_second` lines per one-second window. A window starts at its first line.
     pub fn new(per_second: u32) -> Self {
         Self { per_second, began_ms: 0, passed: 0, left_out: 0 }
     }
 
-    /// Returns whether a line may be written now. Ask [`left_out`](Self::left_out) first, so that the count comes before it.
+    /// Returns whether a line may be logged now. Call [`left_out`](Self::left_out) first, so that the suppressed count
+    /// is logged before the line.
     pub fn pass(&mut self, now_ms: u64) -> bool {
         if self.is_over(now_ms) {
             (self.began_ms, self.passed) = (now_ms, 0);
@@ -33,7 +34,7 @@ impl Lines {
         false
     }
 
-    /// Returns how many lines were left out in a second that is over, once.
+    /// Returns and resets the number of suppressed lines, once their window has ended.
     pub fn left_out(&mut self, now_ms: u64) -> Option<u64> {
         if self.left_out == 0 || !self.is_over(now_ms) {
             return None;
@@ -41,7 +42,8 @@ impl Lines {
         Some(std::mem::take(&mut self.left_out))
     }
 
-    /// A clock that starts below a second, or went back, makes no difference: the first second is then a longer one.
+    /// Returns whether the current window has ended. A clock that starts below one second or goes backward is harmless;
+    /// going backward only lengthens the window.
     fn is_over(&self, now_ms: u64) -> bool {
         now_ms >= self.began_ms.saturating_add(WINDOW_MS)
     }
@@ -52,15 +54,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_is_a_few_lines_and_a_count() {
+    fn a_flood_is_limited_and_the_rest_is_counted() {
         let mut lines = Lines::new(3);
         let written = (0..1_000).filter(|_| lines.pass(5_000)).count();
         assert_eq!(written, 3);
-        assert_eq!(lines.left_out(5_999), None, "the second is not over");
+        assert_eq!(lines.left_out(5_999), None, "the window has not ended");
         assert_eq!(lines.left_out(6_000), Some(997));
-        assert_eq!(lines.left_out(6_000), None, "told once");
+        assert_eq!(lines.left_out(6_000), None, "the count is reported once");
         assert!(lines.pass(6_000));
-        // One line now and then is always written, and nothing is said besides.
+        // Infrequent lines are always logged, and no count is reported.
         for at in (7_000..20_000).step_by(400) {
             assert!(lines.pass(at), "{at}");
             assert_eq!(lines.left_out(at), None);
@@ -68,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn no_second_holds_more_than_its_lines_and_none_is_lost() {
+    fn the_rate_is_enforced_and_every_line_is_logged_or_counted() {
         let mut lines = Lines::new(5);
         let (mut written, mut counted) = (0_u64, 0);
         for at in 0..10_000_u64 {
@@ -80,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_stands_still_or_goes_back_lets_nothing_through() {
+    fn a_stopped_or_rewound_clock_does_not_reset_the_limit() {
         let mut lines = Lines::new(1);
         assert!(lines.pass(0) && !lines.pass(0));
         assert!(lines.pass(50_000) && !lines.pass(10));

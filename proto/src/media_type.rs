@@ -1,16 +1,16 @@
-//! The two encodings of every message and how a client and a server agree on one.
+//! Media types of the two message encodings, and HTTP content negotiation.
 
-/// How a message is written.
+/// The encoding of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MediaType {
-    /// `application/json`, in Mesos' mapping.
+    /// `application/json`, in the Mesos JSON mapping.
     Json,
     /// `application/x-protobuf`.
     Protobuf,
 }
 
 impl MediaType {
-    /// Returns the exact header value; never with parameters, since some clients compare the whole text.
+    /// Returns the header value. It has no parameters, because some clients compare the whole string.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -19,15 +19,15 @@ impl MediaType {
         }
     }
 
-    /// Reads a `Content-Type`. Parameters and any case are accepted; `None` means unsupported (415).
+    /// Parses a `Content-Type` value, ignoring case and parameters. Returns `None` if it is unsupported (415).
     #[must_use]
     pub fn from_content_type(value: &str) -> Option<Self> {
         let essence = value.split(';').next().unwrap_or_default().trim();
         [Self::Json, Self::Protobuf].into_iter().find(|media| essence.eq_ignore_ascii_case(media.as_str()))
     }
 
-    /// Chooses the encoding of an answer. No header means JSON; JSON wins when both will do; `None` means that neither
-    /// will (406).
+    /// Chooses the response encoding from an `Accept` header. Returns JSON if the header is absent or allows both
+    /// encodings, and `None` if it allows neither (406).
     #[must_use]
     pub fn negotiate(accept: Option<&str>) -> Option<Self> {
         let Some(accept) = accept else { return Some(Self::Json) };
@@ -37,7 +37,8 @@ impl MediaType {
         [Self::Json, Self::Protobuf].into_iter().find(|media| is_acceptable(accept, media.as_str()))
     }
 
-    /// Returns whether an `Accept` allows this type of content, which may be another than the two. No header allows any.
+    /// Returns whether an `Accept` header allows the media type `name`, which need not be one of the two encodings. An
+    /// absent header allows any type.
     #[must_use]
     pub fn accepts(accept: Option<&str>, name: &str) -> bool {
         accept.is_none_or(|accept| accept.trim().is_empty() || is_acceptable(accept, name))
@@ -50,7 +51,7 @@ impl std::fmt::Display for MediaType {
     }
 }
 
-/// The most specific range that names the type decides; `q=0` refuses.
+/// Returns whether `accept` allows `wanted`. The most specific matching range decides, and `q=0` rejects.
 fn is_acceptable(accept: &str, wanted: &str) -> bool {
     let mut best: Option<(u8, bool)> = None;
     for range in accept.split(',') {
@@ -129,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn other_types_can_be_asked_about() {
+    fn accept_can_be_checked_for_other_media_types() {
         let cases = [
             (None, true),
             (Some(" "), true),

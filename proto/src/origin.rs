@@ -1,12 +1,13 @@
-//! What a build is: its commit, as `/version` tells it, and what its agents can do. Owns the names; whoever builds the binary finds out
-//! the commit.
+//! Build information: the Git fields of `/version`, and the capabilities of this version's agents.
+//!
+//! The binary's build supplies the Git values.
 
 use serde_json::{Map, Value};
 
 use crate::v1::VersionInfo;
 use crate::v1::agent_info::capability::Type as CapabilityType;
 
-/// What every agent of this version can do; the agent link carries no list of its own.
+/// The capabilities of every agent of this version. The agent link does not carry a capability list.
 pub const AGENT_CAPABILITIES: [CapabilityType; 7] = [
     CapabilityType::MultiRole,
     CapabilityType::HierarchicalRole,
@@ -17,19 +18,19 @@ pub const AGENT_CAPABILITIES: [CapabilityType; 7] = [
     CapabilityType::TaskResourceLimits,
 ];
 
-/// What is known of the commit; nothing, if the source was not built from a repository.
+/// The Git revision of a build. All fields are `None` if it was not built from a repository.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Origin {
-    /// The commit.
+    /// The commit hash.
     pub git_sha: Option<&'static str>,
-    /// The branch, as `refs/heads/main`.
+    /// The branch, such as `refs/heads/main`.
     pub git_branch: Option<&'static str>,
-    /// The tag that stands at the commit.
+    /// The tag that points to the commit.
     pub git_tag: Option<&'static str>,
 }
 
 impl Origin {
-    /// Adds what is known to an object of JSON; what is not known is absent there, as in Mesos.
+    /// Adds the known fields to a JSON object. Unknown fields are omitted, as in Mesos.
     pub fn add_to(&self, object: &mut Map<String, Value>) {
         for (name, value) in
             [("git_sha", self.git_sha), ("git_branch", self.git_branch), ("git_tag", self.git_tag)]
@@ -40,7 +41,7 @@ impl Origin {
         }
     }
 
-    /// The same in a message.
+    /// Sets the Git fields of a `VersionInfo`.
     pub fn add_to_info(&self, info: &mut VersionInfo) {
         info.git_sha = self.git_sha.map(str::to_owned);
         info.git_branch = self.git_branch.map(str::to_owned);
@@ -53,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_known_is_absent() {
+    fn unknown_fields_are_omitted() {
         let origin = Origin { git_sha: Some("abc"), git_branch: Some("refs/heads/main"), git_tag: None };
         let mut object = Map::new();
         origin.add_to(&mut object);

@@ -1,8 +1,10 @@
-//! What of a task is for its executor alone. Registrations and the masters' log leave it out: it may be long, and no master looks at it.
+//! Strips the executor-only payload from a task.
+//!
+//! Registrations and the masters' log omit the payload, because it may be large and masters never read it.
 
 use crate::v1::{CommandInfo, TaskInfo};
 
-/// Takes the data of a task and of its executor away, and of its command all but the user.
+/// Clears the `data` of a task and of its executor, and every field of its command except `user`.
 pub fn strip(task: &mut TaskInfo) {
     task.data = None;
     if let Some(command) = &mut task.command {
@@ -19,7 +21,7 @@ mod tests {
     use crate::v1::ExecutorInfo;
 
     #[test]
-    fn the_user_of_a_command_stays_and_what_executors_read_goes() {
+    fn strip_removes_the_payload_and_keeps_the_command_user() {
         let command =
             CommandInfo { user: Some("u".to_owned()), value: Some("run".to_owned()), ..Default::default() };
         let data = Some(b"long".as_slice().into());

@@ -1,17 +1,17 @@
-//! What the plain endpoints have in common on masters and agents: queries and forms, the callback that old pages wrap answers in,
-//! and whether an answer may be compressed.
+//! Helpers for the plain HTTP endpoints of masters and agents: query strings, forms, JSONP callbacks and gzip
+//! negotiation.
 //!
-//! Pure text in, plain data out. Knows no endpoint and no status.
+//! These are pure functions, independent of any endpoint or status code.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-/// Answers with fewer bytes are never compressed: it would not pay.
+/// Minimum response size for compression. Smaller responses do not benefit.
 pub const COMPRESSED_FROM_BYTES: usize = 1024;
-/// Longest name of a callback.
+/// Maximum length of a JSONP callback name.
 const CALLBACK_BYTES: usize = 100;
 
-/// The pairs of a query string, decoded. What cannot be decoded stands as it is.
+/// Returns the decoded name-value pairs of a query string. Undecodable parts are returned unchanged.
 pub fn pairs(query: &str) -> impl Iterator<Item = (Cow<'_, str>, Cow<'_, str>)> {
     query.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -19,13 +19,13 @@ pub fn pairs(query: &str) -> impl Iterator<Item = (Cow<'_, str>, Cow<'_, str>)> 
     })
 }
 
-/// The first value under this name in a query string.
+/// Returns the first value of a query parameter.
 pub fn parameter<'a>(query: Option<&'a str>, name: &str) -> Option<Cow<'a, str>> {
     pairs(query.unwrap_or_default()).find(|(known, _)| known == name).map(|(_, value)| value)
 }
 
-/// The function around which an answer is to be wrapped (`?jsonp=name`). Anything but a plain name would be a way to make the
-/// browser of somebody else run a script, so it counts as absent.
+/// Returns the JSONP callback name (`?jsonp=name`). Anything but a plain identifier is ignored, because it would allow
+/// cross-site scripting.
 pub fn callback(query: Option<&str>) -> Option<String> {
     let name = parameter(query, "jsonp")?;
     let fits = !name.is_empty() && name.len() <= CALLBACK_BYTES;
@@ -44,7 +44,7 @@ pub fn wrapped(callback: &str, json: &[u8]) -> Vec<u8> {
     script
 }
 
-/// Whether this `Accept-Encoding` allows gzip. Absent allows nothing.
+/// Returns whether an `Accept-Encoding` header allows gzip. An absent header does not.
 pub fn accepts_gzip(accept_encoding: Option<&str>) -> bool {
     let mut any = None;
     for item in accept_encoding.unwrap_or_default().split(',') {
@@ -62,13 +62,13 @@ pub fn accepts_gzip(accept_encoding: Option<&str>) -> bool {
     any.unwrap_or(false)
 }
 
-/// The fields of a form in the body of a request (`name=value&…`, percent-encoded).
+/// The fields of a URL-encoded form body (`name=value&…`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Form {
     fields: BTreeMap<String, String>,
 }
 
-/// A form that cannot be used: a bad request.
+/// Error from parsing a form or reading a required field. It maps to a bad request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FormError {
     #[error("the form is not UTF-8")]
@@ -80,10 +80,10 @@ pub enum FormError {
 }
 
 impl Form {
-    /// Reads a form; of two fields with one name the last counts.
+    /// Parses a form. If a name is repeated, the last value wins.
     ///
     /// # Errors
-    /// When it is not text, or not percent-encoded text.
+    /// The body is not UTF-8, or its percent-encoding is invalid.
     pub fn parse(body: &[u8]) -> Result<Form, FormError> {
         let text = std::str::from_utf8(body).map_err(|_| FormError::NotText)?;
         let mut fields = BTreeMap::new();
@@ -94,15 +94,15 @@ impl Form {
         Ok(Form { fields })
     }
 
-    /// The value of a field.
+    /// Returns the value of a field.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.fields.get(name).map(String::as_str)
     }
 
-    /// The value of a field that must be there.
+    /// Returns the value of a required field.
     ///
     /// # Errors
-    /// Names the field.
+    /// The field is missing.
     pub fn require(&self, name: &'static str) -> Result<&str, FormError> {
         self.get(name).ok_or(FormError::Missing(name))
     }
@@ -113,7 +113,7 @@ fn strictly(text: &str) -> Result<String, FormError> {
     String::from_utf8(bytes).map_err(|_| FormError::NotText)
 }
 
-/// Decodes percent signs and pluses; a text that cannot be decoded is returned as it is.
+/// Decodes percent escapes and `+`. Returns the input unchanged if it cannot be decoded.
 pub fn decoded(text: &str) -> Cow<'_, str> {
     if !text.contains(['%', '+']) {
         return Cow::Borrowed(text);
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_name_may_be_a_callback() {
+    fn only_an_identifier_is_accepted_as_a_callback() {
         for (query, expected) in [
             ("jsonp=angular.callbacks._0", Some("angular.callbacks._0")),
             ("x=1&jsonp=$cb", Some("$cb")),
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn gzip_is_taken_only_where_it_is_allowed() {
+    fn gzip_is_used_only_if_accept_encoding_allows_it() {
         for (header, expected) in [
             (None, false),
             (Some(""), false),
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn forms_are_decoded_or_refused() {
+    fn forms_are_decoded_or_rejected() {
         let form = Form::parse(b"frameworkId=a%2Fb&empty=&again=1&again=2\r\n").unwrap();
         assert_eq!(form.require("frameworkId"), Ok("a/b"));
         assert_eq!((form.get("empty"), form.get("again"), form.get("no")), (Some(""), Some("2"), None));

@@ -1,29 +1,30 @@
-//! What Mesos' processes have beside their own endpoints, on masters and agents alike: pages of help, how much is logged for a
-//! while, and the host's numbers under their older names.
+//! Helpers for the generic Mesos (libprocess) endpoints on masters and agents: `/help`, `/logging/toggle` and
+//! `/system/stats.json`.
 //!
-//! Pure text in, plain data out. Each server has its own table of pages and its own log.
+//! These are pure functions. Each server has its own table of help pages and its own logger.
 
 use std::time::Duration;
 
 use crate::duration;
 
-/// The name of a process in Mesos, an endpoint of it, and what that is for.
+/// A help page: the Mesos process name, the endpoint name and a description.
 pub type Page = (&'static str, &'static str, &'static str);
 
-/// The path of a page, with its process.
+/// Returns the URL path of a page's endpoint, including the process name.
 pub fn url((process, name, _): &Page) -> String {
     if name.is_empty() { format!("/{process}") } else { format!("/{process}/{name}") }
 }
 
-/// The text below `/help`: all pages, those of a process, or one. `own` is the process whose name may stand in front of any path.
+/// Returns the help text for a path under `/help`: all pages, the pages of one process, or a single page. `own` is the
+/// server's process name, which may prefix any path.
 ///
 /// # Errors
-/// The name of what there is no help for.
+/// No page matches. The error is the requested name.
 pub fn help(pages: &[Page], own: &str, path: &str) -> Result<String, String> {
     let path = path.replace("%28", "(").replace("%29", ")");
     let path = path.trim_matches('/');
     let path = path.strip_prefix(own).map_or(path, |rest| rest.trim_start_matches('/'));
-    // `stats.json` has its suffix in its name.
+    // Ignore `.json` on both sides of the comparison, since it is part of the name of `stats.json`.
     let bare = |path: &str| path.trim_matches('/').trim_end_matches(".json").to_owned();
     let wanted = bare(path.strip_prefix("help").unwrap_or_default());
     let chosen = |page: &&Page| wanted.is_empty() || wanted == page.0 || wanted == bare(&url(page));
@@ -32,10 +33,10 @@ pub fn help(pages: &[Page], own: &str, path: &str) -> Result<String, String> {
     if lines.is_empty() { Err(wanted) } else { Ok(lines.concat()) }
 }
 
-/// Reads the query of `/logging/toggle`: nothing, or a level and for how long.
+/// Parses the query of `/logging/toggle`. Returns the log level and its duration, or `None` if both are absent.
 ///
 /// # Errors
-/// A text that names the parameter which is missing or wrong.
+/// Returns a message that names the missing or invalid parameter.
 pub fn toggle(level: Option<&str>, duration: Option<&str>) -> Result<Option<(u32, Duration)>, String> {
     let (level, duration) = match (level, duration) {
         (None, None) => return Ok(None),
@@ -44,13 +45,13 @@ pub fn toggle(level: Option<&str>, duration: Option<&str>) -> Result<Option<(u32
         (Some(level), Some(duration)) => (level, duration),
     };
     let level =
-        level.parse().map_err(|_| format!("'level' must be a whole number from 0 on, not '{level}'"))?;
+        level.parse().map_err(|_| format!("'level' must be a non-negative integer, not '{level}'"))?;
     let duration =
         duration::parse(duration).map_err(|error| format!("failed to parse 'duration': {error}"))?;
     Ok(Some((level, duration)))
 }
 
-/// The name of a host's number at `/system/stats.json`, where the metrics have `system/…`.
+/// Converts a `system/…` metric name to its legacy name in `/system/stats.json`.
 pub fn system_name(metric: &str) -> String {
     match metric.trim_start_matches("system/") {
         load if load.starts_with("load_") => format!("avg_{load}"),
@@ -89,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_level_needs_its_time_and_what_is_wrong_is_named() {
+    fn toggle_needs_both_parameters_and_names_the_invalid_one() {
         assert_eq!(toggle(None, None), Ok(None));
         assert_eq!(toggle(Some("2"), Some("5secs")), Ok(Some((2, Duration::from_secs(5)))));
         for (level, duration, named) in [
@@ -104,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_have_their_older_names() {
+    fn system_metrics_map_to_their_legacy_names() {
         assert_eq!(system_name("system/load_1min"), "avg_load_1min");
         assert_eq!(system_name("system/cpus_total"), "cpus_total");
     }

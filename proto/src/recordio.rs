@@ -1,29 +1,29 @@
-//! RecordIO: `<decimal length>\n<bytes>`, repeated; how both directions of every stream are cut into messages.
+//! RecordIO framing (`<decimal length>\n<bytes>`, repeated), used by all streams in both directions.
 //!
-//! A record and its length line are one buffer, so that they become exactly one HTTP chunk: there are clients whose parser
-//! loses records otherwise. The decoder accepts any cutting of the bytes, holds at most one record beyond what it was
-//! given, and refuses garbage.
+//! A record and its length line are built as one buffer, so that they are sent as exactly one HTTP chunk; some clients
+//! lose records otherwise. The decoder accepts input split at any byte, buffers at most one record beyond the last
+//! input, and rejects malformed framing.
 
 use bytes::{Buf, Bytes, BytesMut};
 
-/// Digits of the largest length that can be written in 64 bits.
+/// Number of decimal digits of the largest 64-bit length.
 const MAX_LENGTH_DIGITS: usize = 20;
 
-/// Why a stream of records cannot be read on.
+/// A fatal error in a RecordIO stream.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// Something other than digits and a line feed where a length belongs.
+    /// The length line is not a sequence of digits followed by a line feed.
     #[error("record length is not a decimal number")]
     Length,
-    /// Records are never empty.
+    /// The record has length zero, which is not allowed.
     #[error("record is empty")]
     Empty,
-    /// Longer than the reader is willing to hold.
+    /// The record exceeds the decoder's size limit.
     #[error("record has {length} bytes, more than {limit}")]
     TooLong {
-        /// What the length line says.
+        /// The length from the length line.
         length: u64,
-        /// What the reader allows.
+        /// The decoder's limit.
         limit: usize,
     },
     /// The stream ended inside a record.
@@ -31,7 +31,7 @@ pub enum RecordError {
     Truncated,
 }
 
-/// Returns the record for a payload: length line and payload in one buffer.
+/// Frames a payload as a record, with the length line and the payload in one buffer.
 #[must_use]
 pub fn frame(payload: &[u8]) -> Bytes {
     let mut record = Vec::with_capacity(payload.len() + MAX_LENGTH_DIGITS + 1);
@@ -41,24 +41,24 @@ pub fn frame(payload: &[u8]) -> Bytes {
     record.into()
 }
 
-/// Puts records together from pieces of any size.
+/// Incremental decoder that reassembles records from chunks of any size.
 #[derive(Debug)]
 pub struct Decoder {
     buffer: BytesMut,
     limit: usize,
-    /// Length of the record whose payload is being awaited.
+    /// Length of the record whose payload is still incomplete.
     expected: Option<usize>,
     failure: Option<RecordError>,
 }
 
 impl Decoder {
-    /// Makes a decoder that refuses records of more than `limit` bytes.
+    /// Creates a decoder that rejects records larger than `limit` bytes.
     #[must_use]
     pub fn new(limit: usize) -> Self {
         Self { buffer: BytesMut::new(), limit, expected: None, failure: None }
     }
 
-    /// Takes the next piece of the stream. Call [`Decoder::next_record`] until it returns `None` before pushing more.
+    /// Appends the next chunk of the stream. Call [`Decoder::next_record`] until it returns `None` before pushing more.
     pub fn push(&mut self, data: &[u8]) {
         if self.failure.is_none() {
             self.buffer.extend_from_slice(data);
@@ -68,7 +68,7 @@ impl Decoder {
     /// Returns the next complete record, or `None` if more bytes are needed.
     ///
     /// # Errors
-    /// The stream is not RecordIO or a record is too long. There is no way on: the same error comes back ever after.
+    /// The framing is invalid or a record is too long. The error is permanent: every later call returns it.
     pub fn next_record(&mut self) -> Result<Option<Bytes>, RecordError> {
         if let Some(failure) = &self.failure {
             return Err(failure.clone());
@@ -83,10 +83,10 @@ impl Decoder {
         }
     }
 
-    /// Checks that the stream may end here.
+    /// Checks that the stream ended at a record boundary.
     ///
     /// # Errors
-    /// [`RecordError::Truncated`] inside a record, or the failure that happened before.
+    /// [`RecordError::Truncated`] if it ended inside a record, or the error of an earlier call.
     pub fn finish(&self) -> Result<(), RecordError> {
         match &self.failure {
             Some(failure) => Err(failure.clone()),
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn garbage_is_refused_and_stays_refused() {
+    fn invalid_framing_is_a_permanent_error() {
         let cases: [(&[u8], RecordError); 9] = [
             (b"x", RecordError::Length),
             (b"\n", RecordError::Length),
@@ -179,7 +179,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_cutting_gives_the_same_records(
+        fn any_chunking_gives_the_same_records(
             payloads in prop::collection::vec(prop::collection::vec(any::<u8>(), 1..40), 0..8),
             cut in 1usize..30,
         ) {
@@ -196,7 +196,7 @@ mod tests {
         }
 
         #[test]
-        fn nearly_right_bytes_never_panic(text in "[0-9\\n]{0,60}", cut in 1usize..9) {
+        fn almost_valid_input_never_panics(text in "[0-9\\n]{0,60}", cut in 1usize..9) {
             let pieces: Vec<&[u8]> = text.as_bytes().chunks(cut).collect();
             let _ = read_all(&mut Decoder::new(16), &pieces);
         }

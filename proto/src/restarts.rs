@@ -1,4 +1,4 @@
-//! Why a supervised program was launched again: its history in words that can be counted.
+//! Counts the restarts of a supervised driver by cause.
 
 use std::collections::BTreeMap;
 
@@ -6,8 +6,9 @@ use crate::final_exit;
 use crate::tepui::operator::Attempt;
 use crate::v1::TaskState;
 
-/// Counts the launches that followed another one, by how the run before had ended: `exit 1`, `SIGKILL`, `lost` (it or its agent fell silent),
-/// `request`, `finished` (it was submitted again) or `other`. Knows only the launches that masters remember, the last 50.
+/// Counts restarts by how the preceding run ended: `exit 1`, `SIGKILL`, `lost` (the driver or its agent stopped
+/// responding), `request`, `finished` (it was resubmitted) or `other`. Covers only the last 50 launches, which is all
+/// that masters keep.
 #[must_use]
 pub fn by_cause(attempts: &[Attempt]) -> BTreeMap<String, u64> {
     let followed = attempts.split_last().map_or(attempts, |(_, followed)| followed);
@@ -23,7 +24,7 @@ fn cause(attempt: &Attempt) -> String {
         TaskDropped, TaskFailed, TaskFinished, TaskGone, TaskGoneByOperator, TaskKilled, TaskLost,
         TaskUnreachable,
     };
-    // What agents say of a command; masters may have put something before it.
+    // Match the agent's status message, to which a master may have added a prefix.
     let signal = attempt.message().rsplit_once("terminated with signal ");
     let signal = signal.and_then(|(_, name)| name.split_whitespace().next());
     let word = match attempt.state() {

@@ -1,29 +1,30 @@
-//! Role names: a tree of components separated by slashes, or `*` for what belongs to nobody.
+//! Role names and their validation. A role is a slash-separated path in the role hierarchy, or `*` for unreserved
+//! resources.
 
 /// The role of unreserved resources.
 pub const ANY: &str = "*";
 
-/// Why a text cannot be a role.
+/// Why a string is not a valid role.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RoleError {
-    /// No text at all.
+    /// The role is empty.
     #[error("role is empty")]
     Empty,
-    /// A slash at the beginning or the end, or two in a row.
+    /// The role has a leading, trailing or doubled slash.
     #[error("role '{0}' has an empty component")]
     EmptyComponent(String),
-    /// `.`, `..`, or `*` below or above another component.
+    /// A component is `.` or `..`, or is `*` in a role with several components.
     #[error("role '{role}' has the reserved component '{component}'")]
     Reserved {
         /// The whole role.
         role: String,
-        /// The offending part.
+        /// The offending component.
         component: String,
     },
-    /// A component that looks like a flag.
+    /// A component starts with `-`, like a flag.
     #[error("role '{0}' has a component that begins with '-'")]
     Dash(String),
-    /// Whitespace or a control character.
+    /// The role contains whitespace or a control character.
     #[error("role {role:?} contains {character:?}")]
     Character {
         /// The whole role.
@@ -33,10 +34,10 @@ pub enum RoleError {
     },
 }
 
-/// Checks the syntax of a role.
+/// Validates the syntax of a role.
 ///
 /// # Errors
-/// The first rule that is broken.
+/// The first rule that the role violates.
 pub fn validate(role: &str) -> Result<(), RoleError> {
     if role == ANY {
         return Ok(());
@@ -60,13 +61,13 @@ pub fn validate(role: &str) -> Result<(), RoleError> {
     Ok(())
 }
 
-/// Tells whether `role` lies strictly below `ancestor` in the tree.
+/// Returns whether `role` is a strict descendant of `ancestor`.
 #[must_use]
 pub fn is_strict_subrole(role: &str, ancestor: &str) -> bool {
     role.strip_prefix(ancestor).is_some_and(|rest| rest.len() > 1 && rest.starts_with('/'))
 }
 
-/// Returns the role directly above, if there is one.
+/// Returns the parent role, if any.
 #[must_use]
 pub fn parent(role: &str) -> Option<&str> {
     role.rsplit_once('/').map(|(parent, _)| parent)

@@ -1,25 +1,25 @@
-//! How paths find what answers them, on masters and agents alike: by the longest prefix of whole segments, as Mesos does.
+//! HTTP route matching for masters and agents: as in Mesos, the longest prefix of whole path segments wins.
 //!
-//! Owns that rule. Knows no endpoint: each server has its own table.
+//! Each server supplies its own route table.
 
-/// Whether more segments may follow.
+/// Whether a route also matches paths with further segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tail {
-    /// Whatever follows belongs to the same endpoint.
+    /// The route matches its path and everything below it.
     Any,
-    /// The path is the whole of it.
+    /// The route matches only its exact path.
     None,
 }
 
-/// The paths of a server, without the slash in front.
+/// A server's route table. Paths have no leading slash.
 pub type Table<R> = [(&'static str, Tail, R)];
 
-/// Returns the path without slashes at its ends, which make no difference.
+/// Returns the path without leading and trailing slashes, which are not significant.
 pub fn trimmed(path: &str) -> &str {
     path.trim_start_matches('/').trim_end_matches('/')
 }
 
-/// Returns what answers a trimmed path; `None` is a 404.
+/// Returns the route for a trimmed path, or `None` if there is none (404).
 pub fn find<R: Copy>(table: &Table<R>, path: &str) -> Option<R> {
     let mut prefix = path;
     loop {

@@ -1,8 +1,10 @@
-//! How an agent stands, as one digest: agent and master compute it, each from what it knows. Equal ones mean that a registration has
-//! nothing to tell.
+//! State digest of an agent, used for fast re-registration.
 //!
-//! Owns what goes into the digest and in which form; both sides feed the same things in the same order: tasks by framework and task,
-//! then executors by framework and executor, sorted by their bytes.
+//! The agent and the master each compute the digest from their own state. If the two match, the agent need not send its
+//! full state.
+//!
+//! Both sides must add the same items in the same order: tasks by framework ID and task ID, then executors by framework
+//! ID and executor ID, all sorted bytewise.
 
 use bytes::Bytes;
 use prost::Message;
@@ -10,39 +12,41 @@ use sha2::{Digest, Sha256};
 
 use crate::v1;
 
-/// Changes whenever other things are fed: then digests differ, and everything is told.
+/// Version tag. Change it whenever the inputs change, so that digests of different versions differ and the agent sends
+/// its full state.
 const FORMAT: &[u8] = b"tepui-standing-1";
 
-/// What is known of an agent itself.
+/// The digest inputs that describe the agent itself.
 #[derive(Clone, Copy, Debug)]
 pub struct AgentFacts<'a> {
     pub boot_id: &'a str,
     pub version: &'a str,
     pub ip: &'a str,
-    /// With its id.
+    /// Must include the agent ID.
     pub info: &'a v1::AgentInfo,
-    /// Of its reservations and volumes.
+    /// Version of its reservations and volumes.
     pub resources_version: u64,
 }
 
-/// What is known of one task.
+/// The digest inputs that describe one task.
 #[derive(Clone, Copy, Debug)]
 pub struct TaskFacts<'a> {
     pub framework: &'a str,
     pub task: &'a str,
     pub launch_seq: u64,
-    /// The newest.
+    /// The latest state.
     pub state: v1::TaskState,
-    /// Of the newest status; empty if there was none.
+    /// UUID of the latest status update, or empty if there is none.
     pub uuid: &'a [u8],
 }
 
-/// A digest in the making. Its parts lie all over memory; they are copied together first, since the processor then waits for many at once.
+/// Builder for a state digest. The inputs are scattered in memory, so they are copied into one buffer before hashing,
+/// which lets the CPU overlap the cache misses.
 #[derive(Clone, Debug)]
 pub struct Standing(Vec<u8>);
 
 impl Standing {
-    /// Begins with the agent itself.
+    /// Starts a digest with the agent's own fields.
     pub fn new(agent: AgentFacts<'_>) -> Self {
         let mut standing = Self(Vec::with_capacity(2048));
         standing.part(FORMAT);
@@ -64,19 +68,19 @@ impl Standing {
         self.part(task.uuid);
     }
 
-    /// Adds the next executor that has not ended.
+    /// Adds the next executor that has not terminated.
     pub fn executor(&mut self, framework: &str, executor: &str) {
         self.part(b"executor");
         self.part(framework.as_bytes());
         self.part(executor.as_bytes());
     }
 
-    /// Returns the digest, 32 bytes.
+    /// Returns the 32-byte SHA-256 digest.
     pub fn digest(self) -> Bytes {
         Bytes::copy_from_slice(&Sha256::digest(&self.0))
     }
 
-    /// With its length, so that no two lists of parts are the same bytes.
+    /// Appends a length-prefixed part, so that different sequences of parts never produce the same bytes.
     #[inline]
     fn part(&mut self, bytes: &[u8]) {
         self.0.extend_from_slice(&(bytes.len() as u64).to_le_bytes());
@@ -107,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_that_a_registration_would_tell_makes_a_difference() {
+    fn agent_and_task_fields_change_the_digest() {
         let same = standing(|_, _| {});
         assert_eq!(same, standing(|_, _| {}));
         let others = [
@@ -127,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn the_border_between_two_names_counts() {
+    fn field_boundaries_change_the_digest() {
         assert_ne!(
             standing(|_, task| (task.framework, task.task) = ("fa", "b")),
             standing(|_, task| (task.framework, task.task) = ("f", "ab")),

@@ -1,9 +1,9 @@
-//! What the states of a task mean; shared by masters, agents and frameworks.
+//! Predicates and conversions for `TaskState`, shared by masters, agents and frameworks.
 
 use crate::v1::TaskState;
 
 impl TaskState {
-    /// Tells whether nothing can follow this state.
+    /// Returns whether this state is terminal, so that no other state can follow it.
     #[must_use]
     pub fn is_terminal(self) -> bool {
         match self {
@@ -24,13 +24,13 @@ impl TaskState {
         }
     }
 
-    /// Tells whether the task's agent cannot be reached; the task may still be running and may come back.
+    /// Returns whether the task's agent is unreachable. The task may still be running and may reappear.
     #[must_use]
     pub fn is_unreachable(self) -> bool {
         self == Self::TaskUnreachable
     }
 
-    /// Tells whether only frameworks with PARTITION_AWARE know this state.
+    /// Returns whether only frameworks with the PARTITION_AWARE capability support this state.
     #[must_use]
     pub fn needs_partition_awareness(self) -> bool {
         matches!(
@@ -43,7 +43,8 @@ impl TaskState {
         )
     }
 
-    /// Returns the state as a framework is told it: without PARTITION_AWARE the finer states are all LOST.
+    /// Returns the state to report to a framework. Without PARTITION_AWARE, all partition-aware states become
+    /// TASK_LOST.
     #[must_use]
     pub fn as_told(self, partition_aware: bool) -> Self {
         if !partition_aware && self.needs_partition_awareness() { Self::TaskLost } else { self }
@@ -59,11 +60,11 @@ mod tests {
         let terminal: Vec<i32> =
             (0..14).filter(|number| TaskState::try_from(*number).unwrap().is_terminal()).collect();
         assert_eq!(terminal, [2, 3, 4, 5, 7, 9, 11, 12]);
-        assert!(TaskState::try_from(14).is_err(), "a new state needs a place in is_terminal");
+        assert!(TaskState::try_from(14).is_err(), "a new state must be classified in is_terminal");
     }
 
     #[test]
-    fn the_unaware_are_told_lost() {
+    fn frameworks_without_partition_awareness_get_task_lost() {
         for number in 0..14 {
             let state = TaskState::try_from(number).unwrap();
             assert_eq!(state.as_told(true), state);

@@ -1,7 +1,8 @@
-//! From bytes to messages and back, in either encoding, with the same decision for both.
+//! Encoding and decoding of messages as JSON or protobuf, with the same validation for both.
 //!
-//! Decoding never panics on any input: depth is bounded by the decoders (100 levels of protobuf, 128 of JSON), and further for the one
-//! message that can contain itself, so that whatever was accepted can be wrapped and read again; size by the caller, who limits the body.
+//! Decoding never panics. The decoders limit the nesting depth (100 levels for protobuf, 128 for JSON). Container IDs
+//! have a lower limit, so that any accepted message can be wrapped in another and decoded again. The caller must limit
+//! the body size.
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -11,9 +12,9 @@ use crate::json;
 use crate::json::check::TOO_DEEP;
 use crate::media_type::MediaType;
 
-/// A message that can travel in both encodings.
+/// A message that supports both encodings.
 pub trait WireMessage: prost::Message + Default + Serialize + DeserializeOwned + json::Message {
-    /// Returns the dotted path of the first required field that is absent, at any depth.
+    /// Returns the dotted path of the first missing required field, at any depth.
     fn missing(&self) -> Option<String> {
         self.missing_field()
     }
@@ -21,34 +22,34 @@ pub trait WireMessage: prost::Message + Default + Serialize + DeserializeOwned +
 
 impl<T: prost::Message + Default + Serialize + DeserializeOwned + json::Message> WireMessage for T {}
 
-/// Why bytes are not the message that was expected; always the sender's fault.
+/// Error from decoding a message. Always a client error.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// The text is not JSON, or does not map to the message. Names the field and where it is.
+    /// The body is not JSON, or does not match the message. Includes the field and its position.
     #[error("body is not a {message} in JSON: {source}")]
     Json {
         /// Full name of the expected message.
         message: &'static str,
-        /// What is wrong.
+        /// The underlying error.
         source: serde_json::Error,
     },
-    /// The bytes are not protobuf, or not of this message.
+    /// The body is not a protobuf encoding of this message.
     #[error("body is not a {message} in protobuf: {source}")]
     Protobuf {
         /// Full name of the expected message.
         message: &'static str,
-        /// What is wrong.
+        /// The underlying error.
         source: prost::DecodeError,
     },
-    /// A container's id names more parents than there can be.
-    #[error("{message} has a bad field '{field}'")]
+    /// A container ID is nested too deeply.
+    #[error("{message} has an invalid field '{field}'")]
     Depth {
         /// Full name of the expected message.
         message: &'static str,
         /// Dotted path of the field.
         field: String,
     },
-    /// A required field is absent.
+    /// A required field is missing.
     #[error("{message} lacks the required field '{field}'")]
     Missing {
         /// Full name of the expected message.
@@ -58,12 +59,12 @@ pub enum DecodeError {
     },
 }
 
-/// Reads one message.
+/// Decodes and validates one message.
 ///
-/// Unknown fields are ignored, enum fields with unknown values are unset.
+/// Unknown fields are ignored, and enum fields with unknown values are left unset.
 ///
 /// # Errors
-/// The bytes cannot be read, or a required field is absent.
+/// The body is malformed, or a required field is missing.
 pub fn decode<M: WireMessage>(media: MediaType, body: &[u8]) -> Result<M, DecodeError> {
     M::decode_body(media, body)
 }
@@ -88,8 +89,8 @@ pub(crate) fn decode_generic<M: WireMessage>(media: MediaType, body: &[u8]) -> R
     }
 }
 
-/// Says which type a call named, if it is one that is not known here: such a field counts as absent, which helps nobody who
-/// misspelt it. Only JSON has names.
+/// Returns an error message that quotes the `type` of a JSON call. Use it when the decoded type is unset: an unknown
+/// name decodes as unset, which would hide a typo. Returns `None` for protobuf, which has no names.
 pub fn unknown_type(media: MediaType, body: &[u8]) -> Option<String> {
     #[derive(serde::Deserialize)]
     struct Typed {
@@ -101,10 +102,10 @@ pub fn unknown_type(media: MediaType, body: &[u8]) -> Option<String> {
     }
     let named = serde_json::from_slice::<Typed>(body).ok()?.r#type?;
     let shown: String = named.chars().take(SHOWN).collect();
-    Some(format!("expecting 'type' to be that of a call, but {shown:?} is not known"))
+    Some(format!("expecting 'type' to be a call type, but {shown:?} is not known"))
 }
 
-/// Writes one message.
+/// Encodes one message.
 #[must_use]
 pub fn encode<M: WireMessage>(media: MediaType, message: &M) -> Bytes {
     message.encode_body(media)
@@ -112,21 +113,21 @@ pub fn encode<M: WireMessage>(media: MediaType, message: &M) -> Bytes {
 
 pub(crate) fn encode_generic<M: WireMessage>(media: MediaType, message: &M) -> Bytes {
     match media {
-        MediaType::Json => {
-            json::to_vec(message).expect("messages have text keys and writing to memory works").into()
-        }
+        MediaType::Json => json::to_vec(message)
+            .expect("messages have string keys, and writing to memory cannot fail")
+            .into(),
         MediaType::Protobuf => message.encode_to_vec().into(),
     }
 }
 
-/// Returns the framed record of one message, ready to be one chunk of a stream.
+/// Encodes one message as a RecordIO record, ready to send as one chunk of a stream.
 #[must_use]
 pub fn encode_record<M: WireMessage>(media: MediaType, message: &M) -> Bytes {
     crate::recordio::frame(&encode(media, message))
 }
 
-/// Overrides a message's generic codecs with non-generic ones, which are compiled once, in this crate. A generic codec is compiled in
-/// every crate that calls it, together with those of all the messages inside.
+/// Overrides a message's generic codecs with non-generic ones, which are compiled once, in this crate. A generic codec
+/// is compiled in every crate that calls it, together with the codecs of all nested messages.
 macro_rules! compile_here {
     () => {
         #[inline(never)]

@@ -1,7 +1,8 @@
-//! The golden files: one message per file in both encodings, written by hand and by an independent implementation.
+//! Golden-file tests of both encodings, with one message per set of files.
 //!
-//! `x.json` is exactly what we write (but for whitespace and the order of members), `x.hex` the protobuf bytes, `x.in.json`
-//! another JSON text of the same message, as a peer may send it. See `golden/make_hex.py` for where the bytes come from.
+//! `x.json` is the exact expected JSON output, apart from whitespace and key order. `x.hex` holds the protobuf bytes,
+//! which `golden/make_hex.py` generates with an independent implementation. `x.in.json` is an alternative JSON form of
+//! the same message that a peer may send.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -24,33 +25,32 @@ fn unhex(text: &str) -> Vec<u8> {
     (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap()).collect()
 }
 
-/// Checks every file of a folder and returns the messages' types.
+/// Checks every golden file in a directory and returns the `type` of each message.
 fn check<M: WireMessage + PartialEq + std::fmt::Debug>(name: &str) -> BTreeSet<String> {
     let mut types = BTreeSet::new();
     for entry in fs::read_dir(folder(name)).unwrap() {
         let path = entry.unwrap().path();
         let file = path.display();
         if path.extension().is_none_or(|extension| extension != "hex") {
-            assert!(path.with_extension("").with_extension("hex").exists(), "{file} has no bytes beside it");
+            assert!(
+                path.with_extension("").with_extension("hex").exists(),
+                "{file} has no matching .hex file"
+            );
             continue;
         }
         let bytes = unhex(&fs::read_to_string(&path).unwrap());
         let message: M = decode(Protobuf, &bytes).unwrap();
-        assert_eq!(encode(Protobuf, &message), bytes, "{file}: protobuf reads back");
+        assert_eq!(encode(Protobuf, &message), bytes, "{file}: protobuf round trip");
 
         let expected = fs::read_to_string(path.with_extension("json")).unwrap();
         let expected_value: Value = serde_json::from_str(&expected).unwrap();
         let written = encode(Json, &message);
-        assert_eq!(
-            serde_json::from_slice::<Value>(&written).unwrap(),
-            expected_value,
-            "{file}: JSON as written"
-        );
+        assert_eq!(serde_json::from_slice::<Value>(&written).unwrap(), expected_value, "{file}: JSON output");
         assert!(written.is_ascii() && !written.contains(&b'\n'), "{file}: one line of ASCII");
 
         let mut packed = Vec::new();
         tepui_proto::json::packed::write::<M>(&bytes, &mut packed).unwrap();
-        assert_eq!(packed, written, "{file}: JSON straight from the bytes");
+        assert_eq!(packed, written, "{file}: transcoded JSON");
 
         let sent = path.with_extension("in.json");
         let from_json: M = decode(Json, expected.as_bytes()).unwrap();
@@ -58,9 +58,9 @@ fn check<M: WireMessage + PartialEq + std::fmt::Debug>(name: &str) -> BTreeSet<S
             let sent = fs::read(sent).unwrap();
             assert_eq!(decode::<M>(Json, &sent).unwrap(), message, "{file}: JSON as a peer sends it");
         } else {
-            assert_eq!(from_json, message, "{file}: both encodings are one message");
+            assert_eq!(from_json, message, "{file}: both encodings decode to the same message");
         }
-        assert_eq!(encode(Json, &from_json), written, "{file}: JSON reads back");
+        assert_eq!(encode(Json, &from_json), written, "{file}: JSON round trip");
 
         let record = encode_record(Json, &message);
         assert!(
@@ -94,7 +94,7 @@ fn operator_calls() {
 }
 
 #[test]
-fn operator_answers() {
+fn operator_responses() {
     let all = "GET_STATE GET_AGENTS GET_FRAMEWORKS GET_TASKS GET_HEALTH";
     assert_eq!(check::<master::Response>("master_response"), names(all));
 }

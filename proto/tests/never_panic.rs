@@ -1,4 +1,6 @@
-//! Decoders meet random, mutated and truncated bytes: they may refuse, they must not panic, and what they accept is whole.
+//! Robustness tests of the decoders with random, mutated and truncated input.
+//!
+//! A decoder may reject such input but must not panic, and any message that it accepts must be complete.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -13,16 +15,16 @@ use tepui_proto::tepui::{agent_link, operator};
 use tepui_proto::v1::{self, agent, executor, master, scheduler};
 use tepui_proto::wire::{WireMessage, decode, encode};
 
-/// What is accepted has no gaps, and survives a turn through either encoding.
+/// Checks that an accepted message has all required fields and round-trips through both encodings.
 fn feed<M: WireMessage + PartialEq>(media: MediaType, bytes: &[u8]) {
     if let Ok(message) = decode::<M>(media, bytes) {
         assert_eq!(message.missing(), None);
-        let again: M = decode(Protobuf, &encode(Protobuf, &message)).expect("our own bytes are acceptable");
-        // Not compared by `==`: a NaN is not equal to itself.
+        let again: M = decode(Protobuf, &encode(Protobuf, &message)).expect("re-encoded protobuf decodes");
+        // Compare the encodings rather than the messages, because NaN is not equal to itself.
         assert_eq!(encode(Protobuf, &again), encode(Protobuf, &message));
         let text = encode(Json, &message);
         assert!(text.is_ascii());
-        decode::<M>(Json, &text).expect("our own text is acceptable");
+        decode::<M>(Json, &text).expect("re-encoded JSON decodes");
     }
 }
 
@@ -45,7 +47,7 @@ fn feed_all(media: MediaType, bytes: &[u8]) {
     }
 }
 
-/// Every golden file, as a place to start from.
+/// Returns all golden files, as seeds for mutation.
 fn samples() -> Vec<(MediaType, Vec<u8>)> {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let mut samples = Vec::new();
@@ -129,7 +131,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_messages(start in any::<Index>(), damages in prop::collection::vec(damage(), 1..6)) {
+    fn corrupt_messages(start in any::<Index>(), damages in prop::collection::vec(damage(), 1..6)) {
         let samples = samples();
         let (media, mut bytes) = samples[start.index(samples.len())].clone();
         for one in &damages {

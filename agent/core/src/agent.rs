@@ -1,5 +1,6 @@
-//! The agent itself: one struct, one entrance. Owns the order in which inputs reach its parts, and what waits for a record
-//! to become durable.
+//! The agent state machine and its single entry point, `Agent::handle`.
+//!
+//! Dispatches each input to its handler, fires due timers, and defers actions until their checkpoint record is durable.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -20,53 +21,53 @@ use crate::task::{Phase, Task};
 use crate::timers::{Timer, Timers};
 use crate::{Config, Effect, ExecutorKey, Input, Note, Now, TaskKey, VolumeName};
 
-/// What an agent knows and decides.
+/// The agent's state and decision logic.
 pub struct Agent {
     pub(crate) config: Config,
     /// Empty before the first registration, like `cluster_id`.
     pub(crate) agent_id: String,
     pub(crate) cluster_id: String,
-    /// What the masters know of this agent, as far as the checkpoint has it.
+    /// The `AgentInfo` that the masters know, as recorded in the checkpoint.
     pub(crate) offered: Option<v1::AgentInfo>,
     pub(crate) epoch: u64,
-    /// Highest launch sequence accepted, durable or not; nothing at or below it is started again.
+    /// Highest accepted launch sequence, durable or not. A launch at or below it is never started again.
     pub(crate) taken_launch_seq: u64,
-    /// Highest one that is durable: what the master is told.
+    /// Highest durable launch sequence. This is the value reported to the master.
     pub(crate) accepted_launch_seq: u64,
     pub(crate) last_record: u64,
     pub(crate) durable_record: u64,
-    /// What follows once a record is durable, in the order of records.
+    /// Actions that wait for a record to become durable, in record order.
     awaiting: VecDeque<(u64, Awaiting)>,
     pub(crate) link: Link,
-    /// What the master has taken is heard of: pauses before repetitions begin with that.
+    /// Whether the runtime delivers `Input::Taken`. If so, retry delays start at that input instead of at the send.
     pub(crate) hears_of_taken: bool,
     pub(crate) frameworks: BTreeMap<String, v1::FrameworkInfo>,
     pub(crate) tasks: BTreeMap<TaskKey, Task>,
     pub(crate) executors: BTreeMap<ExecutorKey, Executor>,
-    /// Updates about tasks that this agent does not have; they live as long as the registration.
+    /// Reconciliation updates for tasks that this agent does not have. Dropped when the registration ends.
     pub(crate) answers: BTreeMap<TaskKey, Outbox>,
-    /// For those who ask about the past.
+    /// Completed tasks, executors and frameworks, for state queries.
     pub(crate) history: History,
-    /// Reservations and volumes as the cluster decided.
+    /// Reservations and volumes, as set by the cluster.
     pub(crate) resources: Resources,
-    /// Volumes of an earlier process, until it is seen to that they are there.
+    /// Volumes recovered from the checkpoint whose directories have not yet been ensured to exist.
     pub(crate) unseen_volumes: Vec<VolumeName>,
-    /// As the cluster says; nothing here depends on it.
+    /// Drain state as reported by the master. For display only.
     pub(crate) drain: Drain,
-    /// Where the masters are, as the last of them said.
+    /// Master addresses, as last reported by a master.
     pub(crate) masters: Vec<String>,
     pub(crate) operations: Operations,
-    /// Ends of executors that no master could be told of yet.
+    /// Executor exits that could not be reported to a master yet.
     pub(crate) unsent_ends: VecDeque<call::ExecutorExited>,
     pub(crate) unsent_messages: UnsentMessages,
     pub(crate) timers: Timers,
     pub(crate) ids: Ids,
-    /// The processes of the checkpoint's tasks are known.
+    /// Whether the processes of the checkpointed tasks have been recovered.
     pub(crate) ready: bool,
     pub(crate) leaving: Option<Leaving>,
 }
 
-/// What follows a record.
+/// An action that is deferred until a record is durable.
 pub(crate) enum Awaiting {
     Accepted {
         task: TaskKey,
@@ -88,13 +89,13 @@ pub(crate) enum Awaiting {
         container_id: String,
         status: i32,
     },
-    /// A launch was refused that would have brought this executor.
+    /// A launch that would have started this executor was rejected.
     ExecutorRefused {
         executor: ExecutorKey,
     },
 }
 
-/// One call of `handle`: the time, and where effects go.
+/// Context of one `handle` call: the current time and the effect buffer.
 pub(crate) struct Turn<'a> {
     pub(crate) now: Now,
     effects: &'a mut Vec<Effect>,
@@ -115,7 +116,7 @@ impl Turn<'_> {
 }
 
 impl Agent {
-    /// Starts from what a former run left; `State::default()` for a new agent.
+    /// Creates an agent from a recovered checkpoint. Pass `State::default()` for a new agent.
     pub fn new(config: Config, recovered: State) -> Self {
         let ids = Ids::new(config.seed);
         let history = History::new(&config);
@@ -144,7 +145,7 @@ impl Agent {
             .into_iter()
             .map(|(key, record)| (key.clone(), Executor::recovered(key, record)))
             .collect();
-        // A framework is recorded just before its first task: that task's record may be missing.
+        // A framework is recorded just before its first task, so the task's record may be missing.
         let mut frameworks = recovered.frameworks;
         let of_executors = executors.keys().map(|key| &key.framework_id);
         let used: BTreeSet<&String> = tasks.keys().map(|key| &key.framework_id).chain(of_executors).collect();
@@ -187,7 +188,7 @@ impl Agent {
         }
     }
 
-    /// Takes one input in, and appends what follows to `effects`. No input can make it panic.
+    /// Processes one input and appends the resulting effects to `effects`. No input causes a panic.
     pub fn handle(&mut self, now: Now, input: Input, effects: &mut Vec<Effect>) {
         if self.leaving.as_ref().is_some_and(|leaving| leaving.done) {
             return;
@@ -232,14 +233,14 @@ impl Agent {
         }
     }
 
-    /// Writes a record; returns its number.
+    /// Emits a checkpoint record and returns its number.
     pub(crate) fn checkpoint(&mut self, turn: &mut Turn<'_>, kind: Kind) -> u64 {
         self.last_record += 1;
         turn.push(Effect::Checkpoint { id: self.last_record, record: Record::new(kind) });
         self.last_record
     }
 
-    /// Remembers what follows once `record` is durable. Records must come in their order.
+    /// Defers `then` until `record` is durable. Must be called in record order.
     pub(crate) fn await_record(&mut self, record: u64, then: Awaiting) {
         self.awaiting.push_back((record, then));
     }

@@ -1,4 +1,6 @@
-//! How much of its host a container may use. Owns the sums: of a command, or of an executor and its tasks together.
+//! Resource limits of a container.
+//!
+//! Computes the CPU, memory and disk limits of a command task, or of an executor together with its tasks.
 
 use std::collections::BTreeMap;
 
@@ -8,30 +10,30 @@ use tepui_proto::v1;
 use crate::agent::{Agent, Turn};
 use crate::{Effect, ExecutorKey, executors, task};
 
-/// No bound at all, as a task may ask for.
+/// Marks a limit as unlimited, which a task may request.
 pub const BOUNDLESS: u64 = u64::MAX;
 const MIB: u64 = 1 << 20;
 
-/// What a container may use, as isolators see it.
+/// Resource requests and limits of a container, as passed to the isolators.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Allowance {
-    /// Thousandths of a processor: its part where others want them, too.
+    /// CPU request in millicores: the container's share under contention.
     pub cpus_milli: u64,
-    /// Thousandths of a processor that it must not pass even if nobody else wants them; `None`: it named no such limit.
+    /// Hard CPU limit in millicores, enforced even on an idle host. `None` if no limit was set.
     pub cpus_limit_milli: Option<u64>,
-    /// Its processors are lent (revocable): those of others go first.
+    /// Whether its CPUs are revocable. Other containers then take priority.
     pub lent: bool,
-    /// Bytes that were asked for.
+    /// Memory request in bytes.
     pub mem_bytes: u64,
-    /// Bytes that it must not pass, [`BOUNDLESS`] if there is no limit; never less than `mem_bytes`.
+    /// Hard memory limit in bytes, or [`BOUNDLESS`] if unlimited. Never less than `mem_bytes`.
     pub mem_limit_bytes: u64,
-    /// Bytes of its sandbox; `None`: it asked for no disk.
+    /// Sandbox disk limit in bytes. `None` if no disk was requested.
     pub disk_bytes: Option<u64>,
-    /// Tasks in it have limits of their own within these.
+    /// Whether tasks in the container have their own limits within these.
     pub apart: bool,
 }
 
-/// Where Mesos' command executor lives in the container of its task, it brings this along; tasks were sized by that.
+/// Overhead that Mesos adds to a task's container for its command executor. Existing tasks are sized with it in mind.
 const COMMAND: Allowance = Allowance {
     cpus_milli: 100,
     cpus_limit_milli: None,
@@ -43,7 +45,7 @@ const COMMAND: Allowance = Allowance {
 };
 
 impl Allowance {
-    /// Returns what a task brings to its container: the whole of it if it is a command.
+    /// Returns a task's contribution to its container. For a command task, this is the whole container.
     pub(crate) fn of_task(info: &v1::TaskInfo) -> Self {
         let own = Self::of(&info.resources, &info.limits);
         if info.executor.is_some() {
@@ -53,10 +55,10 @@ impl Allowance {
         }
     }
 
-    /// Returns what goes with resources, and with the limits that somebody named beside them. What is no resource counts for nothing, and what is
-    /// no amount as no limit.
+    /// Computes the limits from resources and their explicit limits. Invalid resources count as zero, and a limit that
+    /// is not a valid amount counts as unlimited.
     pub fn of(resources: &[v1::Resource], limits: &BTreeMap<String, v1::value::Scalar>) -> Self {
-        // The master has checked them.
+        // The master has validated the resources.
         let all = Resources::from_proto(resources).unwrap_or_default();
         let sandbox = all.filter(|one| one.name() == "disk" && one.disk().is_none());
         let limit = |name: &str| limits.get(name).map(|limit| limit.value.unwrap_or_default());
@@ -90,7 +92,7 @@ impl Allowance {
     }
 }
 
-/// Whether a container inside another is to be limited by itself, instead of sharing what the one around it may use.
+/// Returns whether a nested container has its own limits instead of sharing those of its parent.
 pub fn has_own_limits(container: Option<&v1::ContainerInfo>) -> bool {
     container.and_then(|container| container.linux_info.as_ref()?.share_cgroups) == Some(false)
 }
@@ -99,13 +101,13 @@ fn positive(amount: Millis) -> u64 {
     u64::try_from(amount.0).unwrap_or(0)
 }
 
-/// Amounts of memory and disk are in mebibytes.
+/// Converts a memory or disk amount from MiB to bytes.
 fn mebibytes(amount: Millis) -> u64 {
     positive(amount).saturating_mul(MIB) / 1000
 }
 
 impl Agent {
-    /// Returns what an executor and all its tasks that have not ended may use together.
+    /// Returns the combined limits of an executor and its non-terminal tasks.
     pub(crate) fn allowance_of(&self, executor: &executors::Executor) -> Allowance {
         let tasks = self.tasks_of_executor(&executor.key).filter(|task| task.phase != task::Phase::Done);
         tasks
@@ -113,7 +115,7 @@ impl Agent {
             .fold(Allowance::of(&executor.info.resources, &BTreeMap::new()), Allowance::and)
     }
 
-    /// Fits the container of an executor that runs to the tasks that it has now.
+    /// Resizes the container of a running executor to match its current tasks.
     pub(crate) fn resize_executor(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey) {
         let Some(executor) = self.executors.get(key) else { return };
         let allowance = self.allowance_of(executor);
@@ -145,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_gets_what_it_asked_for_and_what_its_executor_would_have_used() {
+    fn a_command_gets_its_request_plus_the_executor_overhead() {
         let resources = vec![scalar("cpus", 0.5), scalar("mem", 64.0), scalar("disk", 10.0)];
         let info = v1::TaskInfo { resources, ..Default::default() };
         let expected = Allowance {
@@ -165,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_named_no_limit_counts_with_what_it_asked_for() {
+    fn a_task_without_a_limit_contributes_its_request() {
         let one = Allowance::of(&[scalar("cpus", 1.0), scalar("mem", 1.0)], &limits(&[("cpus", 3.0)]));
         let other = Allowance::of(&[scalar("cpus", 0.25)], &BTreeMap::new());
         assert_eq!(one.and(other).cpus_limit_milli, Some(3_250));
@@ -173,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_with_lent_processors_waits_for_others_as_a_whole() {
+    fn any_revocable_cpu_makes_the_whole_container_revocable() {
         let guest = v1::Resource { revocable: Some(Default::default()), ..scalar("cpus", 1.0) };
         let lent = |resources: &[v1::Resource]| Allowance::of(resources, &BTreeMap::new());
         assert!(!lent(&[scalar("cpus", 1.0)]).lent);
@@ -181,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn the_container_of_an_executor_is_divided_as_soon_as_a_task_wants_that() {
+    fn an_executor_container_is_subdivided_if_any_task_has_its_own_cgroups() {
         let with = |share_cgroups: Option<bool>| {
             let linux_info = Some(v1::LinuxInfo { share_cgroups, ..Default::default() });
             let container = Some(v1::ContainerInfo { linux_info, ..Default::default() });
@@ -193,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_are_not_the_sandbox() {
+    fn volumes_do_not_count_as_sandbox_disk() {
         let mut volume = scalar("disk", 100.0);
         let persistence =
             v1::resource::disk_info::Persistence { id: Some("v".to_owned()), ..Default::default() };

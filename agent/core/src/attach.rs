@@ -1,5 +1,7 @@
-//! Coming back to a new leader with little to say: how the agent stands, and the whole list only where the master asks for it. Owns
-//! when that is enough, and what is remembered of the masters' addresses.
+//! Re-registration by state digest (ATTACH).
+//!
+//! The agent sends a new leader only a digest of its state, and sends the full state (TELL) if the master requests it
+//! (TELL_ALL). This module decides when the digest is sufficient, and also checkpoints the masters' addresses.
 
 use bytes::Bytes;
 use tepui_proto::standing::{AgentFacts, Standing, TaskFacts};
@@ -11,12 +13,13 @@ use crate::link::LinkState;
 use crate::timers::Timer;
 use crate::{Effect, Note};
 
-/// Masters that are remembered; no cluster has as many.
+/// Maximum number of stored master addresses; more than any real cluster has.
 const MASTERS_MAX: usize = 64;
 const ADDRESS_BYTES_MAX: usize = 300;
 
 impl Agent {
-    /// Whether a master that knows this agent may be content with a digest. What a registration tells beyond it has to be told.
+    /// Returns whether the agent may re-register with a digest. State that the digest does not cover (orphaned volumes)
+    /// requires a full registration.
     pub(crate) fn may_attach(&self) -> bool {
         self.link.was_known() && !self.link.tells_all && self.resources.orphaned.is_empty()
     }
@@ -29,7 +32,7 @@ impl Agent {
         }
     }
 
-    /// The digest of everything that a registration would tell now.
+    /// Returns the digest of the state that a full registration would report now.
     fn standing(&self) -> Bytes {
         let mut info = self.config.agent_info.clone();
         info.id = self.wire_agent_id();
@@ -56,20 +59,20 @@ impl Agent {
         standing.digest()
     }
 
-    /// The master knows something else of this agent: it is told everything, on the same stream.
+    /// Handles a digest mismatch by sending the full state on the same stream.
     pub(crate) fn on_tell_all(&mut self, turn: &mut Turn<'_>) {
         if self.link.state != LinkState::Registering {
-            turn.odd("TELL_ALL outside a registration");
+            turn.odd("received TELL_ALL outside a registration");
             return;
         }
-        // The epoch is not taken over yet: of which cluster the master is, only REGISTERED says.
+        // Do not adopt the epoch yet: only REGISTERED identifies the master's cluster.
         self.link.tells_all = true;
         self.timers.set(Timer::Link, turn.now.mono_ms.saturating_add(self.config.register_timeout_ms));
         let call = Call { register: Some(self.register()), ..self.call(call::Type::Tell) };
         turn.push(Effect::Send(Box::new(call)));
     }
 
-    /// The masters are there; an empty list says nothing.
+    /// Updates the stored master addresses. An empty list is ignored.
     pub(crate) fn follow_masters(&mut self, turn: &mut Turn<'_>, mut masters: Vec<String>) {
         masters.retain(|address| !address.is_empty() && address.len() <= ADDRESS_BYTES_MAX);
         masters.truncate(MASTERS_MAX);

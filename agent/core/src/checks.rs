@@ -1,4 +1,6 @@
-//! Which tasks this agent can run. Owns the refusals, each with its state, reason and a message for people.
+//! Launch validation: checks that this agent can run a task.
+//!
+//! Each rejection carries a task state, a reason and a human-readable message.
 
 use tepui_proto::v1;
 use v1::task_status::Reason;
@@ -7,7 +9,7 @@ use crate::TaskKey;
 
 const ID_BYTES_MAX: usize = 255;
 
-/// Why a task will not run here.
+/// Why a task launch is rejected.
 #[derive(Debug)]
 pub(crate) struct Refusal {
     pub(crate) state: v1::TaskState,
@@ -16,12 +18,12 @@ pub(crate) struct Refusal {
 }
 
 impl Refusal {
-    /// The task is wrong in itself.
+    /// The task is invalid (TASK_ERROR).
     pub(crate) fn error(message: impl Into<String>) -> Self {
         Self { state: v1::TaskState::TaskError, reason: Reason::TaskInvalid, message: message.into() }
     }
 
-    /// This agent cannot run it.
+    /// The task is valid, but this agent cannot run it (TASK_FAILED).
     pub(crate) fn failed(message: impl Into<String>) -> Self {
         Self {
             state: v1::TaskState::TaskFailed,
@@ -31,7 +33,7 @@ impl Refusal {
     }
 }
 
-/// Refuses what cannot be run, neither as a plain command nor by an executor that is one.
+/// Rejects a task whose command, or whose executor's command, cannot run on this agent.
 pub(crate) fn check_task(
     agent_id: &str,
     has_views: bool,
@@ -41,18 +43,18 @@ pub(crate) fn check_task(
 ) -> Result<(), Refusal> {
     for (what, id) in [("task id", &key.task_id), ("framework id", &key.framework_id)] {
         if !is_usable_id(id) {
-            return Err(Refusal::error(format!("{what} cannot be used as a name: {id:?}")));
+            return Err(Refusal::error(format!("{what} is not a valid directory name: {id:?}")));
         }
     }
     let meant_for = info.agent_id.as_ref().and_then(|id| id.value.as_deref()).unwrap_or_default();
     if !meant_for.is_empty() && meant_for != agent_id {
-        return Err(Refusal::error(format!("task is meant for agent {meant_for}")));
+        return Err(Refusal::error(format!("task is meant for another agent: {meant_for}")));
     }
     match &info.executor {
         Some(_) if info.command.is_some() && !grouped => {
-            Err(Refusal::error("task has a command and an executor"))
+            Err(Refusal::error("task has both a command and an executor"))
         }
-        // What is in the task is for its executor to make sense of.
+        // The executor interprets the contents of the task.
         Some(executor) => check_executor(executor, has_views),
         None => check_program(info.command.as_ref(), info.container.as_ref(), has_views),
     }
@@ -61,10 +63,10 @@ pub(crate) fn check_task(
 fn check_executor(executor: &v1::ExecutorInfo, has_views: bool) -> Result<(), Refusal> {
     let executor_id = executor.executor_id.as_ref().map_or("", v1::ExecutorId::value);
     if !is_usable_id(executor_id) {
-        return Err(Refusal::error(format!("executor id cannot be used as a name: {executor_id:?}")));
+        return Err(Refusal::error(format!("executor id is not a valid directory name: {executor_id:?}")));
     }
     if executor.r#type() == v1::executor_info::Type::Default {
-        // Agents bring it along.
+        // The agent provides the default executor.
         let own = v1::CommandInfo { value: Some("executor".to_owned()), ..Default::default() };
         return check_program(Some(&own), executor.container.as_ref(), has_views);
     }
@@ -77,30 +79,29 @@ fn check_program(
     has_views: bool,
 ) -> Result<(), Refusal> {
     let Some(command) = command else {
-        return Err(Refusal::error("there is no command"));
+        return Err(Refusal::error("no command specified"));
     };
     let image = container.and_then(|container| container.mesos.as_ref()?.image.as_ref());
-    // An image has a command of its own.
+    // An image has a default command.
     if command.value().is_empty() && (command.shell() || image.is_none()) {
         return Err(Refusal::error("command is empty"));
     }
     check_parts(command, container).map_err(Refusal::failed)?;
     let Some(container) = container else { return Ok(()) };
     if container.linux_info.as_ref().is_some_and(|info| info.share_pid_namespace == Some(true)) {
-        return Err(Refusal::failed("processes shared with the agent are not supported by this agent yet"));
+        return Err(Refusal::failed("sharing the agent's PID namespace is not supported yet"));
     }
     if !has_views && (image.is_some() || !container.volumes.is_empty() || container.hostname.is_some()) {
-        let reason =
-            "container images, volumes and host names need an agent that runs as root and may make mounts";
+        let reason = "container images, volumes and hostnames need an agent that runs as root and can mount";
         return Err(Refusal::failed(reason));
     }
     Ok(())
 }
 
-/// Refuses what agents do not have, whether they run a command themselves or an executor does.
+/// Rejects features that agents do not support, whether the agent or an executor runs the command.
 ///
 /// # Errors
-/// The text names the first such thing.
+/// Returns a message that names the first unsupported feature.
 pub fn check_parts(command: &v1::CommandInfo, container: Option<&v1::ContainerInfo>) -> Result<(), String> {
     let secret = v1::environment::variable::Type::Secret;
     let mut variables = command.environment.iter().flat_map(|environment| &environment.variables);
@@ -120,7 +121,7 @@ fn unsupported(container: &v1::ContainerInfo) -> Option<&'static str> {
     } else if image.is_some_and(|image| image.docker.is_none()) {
         Some("container images other than those of type DOCKER")
     } else if container.network_infos.iter().any(|network| network.name.is_some()) {
-        // As in Mesos, one without a name is that of the host.
+        // As in Mesos, an unnamed network is the host network.
         Some("container networks")
     } else if container.linux_info.as_ref().is_some_and(|info| has_settings(info, image.is_some())) {
         Some("linux settings of containers")
@@ -129,8 +130,8 @@ fn unsupported(container: &v1::ContainerInfo) -> Option<&'static str> {
     }
 }
 
-/// Whether somebody wants more than to share control groups and processes, or not to, and what is so anyway: no filter of system calls,
-/// and, without an image, the shared memory of whatever is around.
+/// Returns whether `info` requests an unsupported setting. Supported are `share_cgroups`, `share_pid_namespace`, and
+/// settings that restate the default: unconfined seccomp and, without an image, the parent's IPC namespace.
 fn has_settings(info: &v1::LinuxInfo, has_image: bool) -> bool {
     let mut rest = v1::LinuxInfo { share_cgroups: None, share_pid_namespace: None, ..info.clone() };
     rest.seccomp = rest.seccomp.filter(|filter| *filter != unconfined());
@@ -143,7 +144,7 @@ fn unconfined() -> v1::SeccompInfo {
     v1::SeccompInfo { unconfined: Some(true), ..Default::default() }
 }
 
-/// Returns whether an id is safe as one component of a path.
+/// Returns whether an ID is safe to use as a path component.
 fn is_usable_id(id: &str) -> bool {
     !id.is_empty()
         && id.len() <= ID_BYTES_MAX
@@ -175,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_so_anyway_may_be_asked_for() {
+    fn settings_that_restate_the_defaults_are_accepted() {
         let shared = v1::LinuxInfo {
             ipc_mode: Some(v1::linux_info::IpcMode::ShareParent as i32),
             seccomp: Some(unconfined()),
@@ -190,7 +191,7 @@ mod tests {
         assert!(refused(on(Some("own"))).is_some_and(|reason| reason.contains("networks")));
         let image = v1::Image { docker: Some(Default::default()), ..Default::default() };
         let mesos = Some(v1::container_info::MesosInfo { image: Some(image) });
-        // It has a /dev/shm of its own.
+        // A container with an image has its own /dev/shm.
         let reason = refused(v1::ContainerInfo { mesos, ..on(None) });
         assert!(reason.is_some_and(|reason| reason.contains("linux settings")));
         let filtered = v1::SeccompInfo { profile_name: Some("strict".to_owned()), ..Default::default() };
@@ -199,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_command_passes_and_each_flaw_is_named() {
+    fn a_plain_command_is_accepted_and_each_rejection_names_its_cause() {
         let key = TaskKey::new("f", "t");
         let image = v1::ContainerInfo { docker: Some(Default::default()), ..Default::default() };
         let private = linux(v1::LinuxInfo { shm_size: Some(1), ..Default::default() });

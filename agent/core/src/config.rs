@@ -1,53 +1,54 @@
-//! What the core is told once, at construction. Owns the defaults of its timers and limits.
+//! Static configuration of the agent core, with the defaults for its timeouts and limits.
 
 use tepui_proto::v1;
 
-/// Everything that an [`crate::Agent`] is told once.
+/// Configuration of an [`crate::Agent`], fixed at construction.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// As it registers: hostname, port, resources, attributes. An id in it is ignored: the checkpoint has the id.
+    /// Hostname, port, resources and attributes to register with. Its ID is ignored; the checkpoint holds the ID.
     pub agent_info: v1::AgentInfo,
-    /// Address of this host, given to the master and in the network part of each status.
+    /// IP address of this host. Sent to the master and included in the network info of each status update.
     pub ip: String,
-    /// Version text sent with REGISTER.
+    /// Version string sent with REGISTER.
     pub version: String,
-    /// Drawn anew for each start of the agent.
+    /// Regenerated at each start of the agent.
     pub boot_id: String,
-    /// Randomness for the ids of updates and containers; must differ at each start.
+    /// Random seed for update UUIDs and container IDs. Must differ at each start.
     pub seed: [u8; 32],
-    /// Grace between asking a task to end and forcing it, where neither the call nor the task says otherwise.
+    /// Kill grace period, used if neither the kill call nor the task specifies one.
     pub default_grace_ms: u64,
-    /// First and longest pause before an unacknowledged update is sent again.
+    /// Initial and maximum backoff before an unacknowledged update is resent.
     pub update_retry_min_ms: u64,
     pub update_retry_max_ms: u64,
-    /// How long REGISTER may stay unanswered before the link is given up.
+    /// Time to wait for a response to REGISTER before reconnecting.
     pub register_timeout_ms: u64,
-    /// How long SHUTDOWN waits for tasks beyond their grace.
+    /// Time that SHUTDOWN waits for tasks beyond their grace period.
     pub shutdown_margin_ms: u64,
-    /// How long the process of an executor may take to subscribe, counted from its start.
+    /// Time that an executor has to subscribe, measured from the start of its process.
     pub executor_registration_timeout_ms: u64,
-    /// How long executors have to subscribe again after the agent restarted.
+    /// Time that executors have to resubscribe after an agent restart.
     pub executor_reregistration_timeout_ms: u64,
-    /// Grace between asking an executor to end and forcing it, where it names none itself.
+    /// Executor shutdown grace period, used if the executor does not specify one.
     pub executor_shutdown_grace_ms: u64,
-    /// Pause between two HEARTBEAT events of an executor's stream.
+    /// Interval between HEARTBEAT events on an executor's stream.
     pub executor_heartbeat_ms: u64,
-    /// How many forgotten tasks of each executor stay visible.
+    /// Maximum number of completed tasks kept per executor.
     pub completed_tasks_max: usize,
-    /// How many ended executors of each framework stay visible, with their tasks; commands count as executors.
+    /// Maximum number of completed executors kept per framework, with their tasks. A command task counts as an
+    /// executor.
     pub completed_executors_max: usize,
-    /// How many frameworks without tasks and executors stay visible, with what they had.
+    /// Maximum number of completed frameworks (those without tasks or executors) kept with their history.
     pub completed_frameworks_max: usize,
-    /// Bytes that all of this may take; the oldest goes first.
+    /// Maximum total size of the history in bytes. The oldest entries are evicted first.
     pub completed_bytes_max: usize,
-    /// Whether containers can have a root, mounts and a host name of their own.
+    /// Whether containers can have their own root file system, mounts and hostname.
     pub has_views: bool,
-    /// How many tasks (running, or waiting for an acknowledgement) an agent holds before it refuses launches.
+    /// Maximum number of tasks (running or awaiting an acknowledgement). Further launches are rejected.
     pub tasks_max: usize,
 }
 
 impl Config {
-    /// Returns a configuration with the usual timers and limits.
+    /// Returns a configuration with the default timeouts and limits.
     pub fn new(agent_info: v1::AgentInfo, ip: impl Into<String>, seed: [u8; 32]) -> Self {
         Self {
             agent_info,

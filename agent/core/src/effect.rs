@@ -1,4 +1,4 @@
-//! What an agent wants done. Owns the shapes only. Effects are carried out in the order in which they were given.
+//! Effects: the actions that the agent core asks its runtime to perform. The runtime must perform them in order.
 
 use std::fmt;
 
@@ -8,74 +8,79 @@ use tepui_proto::v1;
 use crate::checkpoint::Record;
 use crate::{Allowance, ExecutorKey, Probe, TaskKey};
 
-/// One thing to do.
+/// An action for the runtime to perform.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// Write this record behind all earlier ones; answer `Checkpointed { id }` once it is durable. Ids rise by one.
+    /// Append this record after all earlier ones, and respond with `Checkpointed { id }` once it is durable. IDs are
+    /// consecutive.
     Checkpoint { id: u64, record: Record },
-    /// Send to the master. REGISTER and ATTACH open a new stream; everything else goes to the stream that is open.
+    /// Send a call to the master. REGISTER and ATTACH open a new stream; other calls use the open stream.
     Send(Box<agent_link::Call>),
-    /// Give the link up and look for the leading master anew; `LinkUp` when there is one. No `LinkDown` is needed.
+    /// Drop the link and rediscover the leading master, then respond with `LinkUp`. No `LinkDown` is needed.
     Reconnect { reason: String },
-    /// The masters are at these addresses (`host:port`) from now on; the record that says so precedes this.
+    /// Use these master addresses (`host:port`) from now on. The matching checkpoint record precedes this effect.
     FollowMasters(Vec<String>),
-    /// Start a command; answer `Launched` or `LaunchFailed`, later `Exited`.
+    /// Start a command. Respond with `Launched` or `LaunchFailed`, and later with `Exited`.
     Launch(Box<Launch>),
-    /// The start of this container is not wanted any more: break off what takes long. It is answered as any other.
+    /// Cancel the slow steps of this container's launch, which is no longer needed. The launch still gets its usual
+    /// response.
     GiveUp { container_id: String },
-    /// Look at a task; answer `Probed`.
+    /// Run a check or health check. Respond with `Probed`.
     Probe(Box<Probe>),
-    /// The container of this executor may use this from now on.
+    /// Apply new resource limits to the container of this executor.
     Resize { executor: ExecutorKey, allowance: Allowance },
-    /// Ask the task to end now, and force it `grace_ms` from now. A later effect with a nearer end wins.
+    /// Ask the task to terminate now, and kill it after `grace_ms`. A later effect with an earlier deadline takes
+    /// precedence.
     Kill { task: TaskKey, grace_ms: u64 },
-    /// Remove the folders of these volumes, then make those of the others where they are missing. Both are repeated after a crash.
+    /// Remove the directories of `destroy`, then create the missing ones of `create`. Both steps are repeated after a
+    /// crash.
     Volumes { destroy: Vec<VolumeName>, create: Vec<VolumeName> },
-    /// The task is forgotten: its sandbox may go when its time has come.
+    /// The task is forgotten, so its sandbox may be scheduled for garbage collection.
     Forgotten { task: TaskKey, container_id: String },
-    /// Start an executor; answer `ExecutorLaunched` or `ExecutorLaunchFailed`, later `ExecutorExited`.
+    /// Start an executor. Respond with `ExecutorLaunched` or `ExecutorLaunchFailed`, and later with `ExecutorExited`.
     LaunchExecutor(Box<LaunchExecutor>),
-    /// Ask the process of an executor to end now, and force it `grace_ms` from now. A later effect with a nearer end wins.
+    /// Ask an executor's process to terminate now, and kill it after `grace_ms`. A later effect with an earlier
+    /// deadline takes precedence.
     KillExecutor { executor: ExecutorKey, grace_ms: u64 },
-    /// Show the volumes of tasks in the sandbox of their executor; answer `VolumesShown`.
+    /// Expose the volumes of tasks in their executor's sandbox. Respond with `VolumesShown`.
     ShowVolumes(Box<ShowVolumes>),
-    /// The executor is forgotten: its sandbox may go when its time has come.
+    /// The executor is forgotten, so its sandbox may be scheduled for garbage collection.
     ExecutorForgotten { executor: ExecutorKey, container_id: String },
-    /// Write an event to the stream of an executor; if it cannot be written, close it and answer `ExecutorDisconnected`.
+    /// Write an event to an executor's stream. On failure, close the stream and respond with `ExecutorDisconnected`.
     ToExecutor { connection: u64, event: Box<v1::executor::Event> },
-    /// Close a stream behind what was written to it. No `ExecutorDisconnected` is needed.
+    /// Close a stream after its pending events. No `ExecutorDisconnected` is needed.
     CloseExecutor { connection: u64 },
-    /// Send `Tick` at this time (monotonic), or earlier; replaces what was asked before.
+    /// Send `Tick` no later than this monotonic time. Replaces any earlier request.
     WakeAt { mono_ms: u64 },
-    /// Leave: nothing runs any more, or could be ended.
+    /// Exit the agent. All containers have terminated, or the shutdown timeout has expired.
     Shutdown { message: String },
-    /// Something that an operator may want to read.
+    /// Log an event for operators.
     Note(Note),
 }
 
-/// What a volume is called on its agent; both parts are checked, so that they are safe as names of folders.
+/// Name of a persistent volume on its agent. Both parts are validated as safe directory names.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct VolumeName {
     pub role: String,
     pub id: String,
 }
 
-/// A command to be started.
+/// Parameters for starting a command task.
 #[derive(Clone, Debug)]
 pub struct Launch {
     pub task: TaskKey,
     pub container_id: String,
-    /// Equal to the task id for commands.
+    /// Equal to the task ID for a command task.
     pub executor_id: String,
     pub agent_id: String,
     pub framework: v1::FrameworkInfo,
     pub info: v1::TaskInfo,
-    /// Grace of a kill that names none.
+    /// Grace period for a kill that does not specify one.
     pub grace_ms: u64,
     pub allowance: Allowance,
 }
 
-/// An executor to be started.
+/// Parameters for starting an executor.
 #[derive(Clone, Debug)]
 pub struct LaunchExecutor {
     pub executor: ExecutorKey,
@@ -83,33 +88,33 @@ pub struct LaunchExecutor {
     pub agent_id: String,
     pub framework: v1::FrameworkInfo,
     pub info: v1::ExecutorInfo,
-    /// Grace between asking it to end and forcing it.
+    /// Shutdown grace period.
     pub grace_ms: u64,
     pub allowance: Allowance,
 }
 
-/// Volumes that tasks need before their executor gets them.
+/// Volumes that must be in the sandbox before tasks are delivered to their executor.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ShowVolumes {
     pub executor: ExecutorKey,
     pub container_id: String,
     pub agent_id: String,
-    /// All of a group, or one.
+    /// A whole task group, or a single task.
     pub tasks: Vec<TaskKey>,
     /// The volumes of these tasks.
     pub wanted: Vec<v1::Resource>,
-    /// Those of the executor itself and of its other tasks: they stay where they are.
+    /// The volumes of the executor and of its other tasks, which must stay in place.
     pub held: Vec<v1::Resource>,
 }
 
-/// What is worth a line in the log.
+/// A log event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Note {
     Registered {
         agent_id: String,
         epoch: u64,
     },
-    /// The cluster was founded anew, and the agent comes over with its tasks.
+    /// The cluster was bootstrapped again under a new ID, and the agent joins it with its tasks.
     ClusterContinued {
         from: String,
         to: String,
@@ -140,43 +145,43 @@ pub enum Note {
     },
     ExecutorState {
         executor: ExecutorKey,
-        /// What it did, or what became of it.
+        /// The state change, phrased to follow the executor's name.
         what: &'static str,
     },
     KillUnknown {
         task: TaskKey,
     },
-    /// An executor reported something about a task that it does not have, or that has ended.
+    /// An executor sent an update for a task that it does not have or that has terminated.
     UpdateRefused {
         executor: ExecutorKey,
         task_id: String,
         state: v1::TaskState,
     },
-    /// Between a framework and an executor, in either direction.
+    /// A message between a framework and an executor was dropped, in either direction.
     MessageDropped {
         framework_id: String,
         executor_id: String,
     },
-    /// The cluster changed what is reserved here, or which volumes there are.
+    /// The cluster changed this agent's reservations or volumes.
     Resources {
         version: u64,
     },
-    /// An operator empties this agent, or it is done, or no longer wanted.
+    /// A drain of this agent started, or it finished or was canceled.
     Drain {
         draining: bool,
     },
-    /// The cluster does not know these volumes, so they stay where they are.
+    /// These volumes are unknown to the cluster and are left in place.
     VolumesOrphaned {
         names: String,
     },
-    /// The master, or the surroundings, did something that should not happen.
+    /// The master or the runtime did something unexpected.
     Odd {
         message: String,
     },
 }
 
 impl Note {
-    /// Returns whether it points to something wrong, rather than to the ordinary course of things.
+    /// Returns whether this event indicates a problem rather than normal operation.
     pub fn is_warning(&self) -> bool {
         match self {
             Self::StaleEpoch { .. }
@@ -206,41 +211,43 @@ impl fmt::Display for Note {
                 write!(formatter, "registered as {agent_id} in epoch {epoch}")
             }
             Self::ClusterContinued { from, to } => {
-                write!(formatter, "cluster {from} was founded anew as {to}, this agent goes on there")
+                write!(formatter, "cluster {from} was bootstrapped again as {to}; joining it")
             }
-            Self::Masters { addresses } => write!(formatter, "the masters are {addresses}"),
+            Self::Masters { addresses } => write!(formatter, "master addresses updated: {addresses}"),
             Self::StaleEpoch { event, seen } => {
-                write!(formatter, "refused an event of epoch {event}, seen {seen}")
+                write!(formatter, "rejected an event of stale epoch {event}; highest seen is {seen}")
             }
             Self::LaunchRepeated { launch_seq, accepted } => {
-                write!(formatter, "launch {launch_seq} came again, accepted {accepted}")
+                write!(formatter, "ignored duplicate launch {launch_seq}; highest accepted is {accepted}")
             }
             Self::TaskAccepted { task, launch_seq } => {
                 write!(formatter, "task {task} accepted as launch {launch_seq}")
             }
-            Self::TaskRefused { task, message } => write!(formatter, "task {task} refused: {message}"),
+            Self::TaskRefused { task, message } => write!(formatter, "task {task} rejected: {message}"),
             Self::TaskState { task, state } => write!(formatter, "task {task} is {}", state.as_str_name()),
             Self::ExecutorState { executor, what } => write!(formatter, "executor {executor} {what}"),
-            Self::KillUnknown { task } => write!(formatter, "kill of unknown task {task}"),
+            Self::KillUnknown { task } => write!(formatter, "ignored kill of unknown task {task}"),
             Self::UpdateRefused { executor, task_id, state } => {
                 let state = state.as_str_name();
                 write!(
                     formatter,
-                    "executor {executor} reports {state} of task {task_id}, which it does not run"
+                    "dropped {state} update from executor {executor} for task {task_id}: \
+                     the task is not running there, or has too many pending updates"
                 )
             }
             Self::MessageDropped { framework_id, executor_id } => {
                 write!(
                     formatter,
-                    "message between framework {framework_id} and executor {executor_id} dropped: nobody takes it"
+                    "message between framework {framework_id} and executor {executor_id} dropped: the recipient is \
+                     not connected"
                 )
             }
             Self::Resources { version } => write!(formatter, "resources changed, version {version}"),
             Self::Drain { draining: true } => formatter.write_str("this agent is being drained"),
-            Self::Drain { draining: false } => {
-                formatter.write_str("this agent is not being drained any more")
+            Self::Drain { draining: false } => formatter.write_str("this agent is no longer being drained"),
+            Self::VolumesOrphaned { names } => {
+                write!(formatter, "keeping volumes unknown to the cluster: {names}")
             }
-            Self::VolumesOrphaned { names } => write!(formatter, "the cluster does not know volumes {names}"),
             Self::Odd { message } => formatter.write_str(message),
         }
     }

@@ -1,10 +1,10 @@
-//! How a custom executor is named on an agent. Owns nothing else.
+//! The key that identifies a custom executor on an agent.
 
 use std::fmt;
 
 use tepui_proto::v1;
 
-/// An executor by its framework and its id; frameworks choose executor ids, so an id alone is ambiguous.
+/// Framework ID and executor ID. Frameworks choose executor IDs, so an executor ID alone is ambiguous.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ExecutorKey {
     pub framework_id: String,
@@ -16,7 +16,7 @@ impl ExecutorKey {
         Self { framework_id: framework_id.into(), executor_id: executor_id.into() }
     }
 
-    /// Returns the key that two wire ids form, or `None` if either is absent or empty.
+    /// Builds a key from wire IDs. Returns `None` if either is absent or empty.
     pub fn from_ids(
         framework_id: Option<&v1::FrameworkId>,
         executor_id: Option<&v1::ExecutorId>,
@@ -26,7 +26,7 @@ impl ExecutorKey {
         Some(Self::new(framework_id, executor_id))
     }
 
-    /// Returns the executor that a task wants, or `None` for a command.
+    /// Returns the key of a task's executor, or `None` for a command task.
     pub(crate) fn of_task(framework_id: &str, info: &v1::TaskInfo) -> Option<Self> {
         let executor_id = info.executor.as_ref()?.executor_id.as_ref()?.value.as_deref()?;
         Some(Self::new(framework_id, executor_id))

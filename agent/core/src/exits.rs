@@ -1,4 +1,4 @@
-//! How a task ended, in the words of a status update. Owns the meaning of wait statuses.
+//! Maps the exit of a command task (wait status, kill reason or exceeded limit) to its terminal status update.
 
 use tepui_proto::v1;
 use v1::task_status::Reason;
@@ -11,11 +11,11 @@ use crate::{Exit, TaskKey};
 impl Agent {
     pub(crate) fn on_exited(&mut self, turn: &mut Turn<'_>, key: &TaskKey, exit: Exit) {
         let Some(task) = self.tasks.get_mut(key) else {
-            turn.odd(format!("task {key} ended, but nobody knows it"));
+            turn.odd(format!("unexpected exit of unknown task {key}"));
             return;
         };
         if !matches!(task.phase, Phase::Launching | Phase::Running | Phase::Recovering) {
-            turn.odd(format!("task {key} ended, but it did not run"));
+            turn.odd(format!("unexpected exit of task {key}, which is not running"));
             return;
         }
         if let Exit::Status { status, .. } | Exit::Limited { status, .. } = exit {
@@ -26,7 +26,7 @@ impl Agent {
     }
 }
 
-/// Returns state, reason, message and limitation of the update that tells how a command ended.
+/// Returns the state, reason, message and limitation of a command's terminal update.
 pub fn status_of_end(exit: &Exit, kill: Option<KillReason>) -> v1::TaskStatus {
     let News { state, reason, message, limitation, .. } = end_of(exit, kill);
     let (state, reason) = (Some(state.into()), reason.map(Into::into));
@@ -61,7 +61,7 @@ fn end_of(exit: &Exit, kill: Option<KillReason>) -> News {
     }
 }
 
-/// Returns the wait status of something in words.
+/// Formats a raw wait status as a message about `what`.
 pub(crate) fn describe(what: &str, status: i32) -> String {
     let signal = status & 0x7f;
     if signal == 0 {
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ends_in_words() {
+    fn exits_map_to_state_reason_and_message() {
         use v1::TaskState as State;
         let status = |status, kill_asked| Exit::Status { status, kill_asked };
         let lost = Exit::Unknown { message: "supervisor vanished".to_owned() };
@@ -130,7 +130,7 @@ mod tests {
             assert_eq!((news.state, news.reason), (state, reason), "{exit:?}");
             assert!(news.message.as_deref().unwrap().contains(text), "{:?}", news.message);
         }
-        // Masters read the exit code of a supervised program there.
+        // Masters parse the exit code of a supervised driver from this message.
         let news = end_of(&status(65 << 8, false), None);
         assert_eq!(news.message, Some(format!("{}65", tepui_proto::final_exit::EXITED)));
     }

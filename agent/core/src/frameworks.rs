@@ -1,5 +1,4 @@
-//! What the agent knows of the frameworks of its tasks and executors. One without either is forgotten but for a line in the
-//! history.
+//! Tracks the frameworks that have tasks or executors on this agent. A framework with neither moves to the history.
 
 use tepui_proto::v1;
 
@@ -30,7 +29,7 @@ impl Agent {
         }
     }
 
-    /// Returns whether what a framework runs here outlives the agent.
+    /// Returns whether a framework enabled checkpointing, so that its tasks survive an agent restart.
     pub(crate) fn checkpoints(&self, framework_id: &str) -> bool {
         self.frameworks.get(framework_id).is_some_and(v1::FrameworkInfo::checkpoint)
     }

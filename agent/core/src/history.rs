@@ -1,5 +1,7 @@
-//! What is past: forgotten tasks, ended executors, frameworks without either. Owns the bounds, which are those of Mesos: so many tasks
-//! of each executor, executors of each framework, and frameworks; and one on all of it, by bytes, which Mesos lacks.
+//! Bounded history of completed tasks, executors and frameworks.
+//!
+//! As in Mesos, it limits the tasks per executor, the executors per framework and the number of frameworks. Unlike
+//! Mesos, it also limits the total size in bytes.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,21 +11,21 @@ use tepui_proto::v1;
 use crate::Config;
 use crate::view::{CompletedExecutor, CompletedTask};
 
-/// What an entry takes beside its messages, roughly.
+/// Approximate memory overhead of an entry, excluding its protobuf messages.
 const ENTRY_BYTES: usize = 1 << 10;
 
-/// See the module.
+/// Completed tasks, executors and frameworks, within the configured limits.
 pub(crate) struct History {
     limits: Limits,
-    /// Entries are numbered as they come, whatever they are.
+    /// Sequence number shared by task and executor entries, in insertion order.
     next: u64,
     tasks: BTreeMap<u64, CompletedTask>,
     executors: BTreeMap<u64, CompletedExecutor>,
     runs: BTreeMap<RunKey, Run>,
-    /// Containers of runs that are over, oldest first, by framework.
+    /// Container IDs of finished runs by framework, oldest first.
     over: BTreeMap<String, VecDeque<String>>,
     frameworks: VecDeque<v1::FrameworkInfo>,
-    /// Of tasks and executors.
+    /// Total size of the task and executor entries.
     bytes: usize,
 }
 
@@ -35,10 +37,10 @@ struct Limits {
     bytes: usize,
 }
 
-/// Framework and container.
+/// Framework ID and container ID.
 type RunKey = (String, String);
 
-/// One executor from its start to its end; a command is its own.
+/// One run of an executor, from start to exit. A command task is a run of its own.
 #[derive(Default)]
 struct Run {
     /// Oldest first.
@@ -77,12 +79,12 @@ impl History {
         self.executors.values()
     }
 
-    /// Oldest first. Some may have come back.
+    /// Oldest first. May include frameworks that are active again.
     pub(crate) fn frameworks(&self) -> impl Iterator<Item = &v1::FrameworkInfo> {
         self.frameworks.iter()
     }
 
-    /// Adds a task. Its executor ends with it unless it goes on.
+    /// Adds a task. Also finishes its executor's run, unless the executor is still running.
     pub(crate) fn add_task(&mut self, task: CompletedTask, executor_goes_on: bool) {
         let key = (task.key.framework_id.clone(), task.container_id.clone());
         let number = self.number();
@@ -110,7 +112,7 @@ impl History {
         self.shrink();
     }
 
-    /// Adds a framework. What is known of the ones that have no place any more goes with them, unless they are back.
+    /// Adds a framework. Evicted frameworks lose their tasks and executors too, unless they are active again.
     pub(crate) fn add_framework(&mut self, info: v1::FrameworkInfo, is_back: impl Fn(&str) -> bool) {
         self.frameworks.retain(|known| known.id != info.id);
         self.frameworks.push_back(info);
@@ -163,7 +165,7 @@ impl History {
         Some((executor.key.framework_id, executor.container_id))
     }
 
-    /// The oldest entries go until all of it fits.
+    /// Evicts the oldest entries until the history is within its size limit.
     fn shrink(&mut self) {
         while self.bytes > self.limits.bytes {
             let task = self.tasks.first_key_value().map_or(u64::MAX, |(number, _)| *number);
@@ -186,28 +188,28 @@ impl History {
         }
     }
 
-    /// Panics if a bound is passed, or an entry belongs to nobody.
+    /// Panics if a limit is exceeded or an entry is orphaned.
     pub(crate) fn check(&self, goes_on: impl Fn(&str, &str) -> bool, is_here: impl Fn(&str) -> bool) {
         let bytes = self.tasks().map(bytes_of_task).sum::<usize>()
             + self.executors().map(bytes_of_executor).sum::<usize>();
-        assert_eq!(self.bytes, bytes, "bytes of the history");
-        assert!(self.bytes <= self.limits.bytes, "history grew over its bound");
-        assert!(self.frameworks.len() <= self.limits.frameworks, "frameworks grew over their bound");
+        assert_eq!(self.bytes, bytes, "history byte count is wrong");
+        assert!(self.bytes <= self.limits.bytes, "history exceeds its size limit");
+        assert!(self.frameworks.len() <= self.limits.frameworks, "too many completed frameworks");
         let entries: usize =
             self.runs.values().map(|run| run.tasks.len() + usize::from(run.executor.is_some())).sum();
-        assert_eq!(entries, self.tasks.len() + self.executors.len(), "entries of nobody");
+        assert_eq!(entries, self.tasks.len() + self.executors.len(), "orphaned history entries");
         for ((framework, container), run) in &self.runs {
-            assert!(run.tasks.len() <= self.limits.tasks, "tasks of {container} grew over their bound");
-            assert!(run.over || goes_on(framework, container), "{container} is over, but not among those");
+            assert!(run.tasks.len() <= self.limits.tasks, "too many completed tasks for {container}");
+            assert!(run.over || goes_on(framework, container), "run {container} is not marked finished");
             let past = || {
                 self.frameworks.iter().any(|info| info.id.as_ref().is_some_and(|id| id.value() == framework))
             };
             assert!(is_here(framework) || past(), "framework {framework} of {container} is unknown");
         }
         for (framework, over) in &self.over {
-            assert!(over.len() <= self.limits.executors, "executors of {framework} grew over their bound");
+            assert!(over.len() <= self.limits.executors, "too many completed executors for {framework}");
             let known = |container: &String| self.runs.contains_key(&(framework.clone(), container.clone()));
-            assert!(over.iter().all(known), "a run of {framework} is forgotten");
+            assert!(over.iter().all(known), "a finished run of {framework} is missing");
         }
     }
 }
@@ -277,7 +279,7 @@ mod tests {
             assert_eq!((kept.len(), kept[0].as_str()), (200, format!("{container}50").as_str()));
         }
         history.add_executor(executor("f", "a"));
-        assert_eq!(history.tasks().count(), 400, "they stay when their executor ends");
+        assert_eq!(history.tasks().count(), 400, "tasks are kept when their executor terminates");
         check(&history);
     }
 
@@ -296,7 +298,7 @@ mod tests {
         assert!(tasks_of(&history, "c0").is_empty());
         assert_eq!(history.tasks().count(), 150);
         assert_eq!(history.executors().map(|one| one.key.framework_id.as_str()).collect::<Vec<_>>(), ["g"]);
-        // One whose end was forgotten meanwhile may still have a task to be acknowledged.
+        // An executor that was already evicted may still have a task awaiting acknowledgement.
         history.add_task(task("f", "late", "c0", Some("e")), false);
         check(&history);
         assert_eq!(tasks_of(&history, "c0"), ["late"]);
@@ -304,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_50_frameworks_are_kept_with_all_that_is_known_of_them() {
+    fn the_newest_50_frameworks_are_kept_with_their_history() {
         let mut history = history(usize::MAX);
         for number in 0..51 {
             let id = format!("f{number}");
@@ -313,17 +315,17 @@ mod tests {
             check(&history);
         }
         assert_eq!(history.frameworks().count(), 50);
-        assert_eq!(tasks_of(&history, "f0"), ["t"], "it is back");
+        assert_eq!(tasks_of(&history, "f0"), ["t"], "the framework is active again");
         history.add_framework(framework("f0"), |_| false);
         assert!(tasks_of(&history, "f1").is_empty());
         assert_eq!(tasks_of(&history, "f0"), ["t"]);
         history.add_framework(framework("f2"), |_| false);
-        assert_eq!(history.frameworks().count(), 50, "it only moves");
+        assert_eq!(history.frameworks().count(), 50, "re-adding a framework only reorders it");
         check(&history);
     }
 
     #[test]
-    fn all_of_it_stays_below_a_bound_whatever_frameworks_write() {
+    fn the_history_stays_within_its_size_limit() {
         let mut history = history(1 << 20);
         for number in 0..200 {
             let mut one = task("f", &format!("t{number}"), &format!("c{}", number / 4), Some("e"));
@@ -341,7 +343,11 @@ mod tests {
         huge.info.name = Some("n".repeat(2 << 20));
         history.add_task(huge, false);
         check(&history);
-        assert_eq!(history.tasks().count() + history.executors().count(), 0, "it does not fit itself");
+        assert_eq!(
+            history.tasks().count() + history.executors().count(),
+            0,
+            "an oversized entry is evicted too"
+        );
         assert!(history.runs.is_empty() && history.over.is_empty());
     }
 }

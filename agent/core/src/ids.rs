@@ -1,4 +1,4 @@
-//! Draws ids from the seed that came with the configuration. Owns no other source of chance.
+//! Deterministic UUID generator, seeded from the configuration. It is the core's only source of randomness.
 
 use std::fmt::Write;
 
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_follow_from_the_seed_and_do_not_repeat() {
+    fn ids_are_deterministic_and_unique() {
         for seed in [[0; 32], [1; 32]] {
             let (mut first, mut second) = (Ids::new(seed), Ids::new(seed));
             let drawn: BTreeSet<String> = (0..1000).map(|_| first.uuid_text()).collect();
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn text_has_the_usual_form() {
+    fn uuid_text_has_the_standard_format() {
         let text = Ids::new([7; 32]).uuid_text();
         assert_eq!(text.len(), 36);
         assert_eq!(text.as_bytes()[14], b'4');

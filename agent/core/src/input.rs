@@ -1,4 +1,4 @@
-//! What can happen to an agent. Owns the shapes only; what follows from them is decided elsewhere.
+//! Inputs: the events that the runtime feeds into the agent core. This module only defines the types.
 
 use bytes::Bytes;
 use tepui_proto::tepui::agent_link;
@@ -10,71 +10,74 @@ use crate::{ExecutorKey, ProbeKind, Seen, TaskKey};
 /// The time of an input.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
-    /// Milliseconds on a clock that only moves forward; where it begins does not matter.
+    /// Monotonic time in milliseconds, with an arbitrary origin.
     pub mono_ms: u64,
-    /// Milliseconds since the Unix epoch; for timestamps, and for how long a recovered task has already run.
+    /// Milliseconds since the Unix epoch. Used for timestamps and for the elapsed time of recovered tasks.
     pub wall_ms: u64,
 }
 
-/// One thing that happened.
+/// An event for the agent to process.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// What became of the processes of the commands and executors in the checkpoint. Must be the first input if the
-    /// checkpoint holds any; until then the agent does not register. One that is not listed counts as [`Found::Lost`].
+    /// The recovered process state of the checkpointed commands and executors. Must be the first input if the
+    /// checkpoint has any; the agent does not register before it. An entry that is not listed counts as
+    /// [`Found::Lost`].
     Recovered { processes: Vec<(TaskKey, Found)>, executors: Vec<(ExecutorKey, Found)> },
-    /// A leading master can be reached: the answer is `Send(REGISTER)`, which opens the stream of events.
+    /// A leading master is reachable. The agent responds with `Send(REGISTER)` or `Send(ATTACH)`, which opens the event
+    /// stream.
     LinkUp,
-    /// The master that was reached does not take ATTACH: the next registration tells everything.
+    /// The master does not accept ATTACH, so the next registration sends the full state.
     AttachRefused,
-    /// The stream ended, or a call was refused by the master (unknown stream).
+    /// The stream ended, or the master rejected a call because it does not know the stream.
     LinkDown,
     /// The next event of the stream.
     MasterEvent(Box<agent_link::Event>),
-    /// The master has answered this call, and took it with all that travelled with it. Comes for every call of a link that lasts, or
-    /// never: once it has come, an update is repeated only after its last attempt was taken.
+    /// The master accepted this call and all calls batched with it. A runtime sends this either for every call on a
+    /// live link or never. After the first one, an update is resent only once its previous attempt was accepted.
     Taken(Box<agent_link::Call>),
     /// All records up to and including this one are durable.
     Checkpointed { id: u64 },
-    /// The supervising process of a task runs the command.
+    /// The task's shim has started the command.
     Launched { task: TaskKey, pid: u32 },
     /// The command was not started and never will be.
     LaunchFailed { task: TaskKey, message: String },
-    /// The command ended, and nothing of it is left.
+    /// The command exited, and none of its processes remain.
     Exited { task: TaskKey, exit: Exit },
-    /// The supervising process of an executor runs it.
+    /// The executor's shim has started the executor.
     ExecutorLaunched { executor: ExecutorKey, pid: u32 },
     /// The executor was not started and never will be.
     ExecutorLaunchFailed { executor: ExecutorKey, message: String },
-    /// The executor ended, and nothing of it is left.
+    /// The executor exited, and none of its processes remain.
     ExecutorExited { executor: ExecutorKey, exit: Exit },
-    /// What `ShowVolumes` asked for is done, or could not be done.
+    /// A `ShowVolumes` effect completed or failed.
     VolumesShown { executor: ExecutorKey, container_id: String, tasks: Vec<TaskKey>, failure: Option<String> },
-    /// An executor opened a stream, checked with [`check_call`](crate::check_call). Numbers of connections never come again.
+    /// An executor opened a stream with a call that passed [`check_call`](crate::check_call). Connection numbers are
+    /// never reused.
     ExecutorSubscribed { executor: ExecutorKey, connection: u64, subscribe: Box<call::Subscribe> },
-    /// A stream ended.
+    /// An executor's stream ended.
     ExecutorDisconnected { executor: ExecutorKey, connection: u64 },
-    /// UPDATE of an executor, checked with [`check_call`](crate::check_call).
+    /// An executor's UPDATE that passed [`check_call`](crate::check_call).
     ExecutorUpdate { executor: ExecutorKey, status: Box<v1::TaskStatus> },
-    /// MESSAGE of an executor.
+    /// An executor's MESSAGE.
     ExecutorMessage { executor: ExecutorKey, data: Bytes },
-    /// What `Probe` asked for; each gets one answer, unless its container has ended.
+    /// The result of a `Probe` effect. Each probe gets one result, unless its container has terminated.
     Probed { task: TaskKey, container_id: String, kind: ProbeKind, seen: Seen },
-    /// Time passed; due at the latest `WakeAt` at the latest.
+    /// Time has passed. Must arrive no later than the most recent `WakeAt`.
     Tick,
 }
 
-/// How a command ended.
+/// How a command exited.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// It left a wait status (raw, as in waitpid(2)); `kill_asked` if its supervisor had been told to end it.
+    /// It exited with a raw wait status, as in waitpid(2). `kill_asked` is set if its shim had been asked to kill it.
     Status { status: i32, kill_asked: bool },
-    /// It used more than it may, and was ended for that; with its raw wait status.
+    /// It was killed for exceeding a limit. `status` is the raw wait status.
     Limited { status: i32, excess: Excess },
-    /// Nobody saw how it ended; the text says why.
+    /// The exit status is unknown. The message gives the reason.
     Unknown { message: String },
 }
 
-/// What a container used too much of.
+/// A limit that a container exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Excess {
     pub of: Bounded,
@@ -82,24 +85,24 @@ pub struct Excess {
     pub allowed_bytes: u64,
 }
 
-/// What agents limit by ending whoever passes the limit.
+/// A resource whose limit the agent enforces by killing the container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bounded {
     Memory,
     Disk,
-    /// It listened on this one, which its task did not have; bytes mean nothing then.
+    /// It listened on this port, which is not allocated to its task. The byte counts are then meaningless.
     Port(u16),
 }
 
-/// What a starting agent finds of a task that its checkpoint holds.
+/// The process state that a starting agent finds for a checkpointed task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Found {
     /// It was never started and never will be.
     NeverStarted,
-    /// It runs under its supervisor, which is watched again, and has run for so long.
+    /// It has been running for `ran_ms` under its shim, which the agent now monitors again.
     Running { pid: u32, ran_ms: u64 },
-    /// It ended.
+    /// It has exited.
     Exited(Exit),
-    /// Nothing is left of it, and nobody knows how it ended.
+    /// No process remains, and the exit status is unknown.
     Lost { message: String },
 }

@@ -1,14 +1,14 @@
-//! What must hold after every input. Owns nothing; panics for tests and the simulation.
+//! Invariants of the agent state. Tests and the simulator check them after every input.
 
 use crate::agent::Agent;
 use crate::task::Phase;
 
 impl Agent {
-    /// Panics if what must always hold does not.
+    /// Panics if an invariant is violated.
     pub fn check_invariants(&self) {
         assert!(
             self.accepted_launch_seq <= self.taken_launch_seq,
-            "told the master of a launch that may be lost"
+            "reported a launch to the master that is not durable"
         );
         let goes_on = |framework: &str, container: &str| {
             let mut executors = self.executors.values();
@@ -22,7 +22,7 @@ impl Agent {
             assert!(self.frameworks.contains_key(&key.framework_id), "framework of task {key} is unknown");
             let states: Vec<_> = task.outbox.statuses().map(|status| status.state()).collect();
             let early = states.iter().rev().skip(1).find(|state| state.is_terminal());
-            assert!(early.is_none(), "task {key} has updates behind its end: {states:?}");
+            assert!(early.is_none(), "task {key} has updates after a terminal one: {states:?}");
             assert_eq!(
                 task.phase == Phase::Done,
                 task.outbox.latest_state().is_terminal(),

@@ -1,5 +1,7 @@
-//! How tasks are ended: KILL_TASK, SHUTDOWN_EXECUTOR, SHUTDOWN_FRAMEWORK, SHUTDOWN, and a task's own time limit. Owns the
-//! grace; the supervising process does the rest. A nearer end wins over a later one.
+//! Task kills and agent shutdown: KILL_TASK, SHUTDOWN_EXECUTOR, SHUTDOWN_FRAMEWORK, SHUTDOWN and `max_completion_time`.
+//!
+//! This module chooses the grace period, and the shim carries out the kill. If a task is killed more than once, the
+//! earliest deadline wins.
 
 use tepui_proto::tepui::agent_link::event;
 use tepui_proto::v1;
@@ -13,7 +15,7 @@ use crate::task::{Kill, KillReason, Phase, grace_ms};
 use crate::timers::Timer;
 use crate::{Effect, ExecutorKey, Note, TaskKey};
 
-/// The agent was told to stop everything and leave.
+/// State of an agent that has been ordered to kill everything and shut down.
 pub(crate) struct Leaving {
     message: String,
     pub(crate) done: bool,
@@ -22,7 +24,7 @@ pub(crate) struct Leaving {
 impl Agent {
     pub(crate) fn on_kill_task(&mut self, turn: &mut Turn<'_>, kill: event::KillTask) {
         let Some(key) = TaskKey::from_ids(kill.framework_id.as_ref(), kill.task_id.as_ref()) else {
-            turn.odd("kill without a framework id or a task id");
+            turn.odd("ignored kill without a framework id or a task id");
             return;
         };
         let asked_ms = grace_ms(kill.kill_policy.as_ref());
@@ -40,7 +42,7 @@ impl Agent {
         }
     }
 
-    /// The executor of a command has the id of its task.
+    /// Shuts down an executor. For a command task, the executor ID is the task ID.
     pub(crate) fn on_shutdown_executor(&mut self, turn: &mut Turn<'_>, shutdown: event::ShutdownExecutor) {
         let custom = ExecutorKey::from_ids(shutdown.framework_id.as_ref(), shutdown.executor_id.as_ref());
         if let Some(key) = custom.filter(|key| self.executors.contains_key(key)) {
@@ -49,13 +51,14 @@ impl Agent {
         }
         let task_id = shutdown.executor_id.map(|id| v1::TaskId { value: id.value });
         let Some(key) = TaskKey::from_ids(shutdown.framework_id.as_ref(), task_id.as_ref()) else {
-            turn.odd("shutdown of an executor without a framework id or an executor id");
+            turn.odd("ignored executor shutdown without a framework id or an executor id");
             return;
         };
         self.kill(turn, &key, None, KillReason::Asked);
     }
 
-    /// Nobody will acknowledge updates of these tasks any more: each is ended, its end is told once, and it is forgotten.
+    /// Kills the tasks of a removed framework. Their updates will never be acknowledged, so each terminal update is
+    /// sent once and the task is then forgotten.
     pub(crate) fn on_shutdown_framework(
         &mut self,
         turn: &mut Turn<'_>,
@@ -71,7 +74,7 @@ impl Agent {
             self.shut_executors_down(turn, executors, Cause::FrameworkRemoved);
             return;
         }
-        // Those that have ended first: killing others writes further records.
+        // Handle terminated tasks first, because killing the others writes more records.
         keys.sort();
         let record = self.checkpoint(turn, Kind::Abandoned(framework_id));
         for (_, key) in keys {
@@ -79,9 +82,11 @@ impl Agent {
             task.abandoned = true;
             self.timers.cancel(&Timer::Retry(key.clone()));
             if task.phase == Phase::Done {
-                // The master may have heard only of what came before, and charges the task until it hears of its end.
+                // The master may have seen only earlier updates, and accounts for the task until it gets the terminal
+                // one.
                 task.outbox.keep_newest();
-                // If the agent stopped now it would send what was dropped, which must not come behind the end.
+                // After a crash now, the agent would resend the dropped updates, which must not follow the terminal
+                // one.
                 task.outbox.hold(record);
                 self.await_record(record, Awaiting::Updated { task: key });
             } else {
@@ -102,7 +107,7 @@ impl Agent {
         if self.leaving.is_some() {
             return;
         }
-        let message = message.unwrap_or_else(|| "told to shut down".to_owned());
+        let message = message.unwrap_or_else(|| "the master requested a shutdown".to_owned());
         self.leaving = Some(Leaving { message, done: false });
         let mut longest_ms = 0;
         let keys: Vec<TaskKey> = self.tasks.keys().cloned().collect();
@@ -166,7 +171,7 @@ impl Agent {
                     News::agent(v1::TaskState::TaskKilled, reason, "killed before it was started"),
                 );
             }
-            // It ends with its executor at the latest.
+            // The task terminates with its executor at the latest.
             Phase::Launching | Phase::Running | Phase::Recovering if task.executor.is_some() => {}
             Phase::Launching | Phase::Running | Phase::Recovering => {
                 let first = task.kill.is_none();
@@ -189,13 +194,13 @@ impl Agent {
         }
     }
 
-    /// Returns whether the framework of a task understands TASK_KILLING.
+    /// Returns whether a task's framework supports TASK_KILLING.
     fn knows_killing(&self, key: &TaskKey) -> bool {
         self.has_capability(key, v1::framework_info::capability::Type::TaskKillingState)
     }
 }
 
-/// Returns the policy of this grace.
+/// Returns a kill policy with this grace period.
 fn kill_policy(grace_ms: u64) -> v1::KillPolicy {
     let nanoseconds = i64::try_from(grace_ms.saturating_mul(1_000_000)).unwrap_or(i64::MAX);
     v1::KillPolicy { grace_period: Some(v1::DurationInfo { nanoseconds: Some(nanoseconds) }) }

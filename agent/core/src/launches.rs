@@ -1,5 +1,6 @@
-//! From RUN_TASK to RUNNING. Owns acceptance: a launch sequence is taken once, and its record is durable before anything
-//! starts.
+//! Task launch, from RUN_TASK to TASK_RUNNING.
+//!
+//! Each launch sequence is accepted at most once, and its record is durable before the task starts.
 
 use tepui_proto::tepui::agent_link::event;
 use tepui_proto::v1;
@@ -21,7 +22,7 @@ impl Agent {
         let (framework, info) = (run.framework.unwrap_or_default(), run.task.unwrap_or_default());
         let launch_seq = run.launch_seq.unwrap_or(0);
         let Some(key) = TaskKey::from_ids(framework.id.as_ref(), info.task_id.as_ref()) else {
-            turn.odd("launch without a framework id or a task id");
+            turn.odd("ignored launch without a framework id or a task id");
             return;
         };
         if launch_seq <= self.taken_launch_seq && !mutant!("launch-taken-twice") {
@@ -32,11 +33,11 @@ impl Agent {
             return;
         }
         if self.leaving.is_some() {
-            turn.note(Note::TaskRefused { task: key, message: "the agent is leaving".to_owned() });
+            turn.note(Note::TaskRefused { task: key, message: "the agent is shutting down".to_owned() });
             return;
         }
         if self.tasks.get(&key).is_some_and(|task| task.phase != Phase::Done) {
-            turn.odd(format!("launch {launch_seq} of task {key}, which has not ended"));
+            turn.odd(format!("ignored launch {launch_seq}: task {key} is still active"));
             return;
         }
         let refusal = self.refuse(&key, &info, false);
@@ -50,7 +51,7 @@ impl Agent {
         }
     }
 
-    /// Starts a task whose launch has become durable, unless it was refused or killed meanwhile.
+    /// Starts a task whose launch has become durable, unless it has been rejected or killed.
     pub(crate) fn start_task(&mut self, turn: &mut Turn<'_>, key: &TaskKey) {
         let Some(task) = self.tasks.get_mut(key) else { return };
         let durable = task.record <= self.durable_record || mutant!("started-before-it-is-durable");
@@ -73,7 +74,7 @@ impl Agent {
             grace_ms: task.grace_ms(&self.config),
             allowance: task.allowance,
         };
-        // An agent that stopped in the middle of a start may have said so already.
+        // A previous agent run that stopped during the launch may already have reported TASK_STARTING.
         if !was_starting {
             self.report(turn, key, News::executor(v1::TaskState::TaskStarting));
         }
@@ -82,7 +83,7 @@ impl Agent {
 
     pub(crate) fn on_launched(&mut self, turn: &mut Turn<'_>, key: &TaskKey, pid: u32) {
         let Some(task) = self.tasks.get_mut(key).filter(|task| task.phase == Phase::Launching) else {
-            turn.odd(format!("task {key} was started, but no start was under way"));
+            turn.odd(format!("unexpected start of task {key}, which is not launching"));
             return;
         };
         task.phase = Phase::Running;
@@ -101,7 +102,7 @@ impl Agent {
 
     pub(crate) fn on_launch_failed(&mut self, turn: &mut Turn<'_>, key: &TaskKey, message: String) {
         let Some(task) = self.tasks.get(key).filter(|task| task.phase == Phase::Launching) else {
-            turn.odd(format!("start of task {key} failed, but none was under way: {message}"));
+            turn.odd(format!("unexpected launch failure of task {key}, which is not launching: {message}"));
             return;
         };
         let news = if task.kill.is_some() {
@@ -113,7 +114,7 @@ impl Agent {
     }
 }
 
-/// Returns how long a task may run, if it says so.
+/// Returns the task's `max_completion_time` in milliseconds, if set.
 pub(crate) fn max_completion_ms(info: &v1::TaskInfo) -> Option<u64> {
     let nanoseconds = info.max_completion_time.as_ref()?.nanoseconds?;
     Some(u64::try_from(nanoseconds).unwrap_or(0) / 1_000_000)

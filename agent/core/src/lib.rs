@@ -1,19 +1,20 @@
-//! What an agent decides, without doing it.
+//! The agent core: a deterministic state machine that makes the agent's decisions and performs no I/O.
 //!
-//! [`Agent`] is driven by [`Input`]s and answers with [`Effect`]s that its surroundings carry out in order: the shell with
-//! processes, files and sockets, the simulator with models of them. The same inputs give the same effects.
+//! [`Agent`] consumes [`Input`]s and emits [`Effect`]s, which its runtime performs in order. The real agent uses
+//! processes, files and sockets; the simulator uses models of them. The same inputs produce the same effects.
 //!
 //! ```text
 //!                  LinkUp ─► Send(REGISTER or ATTACH) ─► MasterEvent(REGISTERED), or (TELL_ALL) ─► Send(TELL)
 //!  RUN_TASK ─► Checkpoint(Accepted) ─► Checkpointed ─► Send(ACCEPTED), Launch ─► Launched ─► Exited
 //!                                                          │STARTING              │RUNNING    │terminal
-//!  RUN_TASK with an executor ─► LaunchExecutor ─► ExecutorSubscribed ─► ToExecutor(LAUNCH) ─► ExecutorCall(UPDATE)
-//!  each status: Checkpoint(Updated) ─► Checkpointed ─► Send(UPDATE), again and again ─► MasterEvent(ACKNOWLEDGE)
+//!  RUN_TASK with an executor ─► LaunchExecutor ─► ExecutorSubscribed ─► ToExecutor(LAUNCH) ─► ExecutorUpdate
+//!  each status: Checkpoint(Updated) ─► Checkpointed ─► Send(UPDATE), with retries ─► MasterEvent(ACKNOWLEDGE)
 //! ```
 //!
-//! Refuses: clocks, files, sockets, randomness (a seed comes with [`Config`]), and trust in what peers send.
+//! The crate uses no clocks, files, sockets or system randomness ([`Config`] provides a seed), and treats all input
+//! from peers as untrusted.
 
-/// Whether a known bug is switched on; never, and without any cost, in builds without the feature `mutants`.
+/// Evaluates to whether the named bug is injected. Without the `mutants` feature it is the constant `false`.
 #[cfg(feature = "mutants")]
 macro_rules! mutant {
     ($name:literal) => {
@@ -76,5 +77,5 @@ pub use task::KillReason;
 pub use task_key::TaskKey;
 pub use view::{CompletedExecutor, CompletedTask, ExecutorView, TaskView};
 
-/// Version of the conversation with masters that this agent speaks.
+/// Version of the agent-master protocol that this agent implements.
 pub const LINK_FORMAT: u32 = 1;

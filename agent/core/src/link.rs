@@ -1,11 +1,12 @@
-//! The link to the leading master: registration, liveness, and which events are taken at all.
+//! The link to the leading master: registration, liveness detection, and filtering and dispatch of events.
 //!
 //! ```text
 //! Down ──LinkUp──► Registering ──REGISTERED──► Up          ATTACH or REGISTER; TELL_ALL ─► TELL
-//!   ▲                  │ no answer               │ silence, stale epoch, foreign cluster, LinkDown
+//!   ▲                  │ no response             │ timeout, stale epoch, foreign cluster, LinkDown
 //!   └──────────────────┴─────────────────────────┘
 //! ```
-//! An agent that was told to leave does not register again. Refuses events of an epoch below the highest seen, of another format, of another cluster, and any on a link that is down.
+//! An agent that is shutting down does not re-register. Events are rejected if their epoch is below the highest seen,
+//! if they have another format version, if they come from another cluster, or if the link is down.
 
 use tepui_proto::tepui::agent_link::{Call, Event, call, event};
 
@@ -16,24 +17,24 @@ use crate::reconfiguration::lasting;
 use crate::timers::Timer;
 use crate::{Effect, ExecutorKey, LINK_FORMAT, Note, told};
 
-/// Between the answer to a registration and the start of tasks that a former agent had taken.
+/// Delay between REGISTERED and the start of tasks that a previous agent run accepted but did not start.
 const LATE_START_MS: u64 = 500;
-/// What applies until the master names its own values.
+/// Defaults that apply until the master sends its own values.
 const DEFAULT_PING_INTERVAL_MS: u64 = 5_000;
 const DEFAULT_PING_TIMEOUTS: u32 = 5;
 
 pub(crate) struct Link {
     pub(crate) state: LinkState,
-    /// A master has known this run of the agent: saying how it stands may be enough.
+    /// Whether this agent process has registered before, in which case a state digest may be sufficient.
     known: bool,
-    /// The next registration must tell everything.
+    /// Whether the next registration must send the full state.
     pub(crate) tells_all: bool,
-    /// How long the master may be silent.
+    /// Time without an event from the master after which the link is dropped.
     silence_ms: u64,
 }
 
 impl Link {
-    /// Whether a master has known this run of the agent.
+    /// Returns whether this agent process has registered before.
     pub(crate) fn was_known(&self) -> bool {
         self.known
     }
@@ -60,12 +61,12 @@ impl Default for Link {
 impl Agent {
     pub(crate) fn on_link_up(&mut self, turn: &mut Turn<'_>) {
         if !self.ready {
-            turn.odd("a link came up before the agent's tasks were recovered");
+            turn.odd("ignored master link: task recovery has not finished");
             return;
         }
         self.on_link_down();
         if self.leaving.is_some() {
-            // It would be offered, and lost as soon as its tasks have ended.
+            // The master would offer this agent, only to lose it once its tasks have terminated.
             return;
         }
         self.see_to_volumes(turn);
@@ -90,8 +91,8 @@ impl Agent {
     pub(crate) fn on_silence(&mut self, turn: &mut Turn<'_>) {
         match self.link.state {
             LinkState::Down => {}
-            LinkState::Registering => self.give_up_link(turn, "registration was not answered"),
-            LinkState::Up => self.give_up_link(turn, "master is silent"),
+            LinkState::Registering => self.give_up_link(turn, "registration timed out"),
+            LinkState::Up => self.give_up_link(turn, "master ping timed out"),
         }
     }
 
@@ -101,13 +102,13 @@ impl Agent {
         }
         if event.format() != LINK_FORMAT {
             let reason =
-                format!("event of format {}, this build speaks format {LINK_FORMAT}", event.format());
+                format!("event has format {}, but this build supports format {LINK_FORMAT}", event.format());
             self.give_up_link(turn, reason);
             return;
         }
         if event.epoch() < self.epoch && !mutant!("agent-obeys-old-masters") {
             turn.note(Note::StaleEpoch { event: event.epoch(), seen: self.epoch });
-            self.give_up_link(turn, "master of a past epoch");
+            self.give_up_link(turn, "master has a stale epoch");
             return;
         }
         match event.r#type() {
@@ -118,7 +119,7 @@ impl Agent {
                 self.on_shutdown(turn, event.shutdown.and_then(|shutdown| shutdown.message));
             }
             kind if self.link.state != LinkState::Up => {
-                turn.odd(format!("{} before REGISTERED", kind.as_str_name()));
+                turn.odd(format!("ignored {} received before REGISTERED", kind.as_str_name()));
             }
             kind => {
                 self.raise_epoch(turn, event.epoch());
@@ -162,9 +163,9 @@ impl Agent {
             Type::UpdateMasters => {
                 self.follow_masters(turn, event.update_masters.unwrap_or_default().masters);
             }
-            // These are taken care of before; an unknown order is of a newer master and can only be left undone.
+            // The known types here are handled earlier. An unknown type comes from a newer master and is ignored.
             Type::Registered | Type::TellAll | Type::Shutdown | Type::Unknown => {
-                turn.odd("event of an unknown type")
+                turn.odd("ignored event of unknown type")
             }
         }
     }
@@ -174,19 +175,21 @@ impl Agent {
         let agent_id = registered.agent_id.as_ref().and_then(|id| id.value.clone()).unwrap_or_default();
         let cluster_id = registered.cluster_id().to_owned();
         if agent_id.is_empty() {
-            self.give_up_link(turn, "registration without an agent id");
+            self.give_up_link(turn, "REGISTERED has no agent id");
             return;
         }
-        // The epoch of a cluster founded anew is far above whatever the former one reached, so that this way leads nowhere back.
+        // A re-bootstrapped cluster has a far higher epoch than its predecessor, so the agent can never move back.
         let continued = registered.former_cluster_ids.contains(&self.cluster_id);
         if !self.cluster_id.is_empty() && cluster_id != self.cluster_id && !continued {
-            let reason =
-                format!("master is of cluster {cluster_id}, this agent belongs to {}", self.cluster_id);
+            let reason = format!(
+                "master belongs to cluster {cluster_id}, but this agent belongs to {}",
+                self.cluster_id
+            );
             self.give_up_link(turn, reason);
             return;
         }
         if !self.agent_id.is_empty() && agent_id != self.agent_id {
-            let reason = format!("master calls this agent {agent_id}, it is {}", self.agent_id);
+            let reason = format!("master assigned agent id {agent_id}, but this agent is {}", self.agent_id);
             self.give_up_link(turn, reason);
             return;
         }
@@ -214,7 +217,7 @@ impl Agent {
         self.expect_next_event(turn);
         turn.note(Note::Registered { agent_id, epoch: self.epoch });
         self.follow_masters(turn, registered.masters);
-        // Before updates and ends: a scheduler may not listen to an executor after those.
+        // Send messages before updates and exits, after which a scheduler may ignore the executor.
         self.send_unsent_messages(turn);
         let waiting = self.tasks.iter().filter(|(_, task)| !task.outbox.is_empty() || task.waits_for_master);
         let keys: Vec<_> = waiting.map(|(key, _)| key.clone()).collect();
@@ -243,7 +246,7 @@ impl Agent {
         turn.push(Effect::Reconnect { reason: reason.into() });
     }
 
-    /// Returns a call with what every call carries.
+    /// Returns a call of this type with the common fields set.
     pub(crate) fn call(&self, kind: call::Type) -> Call {
         Call {
             format: Some(LINK_FORMAT),
@@ -254,7 +257,7 @@ impl Agent {
         }
     }
 
-    /// Sends if there is a registration; otherwise the next registration tells the master what it needs to know.
+    /// Sends a call if the agent is registered. Otherwise drops it; the next registration brings the master up to date.
     pub(crate) fn send(&self, turn: &mut Turn<'_>, call: Call) {
         if self.link.state == LinkState::Up {
             turn.push(Effect::Send(Box::new(call)));

@@ -1,5 +1,6 @@
-//! What the agent is told for no other purpose than to show it: whether it is being drained, and the operations on its resources that
-//! are not acknowledged. Owns the bound of the latter; decides nothing by either.
+//! Drain state and unacknowledged offer operations, as reported by the master.
+//!
+//! The agent only displays them; no decision depends on them. The total size of the stored operations is bounded.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,17 +13,17 @@ use crate::Note;
 use crate::agent::{Agent, Turn};
 use crate::checkpoint::{Drain, Kind};
 
-/// Bytes of operations that are kept to be shown.
+/// Maximum total encoded size of the stored operations.
 const OPERATIONS_BYTES_MAX: usize = 32 << 20;
 
-/// Framework and operation.
+/// Framework ID and operation ID.
 type Key = (String, String);
 
-/// Operations, by framework and id.
+/// Unacknowledged operations, keyed by framework ID and operation ID.
 #[derive(Default)]
 pub(crate) struct Operations {
     known: BTreeMap<Key, Arc<v1::Operation>>,
-    /// Of all of them.
+    /// Total encoded size of `known`.
     bytes: usize,
 }
 
@@ -37,7 +38,7 @@ impl Operations {
         }
     }
 
-    /// Returns whether there was room.
+    /// Inserts or replaces an operation. Returns `false` if it does not fit.
     fn insert(&mut self, key: Key, operation: v1::Operation) -> bool {
         self.remove(&key);
         let bytes = operation.encoded_len();
@@ -49,11 +50,11 @@ impl Operations {
         fits
     }
 
-    /// Panics if the bytes are not those of the operations.
+    /// Panics if the byte count is wrong or exceeds the limit.
     pub(crate) fn check(&self) {
         let bytes: usize = self.known.values().map(|one| one.encoded_len()).sum();
-        assert_eq!(self.bytes, bytes, "bytes of operations");
-        assert!(bytes <= OPERATIONS_BYTES_MAX, "operations grew over their bound");
+        assert_eq!(self.bytes, bytes, "operation byte count is wrong");
+        assert!(bytes <= OPERATIONS_BYTES_MAX, "operations exceed their size limit");
     }
 }
 
@@ -90,7 +91,7 @@ impl Agent {
             left_out += usize::from(!self.operations.insert(key, operation));
         }
         if left_out > 0 {
-            turn.odd(format!("{left_out} operations are not shown: there are too many"));
+            turn.odd(format!("{left_out} operations are not shown: size limit reached"));
         }
     }
 }
@@ -104,16 +105,16 @@ mod tests {
     }
 
     #[test]
-    fn operations_are_kept_up_to_a_bound_and_make_room_when_they_go() {
+    fn operations_are_bounded_in_size_and_removal_frees_space() {
         let long = v1::Operation {
             uuid: Some(v1::Uuid { value: Some(vec![1; 1 << 20].into()) }),
             ..Default::default()
         };
         let mut operations = Operations::default();
         let kept = (0..100).filter(|number| operations.insert(key(*number), long.clone())).count();
-        assert_eq!(kept, 31, "each is a little longer than a mebibyte");
+        assert_eq!(kept, 31, "each is slightly larger than 1 MiB");
         operations.check();
-        assert!(operations.insert(key(0), long.clone()), "it takes the place of itself");
+        assert!(operations.insert(key(0), long.clone()), "replacing an operation reuses its space");
         operations.remove(&key(1));
         operations.remove(&key(77));
         assert!(operations.insert(key(99), long.clone()));

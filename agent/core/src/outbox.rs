@@ -1,30 +1,32 @@
-//! The updates of one task that the master has not acknowledged, oldest first. Only the oldest is under way, and only once
-//! its record is durable. Owns the order and the pauses between attempts; sends nothing.
+//! Per-task queue of unacknowledged status updates, oldest first.
+//!
+//! Only the oldest update is in flight, and only once its record is durable. The queue tracks order and retry backoff;
+//! the caller does the sending.
 
 use std::collections::VecDeque;
 
 use prost::Message as _;
 use tepui_proto::v1;
 
-/// Updates of one task that may wait. A scheduler that acknowledges nothing, and an executor that reports without end, must not fill
-/// the agent.
+/// Maximum number of pending updates per task. Bounds the agent's memory if an executor keeps sending updates that the
+/// scheduler does not acknowledge.
 const WAITING_MAX: usize = 1_000;
 const WAITING_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     queue: VecDeque<Queued>,
-    /// Pause after the attempt that is under way; `None` if none is.
+    /// Retry delay after the attempt in flight. `None` if no update is in flight.
     pause_ms: Option<u64>,
     latest: Option<v1::TaskStatus>,
-    /// The newest that left the queue.
+    /// The latest update that has left the queue.
     settled: Option<v1::TaskStatus>,
 }
 
 #[derive(Debug)]
 struct Queued {
     status: v1::TaskStatus,
-    /// Number of the checkpoint record that makes it durable; 0 needs none.
+    /// Number of the checkpoint record that makes it durable, or 0 if it needs none.
     record: u64,
     bytes: usize,
 }
@@ -36,7 +38,7 @@ impl Queued {
 }
 
 impl Outbox {
-    /// Returns the outbox that a checkpoint describes; all of it is durable.
+    /// Restores a queue from the checkpoint. All of its updates are durable.
     pub(crate) fn recovered(
         unacknowledged: VecDeque<v1::TaskStatus>,
         latest: Option<v1::TaskStatus>,
@@ -50,7 +52,8 @@ impl Outbox {
         self.queue.push_back(Queued::new(status, record));
     }
 
-    /// Returns the oldest update if it may be sent now, given the newest durable record, and counts the attempt.
+    /// Marks the oldest update as in flight and returns it with its retry delay. Returns `None` if an update is already
+    /// in flight or its record is newer than `durable`.
     pub(crate) fn start(&mut self, durable: u64, first_pause_ms: u64) -> Option<(&v1::TaskStatus, u64)> {
         let head = if mutant!("newest-update-first") { self.queue.back() } else { self.queue.front() };
         let head = head.filter(|head| head.record <= durable || mutant!("told-before-it-is-durable"))?;
@@ -61,7 +64,7 @@ impl Outbox {
         Some((&head.status, first_pause_ms))
     }
 
-    /// Returns the update that is under way, to be sent again, and the pause after that.
+    /// Returns the in-flight update for resending, with the next retry delay.
     pub(crate) fn repeat(&mut self, longest_pause_ms: u64) -> Option<(&v1::TaskStatus, u64)> {
         if mutant!("update-not-repeated") {
             return None;
@@ -71,24 +74,24 @@ impl Outbox {
         self.queue.front().map(|head| (&head.status, pause_ms))
     }
 
-    /// Returns the pause after the attempt that is under way, if it is one to send this update.
+    /// Returns the current retry delay if the update with this UUID is in flight.
     pub(crate) fn pause_after(&self, uuid: &[u8]) -> Option<u64> {
         self.pause_ms.filter(|_| self.queue.front().is_some_and(|head| head.status.uuid() == uuid))
     }
 
-    /// Holds the oldest back until this record is durable.
+    /// Holds back the oldest update until this record is durable.
     pub(crate) fn hold(&mut self, record: u64) {
         if let Some(head) = self.queue.front_mut() {
             head.record = head.record.max(record);
         }
     }
 
-    /// Nothing is under way any more: the link it went over is gone.
+    /// Resets the in-flight state after the link is lost.
     pub(crate) fn interrupt(&mut self) {
         self.pause_ms = None;
     }
 
-    /// Takes the acknowledged update out. Returns it, or `None` if `uuid` is not that of the oldest.
+    /// Removes and returns the acknowledged update. Returns `None` if `uuid` is not that of the oldest.
     pub(crate) fn acknowledge(&mut self, uuid: &[u8]) -> Option<v1::TaskStatus> {
         if self.queue.front().is_none_or(|head| head.status.uuid() != uuid) {
             return None;
@@ -104,32 +107,32 @@ impl Outbox {
         self.latest = Some(status);
     }
 
-    /// Drops everything that waits.
+    /// Drops all pending updates.
     pub(crate) fn clear(&mut self) {
         self.settled = self.latest.clone();
         self.queue.clear();
         self.pause_ms = None;
     }
 
-    /// Drops everything that waits but the newest.
+    /// Drops all pending updates except the newest.
     pub(crate) fn keep_newest(&mut self) {
         let newest = self.queue.pop_back();
         self.clear();
         self.queue.extend(newest);
     }
 
-    /// Returns whether an update of this uuid waits here, or is the newest of all.
+    /// Returns whether the update with this UUID is pending or is the latest one.
     pub(crate) fn has(&self, uuid: &[u8]) -> bool {
         let newest = self.latest.as_ref().is_some_and(|status| status.uuid() == uuid);
         newest || self.queue.iter().any(|queued| queued.status.uuid() == uuid)
     }
 
-    /// Returns whether a crash would not take the update of this uuid back; one that has left the queue was durable.
+    /// Returns whether the update with this UUID would survive a crash. One that has left the queue counts as durable.
     pub(crate) fn is_durable(&self, uuid: &[u8], durable: u64) -> bool {
         self.queue.iter().all(|queued| queued.status.uuid() != uuid || queued.record <= durable)
     }
 
-    /// Returns whether nothing but the end may be added.
+    /// Returns whether the queue is full, in which case only a terminal update may be added.
     pub(crate) fn is_full(&self) -> bool {
         let bytes: usize = self.queue.iter().map(|queued| queued.bytes).sum();
         self.queue.len() >= WAITING_MAX || bytes >= WAITING_BYTES_MAX
@@ -144,13 +147,13 @@ impl Outbox {
         self.queue.front().filter(|head| head.record <= durable).map(|head| &head.status)
     }
 
-    /// Returns the newest update that a crash would not take back: what others may be told.
+    /// Returns the latest durable update, which is the latest one that may be reported.
     pub(crate) fn latest_durable(&self, durable: u64) -> Option<&v1::TaskStatus> {
         let queued = self.queue.iter().rev().find(|queued| queued.record <= durable);
         queued.map(|queued| &queued.status).or(self.settled.as_ref())
     }
 
-    /// Returns its state; STAGING before the first update.
+    /// Returns the state of the latest durable update, or TASK_STAGING if there is none.
     pub(crate) fn durable_state(&self, durable: u64) -> v1::TaskState {
         self.latest_durable(durable).map_or(v1::TaskState::TaskStaging, v1::TaskStatus::state)
     }
@@ -160,7 +163,7 @@ impl Outbox {
         self.latest.as_ref()
     }
 
-    /// Returns the newest state; STAGING before the first update.
+    /// Returns the latest state, or TASK_STAGING before the first update.
     pub(crate) fn latest_state(&self) -> v1::TaskState {
         self.latest.as_ref().map_or(v1::TaskState::TaskStaging, v1::TaskStatus::state)
     }
@@ -181,13 +184,13 @@ mod tests {
     }
 
     #[test]
-    fn one_at_a_time_in_order_and_never_before_it_is_durable() {
+    fn updates_are_sent_one_at_a_time_in_order_once_durable() {
         let mut outbox = Outbox::default();
         outbox.push(status(1), 5);
         outbox.push(status(2), 6);
         assert!(outbox.start(4, 10).is_none());
         assert_eq!(outbox.start(5, 10).unwrap().0.uuid(), &[1][..]);
-        assert!(outbox.start(6, 10).is_none(), "the first is under way");
+        assert!(outbox.start(6, 10).is_none(), "the first is in flight");
         assert!(outbox.acknowledge(&[2]).is_none(), "the second was never sent");
         assert!(outbox.acknowledge(&[1]).is_some());
         assert!(outbox.acknowledge(&[1]).is_none());
@@ -195,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_double_up_to_the_longest_and_begin_anew_after_an_interruption() {
+    fn backoff_doubles_up_to_the_maximum_and_resets_after_an_interruption() {
         let mut outbox = Outbox::default();
         assert!(outbox.repeat(100).is_none());
         outbox.push(status(1), 0);
@@ -207,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_has_a_bound_in_number_and_in_bytes() {
+    fn the_queue_is_bounded_in_count_and_bytes() {
         let mut outbox = Outbox::default();
         for _ in 0..WAITING_MAX {
             assert!(!outbox.is_full());

@@ -1,9 +1,10 @@
-//! Checks and health checks of tasks: when one is due, and what its result means. The agent looks at commands; executors of frameworks
-//! look at their tasks themselves.
+//! Task checks and health checks: scheduling of probes and interpretation of their results.
 //!
-//! Rules and defaults are those of Mesos' executors: a check reports only what changes, a health check reports each failure and the
-//! first success after it, and kills its task after so many failures in a row. Failures do not count as long as the task has never
-//! been healthy and its grace period lasts.
+//! The agent probes command tasks; custom executors probe their own tasks.
+//!
+//! The rules and defaults match Mesos' executors. A check reports only changes. A health check reports each failure and
+//! the first success after one, and kills its task after `consecutive_failures` failures. Failures are ignored during
+//! the grace period as long as the task has never been healthy.
 
 use tepui_proto::v1;
 use v1::task_status::Reason;
@@ -14,28 +15,28 @@ use crate::task::{KillReason, Phase, Task};
 use crate::timers::Timer;
 use crate::{Effect, TaskKey};
 
-/// What one look at a task is for.
+/// Whether a probe belongs to a check or a health check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProbeKind {
     Check,
     Health,
 }
 
-/// One look at a task.
+/// One execution of a check or health check.
 #[derive(Clone, Debug)]
 pub struct Probe {
     pub task: TaskKey,
     pub container_id: String,
     pub kind: ProbeKind,
     pub how: How,
-    /// `None`: as long as it takes.
+    /// `None` means no timeout.
     pub timeout_ms: Option<u64>,
 }
 
-/// Ways to look at a task.
+/// The method of a probe.
 #[derive(Clone, Debug, PartialEq)]
 pub enum How {
-    /// Run this in the container.
+    /// Run this command in the container.
     Command(v1::CommandInfo),
     Http {
         /// `http` or `https`.
@@ -50,43 +51,43 @@ pub enum How {
     },
 }
 
-/// What was seen.
+/// The raw result of a probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Seen {
     /// The command's raw wait status.
     Exited(i32),
-    /// The status of an HTTP answer.
+    /// The status code of the HTTP response.
     Answered(u16),
-    /// Whether somebody took the connection.
+    /// Whether the TCP connection was accepted.
     Connected(bool),
-    /// It could not be looked at, or not in time.
+    /// The probe could not run or timed out.
     Nothing { message: String },
 }
 
-/// What one look tells about a task.
+/// The verdict of a probe, to be reported in a status update.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Told {
     pub reason: Reason,
     pub message: Option<String>,
-    /// Its health check failed so often that it has to end.
+    /// Whether the health check reached its failure limit, so that the task must be killed.
     pub kill: bool,
 }
 
-/// What is known of one task by looking at it.
+/// Check and health check state of one task.
 #[derive(Clone, Debug, Default)]
 pub struct Watch {
     check: Option<v1::CheckInfo>,
     health_check: Option<v1::HealthCheck>,
-    /// When it began to run, or was found again.
+    /// When the task started running or was recovered.
     since_ms: u64,
-    /// In a row.
+    /// Consecutive health check failures.
     failures: u32,
     healthy: Option<bool>,
     check_status: Option<v1::CheckStatusInfo>,
 }
 
 impl Watch {
-    /// Nothing is known yet; a recovered task goes on from its latest update.
+    /// Creates the initial state. A recovered task resumes from its latest update.
     pub fn new(info: &v1::TaskInfo, latest: Option<&v1::TaskStatus>) -> Self {
         Self {
             check: info.check.clone(),
@@ -97,7 +98,7 @@ impl Watch {
         }
     }
 
-    /// The task runs from now on. Returns what is to be looked at, and after how many milliseconds.
+    /// Marks the task as running. Returns the probes to schedule, each with its initial delay in milliseconds.
     pub fn begin(&mut self, now_ms: u64) -> Vec<(ProbeKind, u64)> {
         self.since_ms = now_ms;
         if self.check_status.is_none() {
@@ -109,7 +110,7 @@ impl Watch {
         check.into_iter().chain(health).collect()
     }
 
-    /// Returns how to look, and within how many milliseconds; `None`: as long as it takes.
+    /// Returns the probe method and its timeout in milliseconds (`None` for no timeout).
     pub fn look(&self, kind: ProbeKind) -> Option<(How, Option<u64>)> {
         let (how, timeout) = match kind {
             ProbeKind::Check => {
@@ -124,7 +125,8 @@ impl Watch {
         Some((how, Some(milliseconds(timeout)).filter(|timeout_ms| *timeout_ms > 0)))
     }
 
-    /// Takes in what was seen. Returns after how many milliseconds to look again, and what is worth telling.
+    /// Records a probe result. Returns the delay until the next probe in milliseconds, and a verdict if one must be
+    /// reported.
     pub fn see(&mut self, kind: ProbeKind, seen: &Seen, now_ms: u64) -> (u64, Option<Told>) {
         let (interval, told) = match kind {
             ProbeKind::Check => {
@@ -138,7 +140,7 @@ impl Watch {
         (milliseconds(interval.unwrap_or_default()).max(1), told)
     }
 
-    /// Adds what is known to an update, so that none hides what an earlier one said.
+    /// Adds the current health and check status to an update, so that it does not mask what an earlier one reported.
     pub fn add_to(&self, status: &mut v1::TaskStatus) {
         status.healthy = self.healthy;
         status.check_status = self.check_status;
@@ -170,7 +172,7 @@ impl Watch {
 }
 
 impl Agent {
-    /// Looks at a command from now on, if it asks for that.
+    /// Starts the checks and health checks of a command task, if it has any.
     pub(crate) fn begin_probes(&mut self, turn: &mut Turn<'_>, key: &TaskKey) {
         let Some(task) = self.tasks.get_mut(key).filter(|task| task.executor.is_none()) else { return };
         for (kind, delay_ms) in task.watch.begin(turn.now.mono_ms) {
@@ -186,7 +188,7 @@ impl Agent {
 
     pub(crate) fn on_probe_due(&mut self, turn: &mut Turn<'_>, kind: ProbeKind, key: &TaskKey) {
         let Some(task) = self.tasks.get(key).filter(|task| is_watched(task)) else { return };
-        // The master has checked that there is something to do.
+        // The master has validated that the check has a method.
         let Some((how, timeout_ms)) = task.watch.look(kind) else { return };
         let container_id = task.container_id.clone();
         turn.push(Effect::Probe(Box::new(Probe { task: key.clone(), container_id, kind, how, timeout_ms })));
@@ -200,7 +202,7 @@ impl Agent {
         kind: ProbeKind,
         seen: &Seen,
     ) {
-        // It may have ended meanwhile, and another one may have its name.
+        // The task may have terminated in the meantime, and a new task may have reused its ID.
         let watched = |task: &&mut Task| is_watched(task) && task.container_id == container_id;
         let Some(task) = self.tasks.get_mut(key).filter(watched) else { return };
         let (pause_ms, told) = task.watch.see(kind, seen, turn.now.mono_ms);
@@ -242,7 +244,8 @@ fn how_to_tell_health(check: &v1::HealthCheck) -> Option<How> {
     check.command.clone().map(How::Command).or(http).or(tcp)
 }
 
-/// Returns the status that a look gives; before the first one, and after one that saw nothing, it has no result.
+/// Converts a probe result to a check status. The status has no result before the first probe, or if the probe could
+/// not run or timed out.
 fn check_status(check: &v1::CheckInfo, seen: Option<&Seen>) -> v1::CheckStatusInfo {
     use v1::check_info::Type;
     use v1::check_status_info::{Command, Http, Tcp};
@@ -272,7 +275,7 @@ fn check_status(check: &v1::CheckInfo, seen: Option<&Seen>) -> v1::CheckStatusIn
     }
 }
 
-/// As a shell tells it.
+/// Converts a wait status to a shell-style exit code: 128 plus the signal number if killed by a signal.
 fn exit_code(status: i32) -> i32 {
     match status & 0x7f {
         0 => (status >> 8) & 0xff,
@@ -280,12 +283,12 @@ fn exit_code(status: i32) -> i32 {
     }
 }
 
-/// Returns why a task is not healthy.
+/// Returns the failure message of a health check result, or `None` if it is healthy.
 fn failure(check: &v1::HealthCheck, seen: &Seen) -> Option<String> {
     match seen {
         Seen::Exited(0) | Seen::Connected(true) => None,
         Seen::Exited(status) => Some(crate::exits::describe("health check", *status)),
-        Seen::Connected(false) => Some("health check: nobody takes the connection".to_owned()),
+        Seen::Connected(false) => Some("health check: TCP connection failed".to_owned()),
         Seen::Answered(status) => {
             let wanted = check.http.as_ref().map(|http| http.statuses.as_slice()).unwrap_or_default();
             let good = if wanted.is_empty() {
@@ -302,7 +305,7 @@ fn failure(check: &v1::HealthCheck, seen: &Seen) -> Option<String> {
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
-    reason = "saturates, as meant; negative is nothing"
+    reason = "the cast saturates as intended; negative values become 0"
 )]
 pub(crate) fn milliseconds(seconds: f64) -> u64 {
     (seconds * 1000.0) as u64

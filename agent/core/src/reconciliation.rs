@@ -1,5 +1,7 @@
-//! Answers about tasks that a master holds and this agent did not name. Owns those answers; they are repeated until they are
-//! acknowledged or the registration ends, whichever comes first.
+//! Task reconciliation with the master.
+//!
+//! Sends TASK_DROPPED or TASK_GONE for tasks that the master has but this agent did not report. Each update is resent
+//! until it is acknowledged or the registration ends.
 
 use tepui_proto::tepui::agent_link::event;
 use tepui_proto::v1;
@@ -14,10 +16,10 @@ use crate::timers::Timer;
 impl Agent {
     pub(crate) fn on_reconcile(&mut self, turn: &mut Turn<'_>, reconcile: event::Reconcile) {
         let Some(key) = TaskKey::from_ids(reconcile.framework_id.as_ref(), reconcile.task_id.as_ref()) else {
-            turn.odd("reconciliation without a framework id or a task id");
+            turn.odd("ignored reconciliation without a framework id or a task id");
             return;
         };
-        // A known task speaks for itself: its updates are repeated until they are acknowledged.
+        // A known task needs no response: its own updates are resent until they are acknowledged.
         if self.tasks.contains_key(&key) || self.answers.contains_key(&key) {
             return;
         }
@@ -32,11 +34,7 @@ impl Agent {
                 "the launch never reached the agent",
             )
         } else {
-            News::agent(
-                v1::TaskState::TaskGone,
-                Reason::Reconciliation,
-                "the agent does not have the task any more",
-            )
+            News::agent(v1::TaskState::TaskGone, Reason::Reconciliation, "the agent no longer has the task")
         };
         let mut status = bare(&self.agent_id, &key, news, turn.now);
         status.uuid = Some(self.ids.uuid());

@@ -1,4 +1,6 @@
-//! What may change about an agent between two of its lives. Owns the rule: who relies on what was offered keeps it.
+//! Reconfiguration policy: which changes to an agent's `AgentInfo` are allowed across a restart.
+//!
+//! Running tasks and reservations must keep what they were offered.
 
 use std::collections::BTreeSet;
 
@@ -7,18 +9,19 @@ use tepui_proto::v1;
 
 use crate::checkpoint::{State, TaskRecord};
 
-/// How much of what an agent told the masters may differ when it starts again. The names are those of Mesos' agents.
+/// How far the `AgentInfo` may change across an agent restart. The policy names match those of Mesos.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReconfigurationPolicy {
-    /// Nothing but its port.
+    /// Only the port may change.
     Equal,
-    /// There may be more of everything. While nothing runs on the agent it may be anything in which the reservations find their place.
+    /// Resources and attributes may be added. While nothing runs on the agent, any change is allowed as long as the
+    /// reservations still fit.
     #[default]
     Additive,
 }
 
 impl ReconfigurationPolicy {
-    /// As flags have it.
+    /// Returns the policy's name as a flag value.
     pub fn name(self) -> &'static str {
         match self {
             Self::Equal => "equal",
@@ -26,13 +29,13 @@ impl ReconfigurationPolicy {
         }
     }
 
-    /// Compares what an agent is about to tell with what the masters know of it. After a restart of the host (`rebooted`) none of its
-    /// tasks runs.
+    /// Compares the new `AgentInfo` with the one that the masters know. `rebooted` means that the host has rebooted, so
+    /// no task is running.
     ///
     /// # Errors
-    /// What has changed and must not.
+    /// Returns a description of the change that is not allowed.
     pub fn check(self, known: &State, now: &v1::AgentInfo, rebooted: bool) -> Result<(), String> {
-        // An agent that never registered, or last did so in an older build.
+        // The agent has never registered, or last registered with an older build.
         let Some(before) = &known.offered else { return Ok(()) };
         let now = lasting(now);
         if *before == now {
@@ -48,7 +51,7 @@ impl ReconfigurationPolicy {
                 resources(before, &now, |before, now| now.covers(before))?;
                 let gone = before.attributes.iter().find(|attribute| !now.attributes.contains(attribute));
                 if let Some(gone) = gone {
-                    return Err(format!("attribute '{}' changed or is gone", gone.name()));
+                    return Err(format!("attribute '{}' was changed or removed", gone.name()));
                 }
                 match &before.domain {
                     Some(_) if before.domain != now.domain => Err("domain changed".to_owned()),
@@ -62,11 +65,11 @@ impl ReconfigurationPolicy {
 fn runs_something(known: &State) -> bool {
     let ended = |task: &TaskRecord| task.latest.as_ref().is_some_and(|status| status.state().is_terminal());
     let tasks = known.tasks.iter().filter(|(_, task)| !ended(task)).map(|(key, _)| &key.framework_id);
-    // What does not outlive the agent has ended with it.
+    // Tasks and executors of frameworks without checkpointing terminated with the agent.
     known.executors.keys().map(|key| &key.framework_id).chain(tasks).any(|id| known.outlives_agent(id))
 }
 
-/// What was reserved has data in it, or is somebody's promise.
+/// Checks that the reservations and volumes still fit, since they hold data or are promised to a role.
 fn reservations(known: &State, now: &v1::AgentInfo) -> Result<(), String> {
     let own = Resources::from_proto(&now.resources).map_err(|error| error.to_string())?;
     let (_, left) = apply_made(&own, &known.resources.made);
@@ -75,16 +78,16 @@ fn reservations(known: &State, now: &v1::AgentInfo) -> Result<(), String> {
         return Ok(());
     }
     let names: Vec<&str> = names.into_iter().collect();
-    Err(format!("less {} than frameworks have reserved: there is '{own}'", names.join(", ")))
+    Err(format!("less {} than frameworks have reserved: the agent now has '{own}'", names.join(", ")))
 }
 
-/// Returns what masters and frameworks may rely on. The port may be another one each time.
+/// Returns the part of the `AgentInfo` that masters and frameworks may rely on. The port may change at each start.
 pub(crate) fn lasting(info: &v1::AgentInfo) -> v1::AgentInfo {
     v1::AgentInfo { id: None, port: None, ..info.clone() }
 }
 
 fn differ(what: &str, before: &str, now: &str) -> Result<(), String> {
-    if before == now { Ok(()) } else { Err(format!("{what} was '{before}' and is '{now}'")) }
+    if before == now { Ok(()) } else { Err(format!("{what} was '{before}' and is now '{now}'")) }
 }
 
 fn resources(
@@ -95,7 +98,7 @@ fn resources(
     let read =
         |info: &v1::AgentInfo| Resources::from_proto(&info.resources).map_err(|error| error.to_string());
     let (before, now) = (read(before)?, read(now)?);
-    if fit(&before, &now) { Ok(()) } else { Err(format!("resources were '{before}' and are '{now}'")) }
+    if fit(&before, &now) { Ok(()) } else { Err(format!("resources were '{before}' and are now '{now}'")) }
 }
 
 #[cfg(test)]
@@ -129,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn who_relies_on_an_agent_can_only_gain() {
+    fn a_busy_agent_accepts_only_additive_changes() {
         let more = info("cpus:8;mem:100;gpus:1", "rack:a;disk:ssd");
         let less = info("cpus:2;mem:200", "rack:a");
         let moved = info("cpus:4;mem:100", "rack:b");
@@ -152,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_of_the_host_ends_tasks_but_no_reservations() {
+    fn a_reboot_terminates_tasks_but_keeps_reservations() {
         let less = info("cpus:2;mem:100", "rack:a");
         let mut state = known(true);
         assert!(Additive.check(&state, &less, false).is_err());
@@ -170,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn another_port_is_no_change_and_a_first_start_has_nothing_to_keep() {
+    fn a_port_change_and_a_first_start_are_always_allowed() {
         let elsewhere = v1::AgentInfo { port: Some(1), ..info("cpus:4;mem:100", "rack:a") };
         assert_eq!(Equal.check(&known(true), &elsewhere, false), Ok(()));
         assert_eq!(Equal.check(&State::default(), &elsewhere, false), Ok(()));

@@ -1,5 +1,7 @@
-//! What becomes of the tasks in the checkpoint when an agent starts again. Owns honesty: a task runs on, or its end is
-//! reported, or it is started now because it never was; none is started a second time. Those of frameworks without checkpointing do not survive their agent.
+//! Recovery of checkpointed tasks after an agent restart.
+//!
+//! Each task keeps running, is reported as terminal, or is started now if it never was. No task is started twice. Tasks
+//! of frameworks without checkpointing do not survive the restart.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +18,7 @@ use crate::task::{Kill, KillReason, Phase};
 use crate::timers::Timer;
 use crate::{Effect, ExecutorKey, Exit, Found, TaskKey};
 
-/// So long it may take from looking at a task's process to hearing of it, milliseconds.
+/// Allowed delay between the runtime inspecting a task's process and the core receiving the result.
 const LOOKED_MS: u64 = 5_000;
 
 impl Agent {
@@ -40,24 +42,25 @@ impl Agent {
         let keys: Vec<TaskKey> = self.tasks.keys().cloned().collect();
         for key in keys {
             if !self.checkpoints(&key.framework_id) {
-                // The agent's death ended it, and its framework was told so by the master: there is nothing more to say.
+                // The task terminated with the agent, and the master has already notified its framework.
                 self.forget(turn, &key);
                 continue;
             }
             let Some(task) = self.tasks.get(&key) else { continue };
             match task.phase {
-                // Its executor ended, and the agent stopped before it could say so of the task.
+                // The executor terminated, and the agent stopped before it could report the task as terminal.
                 Phase::Recovering if task.executor.is_some() => {
-                    let refusal = self.never_delivered(&key, "the agent restarted, and its executor is gone");
+                    let refusal =
+                        self.never_delivered(&key, "the agent restarted, and the executor has terminated");
                     let news = News::agent(refusal.state, Reason::AgentRestarted, refusal.message);
                     self.report(turn, &key, news);
                 }
                 Phase::Recovering => {
-                    let lost = || Found::Lost { message: "nothing was found of it".to_owned() };
+                    let lost = || Found::Lost { message: "no process or exit status was found".to_owned() };
                     let found = found.remove(&key).unwrap_or_else(lost);
                     self.recover(turn, &key, found);
                 }
-                // Its end was acknowledged or told, and the agent stopped before it could forget it.
+                // The terminal update was acknowledged or sent, and the agent stopped before it could forget the task.
                 Phase::Done if task.outbox.is_empty() || task.abandoned => self.forget(turn, &key),
                 Phase::Done | Phase::Accepting | Phase::Queued | Phase::Launching | Phase::Running => {}
             }
@@ -74,7 +77,7 @@ impl Agent {
                 self.on_recovered_exit(turn, key, exit);
             }
             Found::Lost { message } => {
-                let message = format!("lost while the agent was away: {message}");
+                let message = format!("lost while the agent was down: {message}");
                 self.on_recovered_exit(turn, key, Exit::Unknown { message });
             }
             Found::NeverStarted if self.is_yet_to_run(key) => self.start_elsewhere(turn, key),
@@ -95,7 +98,8 @@ impl Agent {
         matches!(latest, Some(TaskStaging | TaskStarting))
     }
 
-    /// A command that began unwatched did run, even if it has ended, and its framework hears the whole of it.
+    /// Sends the missing TASK_STARTING and TASK_RUNNING updates of a command that started while the agent was down,
+    /// even if it has since exited.
     fn report_run(&mut self, turn: &mut Turn<'_>, key: &TaskKey) {
         use v1::TaskState::{TaskRunning, TaskStaging, TaskStarting};
         let latest = self.tasks.get(key).map(|task| task.outbox.latest_state());
@@ -107,7 +111,8 @@ impl Agent {
         }
     }
 
-    /// Starts such a task, unless the master is gone again: the next one says first what it wants no more.
+    /// Starts a recovered task that never ran. Does nothing if the link is down again, because the next master must
+    /// first be able to kill the task.
     pub(crate) fn start_late(&mut self, turn: &mut Turn<'_>, key: &TaskKey) {
         if self.link.state != LinkState::Up {
             return;
@@ -118,8 +123,8 @@ impl Agent {
         self.start_task(turn, key);
     }
 
-    /// Prepares the start of a task that the agent had taken and not started. In a container of its own: whoever was to start it in the former one may
-    /// still come, and finds there that it must not.
+    /// Prepares the launch of a task that was accepted but never started. It gets a new container, because a delayed
+    /// shim may still appear for the old one, where it finds that it must not start the task.
     fn start_elsewhere(&mut self, turn: &mut Turn<'_>, key: &TaskKey) {
         let container_id = self.ids.uuid_text();
         let (framework_id, task_id) = (key.framework_id.clone(), key.task_id.clone());
@@ -146,7 +151,7 @@ impl Agent {
         task.phase = Phase::Running;
         task.pid = Some(pid);
         let limit_ms = max_completion_ms(&task.info);
-        // Since KILLING was reported.
+        // Compute the time since TASK_KILLING was reported.
         let killed_s = task.outbox.latest().and_then(|status| status.timestamp).unwrap_or_default();
         let dying_ms = turn.now.wall_ms.saturating_sub(milliseconds(killed_s));
         if let Some(kill) = &mut task.kill {
@@ -165,7 +170,7 @@ impl Agent {
         self.report_run(turn, key);
     }
 
-    /// A task that was last reported as KILLING was being killed.
+    /// Restores the pending kill of a task whose latest state is TASK_KILLING.
     fn remember_kill(&mut self, turn: &Turn<'_>, key: &TaskKey) {
         let Some(task) = self.tasks.get_mut(key) else { return };
         if task.outbox.latest_state() == v1::TaskState::TaskKilling {

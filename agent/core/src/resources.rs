@@ -1,7 +1,8 @@
-//! What is reserved on this agent, and which volumes it has. The cluster decides, the agent remembers in which version.
+//! Dynamic reservations and persistent volumes on this agent. The cluster decides them, and the agent checkpoints them
+//! with their version.
 //!
-//! A volume is destroyed only if the cluster says so by its name: one that is merely missing from what the cluster knows (as after
-//! a restore of an old backup) is orphaned, and stays.
+//! A volume is destroyed only if the cluster names it explicitly. A volume that is merely missing from the cluster's
+//! state (for example after an old backup is restored) is kept as an orphan.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +16,7 @@ use crate::checkpoint::{Kind, Resources, State};
 use crate::{Effect, Note, VolumeName};
 
 impl Resources {
-    /// Names of all volumes, those that the cluster has forgotten included.
+    /// Returns the names of all volumes, including orphaned ones.
     pub(crate) fn volumes(&self) -> Vec<VolumeName> {
         let names = self.made.iter().chain(&self.orphaned).filter_map(volume_of);
         names.collect::<BTreeSet<_>>().into_iter().collect()
@@ -23,7 +24,7 @@ impl Resources {
 }
 
 impl State {
-    /// Names of all volumes that the agent knows of, also because something that it runs has them.
+    /// Returns the names of all known volumes, including those used by tasks and executors.
     pub fn volumes(&self) -> BTreeSet<VolumeName> {
         let of_tasks = self.tasks.values().flat_map(|task| &task.info.resources);
         let of_executors = self.executors.values().flat_map(|executor| &executor.info.resources);
@@ -32,8 +33,9 @@ impl State {
 }
 
 impl Agent {
-    /// A host that loses power may have destroyed a volume and lost the record of that. A cluster that knows it says so again; one that has
-    /// forgotten the agent takes its word, and then the volume has to be there, empty.
+    /// Recreates the missing directories of recovered volumes. After a power loss, a volume may have been destroyed
+    /// while the record of that was lost. A cluster that knows this repeats the order. A cluster that has forgotten the
+    /// agent trusts its report, so the volume must exist, even if empty.
     pub(crate) fn see_to_volumes(&mut self, turn: &mut Turn<'_>) {
         let create = std::mem::take(&mut self.unseen_volumes);
         if !create.is_empty() {
@@ -44,7 +46,7 @@ impl Agent {
     pub(crate) fn on_update_resources(&mut self, turn: &mut Turn<'_>, update: event::UpdateResources) {
         let (version, known) = (update.version(), self.resources.version);
         if version <= known {
-            // It came again. Whether the record of it is durable or not: what was destroyed is gone.
+            // A duplicate. Its volumes are already destroyed, whether or not its record is durable.
             self.send_resources_accepted(turn, known);
             return;
         }
@@ -64,9 +66,10 @@ impl Agent {
             turn.note(Note::VolumesOrphaned { names: names.join(", ") });
         }
         if !destroyed.is_empty() || !create.is_empty() {
-            // Ahead of the record: if the agent stops in between, it is told again, and does it again. Nobody can have written
-            // to a new volume until then, since a launch is only begun when its own record is durable: if the cluster has forgotten the
-            // agent by then, an empty folder is left, which goes when the agent starts.
+            // This precedes the record: if the agent stops in between, the master resends the update and the agent
+            // repeats the work. A new volume has no data by then, because a launch starts only once its own, later
+            // record is durable. If the cluster has forgotten the agent in the meantime, an empty directory remains,
+            // which the agent removes at startup.
             turn.push(Effect::Volumes { destroy: destroyed.into_iter().collect(), create });
         }
         turn.note(Note::Resources { version });
@@ -82,12 +85,13 @@ impl Agent {
     }
 }
 
-/// Returns whether this resource is a persistent volume, whatever its name.
+/// Returns whether this resource is a persistent volume. Does not validate its name.
 pub fn is_volume(resource: &v1::Resource) -> bool {
     resource.disk.as_ref().is_some_and(|disk| disk.persistence.is_some())
 }
 
-/// Returns the name of the volume that this resource is; nothing if it is none, or could not be a folder's name.
+/// Returns the name of a persistent volume. Returns `None` for any other resource, or if the name is not a safe
+/// directory name.
 pub fn volume_of(resource: &v1::Resource) -> Option<VolumeName> {
     let id = resource.disk.as_ref()?.persistence.as_ref()?.id();
     let refined = resource.reservations.last().and_then(|last| last.role.as_deref());

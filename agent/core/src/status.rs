@@ -1,4 +1,4 @@
-//! Builds status updates. Owns what every update of an agent carries.
+//! Builds status updates, and fills in the fields common to all updates that the agent generates.
 
 use tepui_proto::v1;
 use v1::task_status::{Reason, Source};
@@ -6,7 +6,7 @@ use v1::task_status::{Reason, Source};
 use crate::task::Task;
 use crate::{Bounded, Config, Excess, Now, TaskKey};
 
-/// What differs from update to update.
+/// The fields that vary between status updates.
 pub(crate) struct News {
     pub(crate) state: v1::TaskState,
     pub(crate) source: Source,
@@ -16,18 +16,18 @@ pub(crate) struct News {
 }
 
 impl News {
-    /// The command itself got there.
+    /// A state change of the command itself (SOURCE_EXECUTOR).
     pub(crate) fn executor(state: v1::TaskState) -> Self {
         Self { state, source: Source::Executor, reason: None, message: None, limitation: None }
     }
 
-    /// The agent decided it.
+    /// A state change decided by the agent (SOURCE_AGENT).
     pub(crate) fn agent(state: v1::TaskState, reason: Reason, message: impl Into<String>) -> Self {
         let (reason, message) = (Some(reason), Some(message.into()));
         Self { state, source: Source::Agent, reason, message, limitation: None }
     }
 
-    /// A container used too much.
+    /// A failure caused by a container exceeding a limit.
     pub(crate) fn limited(excess: Excess) -> Self {
         const MIB: f64 = 1_048_576.0;
         let (name, words, reason) = match excess.of {
@@ -35,7 +35,10 @@ impl News {
             Bounded::Disk => ("disk", "disk", Reason::ContainerLimitationDisk),
             Bounded::Port(port) => return Self::on_port(port),
         };
-        #[expect(clippy::cast_precision_loss, reason = "for people, and for resources with three decimals")]
+        #[expect(
+            clippy::cast_precision_loss,
+            reason = "used in messages and in resources with three decimals"
+        )]
         let (used, allowed) = (excess.used_bytes as f64 / MIB, excess.allowed_bytes as f64 / MIB);
         let resource = v1::Resource {
             name: Some(name.to_owned()),
@@ -43,12 +46,12 @@ impl News {
             scalar: Some(v1::value::Scalar { value: Some((used * 1000.0).round() / 1000.0) }),
             ..Default::default()
         };
-        let message = format!("{words} limit exceeded: used {used:.1} MB, allowed are {allowed:.1} MB");
+        let message = format!("{words} limit exceeded: used {used:.1} MB, limit {allowed:.1} MB");
         let limitation = Some(v1::TaskResourceLimitation { resources: vec![resource] });
         Self { limitation, ..Self::agent(v1::TaskState::TaskFailed, reason, message) }
     }
 
-    /// The end of what listened where it must not.
+    /// A failure caused by a container listening on a port that was not allocated to it.
     fn on_port(port: u16) -> Self {
         let range = v1::value::Range { begin: Some(port.into()), end: Some(port.into()) };
         let resource = v1::Resource {
@@ -58,7 +61,7 @@ impl News {
             ..Default::default()
         };
         let limitation = Some(v1::TaskResourceLimitation { resources: vec![resource] });
-        let message = format!("it listened on port {port}, which its task does not have");
+        let message = format!("container listened on port {port}, which is not allocated to its task");
         Self { limitation, ..Self::agent(v1::TaskState::TaskFailed, Reason::ContainerLimitation, message) }
     }
 
@@ -71,14 +74,14 @@ impl News {
     }
 }
 
-/// Returns an update without its uuid and container.
+/// Builds an update without a UUID or container status.
 pub(crate) fn bare(agent_id: &str, key: &TaskKey, news: News, now: Now) -> v1::TaskStatus {
     v1::TaskStatus {
         task_id: Some(key.wire_task_id()),
         state: Some(news.state.into()),
         message: news.message,
         agent_id: Some(v1::AgentId { value: Some(agent_id.to_owned()) }),
-        #[expect(clippy::cast_precision_loss, reason = "milliseconds since 1970 fit in 53 bits for ages")]
+        #[expect(clippy::cast_precision_loss, reason = "milliseconds since 1970 fit in 53 bits")]
         timestamp: Some(now.wall_ms as f64 / 1000.0),
         executor_id: Some(v1::ExecutorId { value: Some(key.task_id.clone()) }),
         source: Some(news.source.into()),
@@ -88,7 +91,7 @@ pub(crate) fn bare(agent_id: &str, key: &TaskKey, news: News, now: Now) -> v1::T
     }
 }
 
-/// Returns an update of a task that has a container, without its uuid.
+/// Builds an update with the task's container status, but without a UUID.
 pub(crate) fn of_task(agent_id: &str, config: &Config, task: &Task, news: News, now: Now) -> v1::TaskStatus {
     let mut status = bare(agent_id, &task.key, news, now);
     if let Some(executor) = &task.executor {

@@ -1,11 +1,17 @@
-//! One task on the agent.
+//! The state of one task on the agent, and its lifecycle phases. Other modules perform the transitions.
 //!
 //! ```text
+//! Command task:
 //! Accepting ──durable──► Launching ──Launched──► Running ──Exited──► Done
-//!     └──────── refused, killed ────────┴── LaunchFailed, Exited ──────┘        Recovering ──Recovered──► Running | Done
+//!     └─────── rejected, killed ────────┴── LaunchFailed, Exited ──────┘
+//!
+//! Task of a custom executor:
+//! Accepting ──durable──► Queued ──LAUNCH──► Running ──terminal update or executor exit──► Done
+//!
+//! After an agent restart:
+//! Recovering ──Recovered──► Running | Done
 //! ```
-//! A task of an executor: Accepting ──durable──► Queued ──LAUNCH──► Running ──terminal update, or end of the executor──► Done
-//! Done is final. Owns the phases; the steps between them are taken elsewhere.
+//! `Done` is final.
 
 use std::collections::VecDeque;
 
@@ -16,13 +22,13 @@ use crate::outbox::Outbox;
 use crate::probes::Watch;
 use crate::{Allowance, Config, ExecutorKey, TaskKey};
 
-/// Uuids of an executor's updates that are remembered, so that one that comes again is known.
+/// Number of executor update UUIDs kept per task for duplicate detection.
 pub(crate) const SEEN_MAX: usize = 100;
 
 pub(crate) struct Task {
     pub(crate) key: TaskKey,
     pub(crate) launch_seq: u64,
-    /// Number of the record that holds the launch; 0 if it was recovered.
+    /// Number of the checkpoint record of the launch, or 0 if the task was recovered.
     pub(crate) record: u64,
     pub(crate) info: v1::TaskInfo,
     pub(crate) container_id: String,
@@ -30,26 +36,26 @@ pub(crate) struct Task {
     pub(crate) pid: Option<u32>,
     pub(crate) kill: Option<Kill>,
     pub(crate) outbox: Outbox,
-    /// A former agent had taken it: a master has to be heard before it is started.
+    /// Whether a previous agent run accepted it, so that it must not start until the agent has re-registered.
     pub(crate) waits_for_master: bool,
-    /// Its framework is gone: nobody will acknowledge anything.
+    /// Whether its framework has been removed, so that its updates will never be acknowledged.
     pub(crate) abandoned: bool,
-    /// Who runs it; `None` for a command.
+    /// Its executor, or `None` for a command task.
     pub(crate) executor: Option<ExecutorKey>,
-    /// The first launch sequence of the group that it was launched with.
+    /// The first launch sequence of its task group.
     pub(crate) group: Option<u64>,
-    /// Its executor is to kill it, with this policy.
+    /// A pending kill for its executor to perform, with the optional kill policy.
     pub(crate) kill_wish: Option<Option<v1::KillPolicy>>,
-    /// Uuids of its executor's updates, newest last.
+    /// UUIDs of its executor's updates, newest last.
     pub(crate) seen: VecDeque<Bytes>,
     pub(crate) volumes: Shown,
     pub(crate) watch: Watch,
     pub(crate) allowance: Allowance,
-    /// Of a command that has ended in this run of the agent: its raw wait status.
+    /// Raw wait status of a command that exited during this agent run.
     pub(crate) wait_status: Option<i32>,
 }
 
-/// Whether the volumes of a task appear in the sandbox of its executor.
+/// Whether a task's volumes are exposed in its executor's sandbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shown {
     No,
@@ -61,35 +67,35 @@ pub(crate) enum Shown {
 pub(crate) enum Phase {
     /// The launch is not durable yet.
     Accepting,
-    /// It waits for its executor.
+    /// The task is waiting for delivery to its executor.
     Queued,
     /// The command is being started.
     Launching,
-    /// The command runs, or the executor has the task.
+    /// The command is running, or the task was delivered to its executor.
     Running,
-    /// In the checkpoint of a former run; its processes are still being looked for.
+    /// The task was loaded from the checkpoint, and its processes have not been recovered yet.
     Recovering,
     /// A terminal state was reported, or nothing is left to report.
     Done,
 }
 
-/// A kill that was asked for.
+/// A pending kill.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Kill {
-    /// When it is forced (monotonic).
+    /// Monotonic time at which the grace period expires.
     pub(crate) force_at_ms: u64,
     pub(crate) why: KillReason,
 }
 
-/// Why a task is ended.
+/// Why a task is killed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KillReason {
     Asked,
     FrameworkRemoved,
-    /// It ran for as long as it may.
+    /// It reached its `max_completion_time`.
     MaxCompletionTime,
     AgentShutdown,
-    /// Its health check failed too often.
+    /// Its health check reached the failure limit.
     Unhealthy,
 }
 
@@ -120,7 +126,7 @@ impl Task {
         }
     }
 
-    /// Returns whether its executor has sent an update with this uuid before.
+    /// Returns whether its executor has already sent an update with this UUID.
     pub(crate) fn has_seen(&self, uuid: &[u8]) -> bool {
         self.seen.iter().any(|seen| seen == uuid) || self.outbox.has(uuid)
     }
@@ -132,18 +138,18 @@ impl Task {
         self.seen.push_back(uuid);
     }
 
-    /// Returns whether processes of it may exist.
+    /// Returns whether the task may have running processes.
     pub(crate) fn is_live(&self) -> bool {
         matches!(self.phase, Phase::Launching | Phase::Running | Phase::Recovering)
     }
 
-    /// Returns the grace of a kill that names none.
+    /// Returns the grace period for a kill that does not specify one.
     pub(crate) fn grace_ms(&self, config: &Config) -> u64 {
         grace_ms(self.info.kill_policy.as_ref()).unwrap_or(config.default_grace_ms)
     }
 }
 
-/// Returns the grace that a policy names; a negative one counts as none at all.
+/// Returns the grace period of a kill policy. A negative period counts as zero.
 pub(crate) fn grace_ms(policy: Option<&v1::KillPolicy>) -> Option<u64> {
     let nanoseconds = policy?.grace_period.as_ref()?.nanoseconds?;
     Some(u64::try_from(nanoseconds).unwrap_or(0) / 1_000_000)

@@ -1,10 +1,10 @@
-//! How a task is named on an agent. Owns nothing else.
+//! The key that identifies a task on an agent.
 
 use std::fmt;
 
 use tepui_proto::v1;
 
-/// A task by its framework and its id; frameworks choose task ids, so an id alone is ambiguous.
+/// Framework ID and task ID. Frameworks choose task IDs, so a task ID alone is ambiguous.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TaskKey {
     pub framework_id: String,
@@ -16,7 +16,7 @@ impl TaskKey {
         Self { framework_id: framework_id.into(), task_id: task_id.into() }
     }
 
-    /// Returns the key that two wire ids form, or `None` if either is absent or empty.
+    /// Builds a key from wire IDs. Returns `None` if either is absent or empty.
     pub fn from_ids(framework_id: Option<&v1::FrameworkId>, task_id: Option<&v1::TaskId>) -> Option<Self> {
         let framework_id = framework_id.and_then(|id| id.value.as_deref()).filter(|id| !id.is_empty())?;
         let task_id = task_id.and_then(|id| id.value.as_deref()).filter(|id| !id.is_empty())?;

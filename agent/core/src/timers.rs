@@ -1,31 +1,31 @@
-//! What is due when. Owns no clock.
+//! Timer queue of the agent core. It reads no clock: callers pass in the current time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{ExecutorKey, ProbeKind, TaskKey};
 
-/// Something that will be due. There is at most one instant for each.
+/// Identifies a timer. Each timer has at most one deadline.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Timer {
-    /// The link is silent for too long.
+    /// Registration or ping timeout of the master link.
     Link,
-    /// The head of a task's updates is sent again.
+    /// Resends a task's oldest pending update.
     Retry(TaskKey),
-    /// The answer about an unknown task is sent again.
+    /// Resends the reconciliation update for an unknown task.
     AnswerRetry(TaskKey),
-    /// A task has run for as long as it may.
+    /// A task has reached its `max_completion_time`.
     MaxCompletion(TaskKey),
-    /// A task that a former agent had taken is started now.
+    /// Starts a task that a previous agent run accepted.
     Start(TaskKey),
-    /// A command is looked at.
+    /// Runs a check or health check of a command task.
     Probe(ProbeKind, TaskKey),
     /// An executor has not subscribed in time.
     ExecutorRegistration(ExecutorKey),
-    /// An executor is told that the agent is still there.
+    /// Sends a heartbeat to an executor.
     ExecutorHeartbeat(ExecutorKey),
-    /// An executor that was asked to end is forced to.
+    /// Kills an executor whose shutdown grace period has expired.
     ExecutorShutdown(ExecutorKey),
-    /// Shutdown no longer waits.
+    /// Ends the wait for tasks during agent shutdown.
     Shutdown,
 }
 
@@ -49,13 +49,13 @@ impl Timers {
         }
     }
 
-    /// Cancels all that are of a kind, at the cost of how many there are.
+    /// Cancels all timers that match the predicate. Linear in the number of timers.
     pub(crate) fn cancel_all(&mut self, is_of_kind: impl Fn(&Timer) -> bool) {
         self.at.retain(|timer, _| !is_of_kind(timer));
         self.order.retain(|(_, timer)| !is_of_kind(timer));
     }
 
-    /// Takes the next timer that is due.
+    /// Removes and returns the next timer that is due.
     pub(crate) fn pop_due(&mut self, now_ms: u64) -> Option<Timer> {
         if self.order.first().is_none_or(|(at_ms, _)| *at_ms > now_ms) {
             return None;
@@ -65,7 +65,7 @@ impl Timers {
         Some(timer)
     }
 
-    /// Returns the instant to be woken at, if the one that was announced last would be too late or has passed.
+    /// Returns the next wake-up time, if the previously announced one is too late or has passed.
     pub(crate) fn announce(&mut self, now_ms: u64) -> Option<u64> {
         let next = self.order.first().map(|(at_ms, _)| *at_ms)?;
         if self.announced.is_some_and(|announced| announced > now_ms && announced <= next) {
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_latest_instant_of_a_timer_counts() {
+    fn setting_a_timer_replaces_its_deadline() {
         let mut timers = Timers::default();
         timers.set(Timer::Link, 100);
         timers.set(Timer::Link, 200);
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn timers_of_one_kind_are_cancelled_and_others_stay() {
+    fn cancel_all_removes_only_matching_timers() {
         let mut timers = Timers::default();
         let retry = |task: &str| Timer::Retry(TaskKey::new("f", task));
         for (at_ms, timer) in [(1, retry("a")), (2, Timer::Shutdown), (3, retry("b"))] {
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wake_up_is_announced_only_when_it_is_nearer_or_the_last_one_passed() {
+    fn a_wake_up_is_announced_only_if_it_is_earlier_or_the_last_one_passed() {
         let mut timers = Timers::default();
         timers.set(Timer::Link, 100);
         assert_eq!(timers.announce(0), Some(100));

@@ -1,5 +1,8 @@
-//! What a registration tells of tasks and executors: all of them, and of each what a master keeps. Owns that a registration stays of a
-//! size that masters take, whatever frameworks put into tasks and executors into updates: an agent that cannot register is lost.
+//! Builds the task and executor lists of a registration.
+//!
+//! Every task and executor is listed, with the fields that a master stores. Large fields are stripped so that the
+//! registration stays within the master's size limit regardless of the size of tasks and updates, because an agent that
+//! cannot register is lost.
 
 use prost::Message;
 use tepui_proto::payload;
@@ -9,10 +12,10 @@ use tepui_proto::v1;
 use crate::executors::Executor;
 use crate::task::Task;
 
-/// Beyond this, tasks are told of with no more than has to be known. Masters take 80 MiB.
+/// Beyond this total size, tasks are reported with their essential fields only. Masters accept up to 80 MiB.
 const DETAILS_BYTES_MAX: usize = 32 << 20;
 
-/// Returns the tasks of which a crash would not take the launch back.
+/// Returns the registration entries of all tasks whose launch is durable.
 pub(crate) fn tasks<'a>(tasks: impl Iterator<Item = &'a Task>, durable: u64) -> Vec<AgentTask> {
     let mut room = DETAILS_BYTES_MAX;
     tasks
@@ -80,7 +83,7 @@ fn essential(told: AgentTask) -> AgentTask {
     }
 }
 
-/// Returns an executor as the master needs to know it: without its data, which may be large.
+/// Returns an executor's registration entry. Omits its `data`, which may be large.
 pub(crate) fn executor(executor: &Executor) -> AgentExecutor {
     let info = v1::ExecutorInfo { data: None, ..executor.info.clone() };
     AgentExecutor {
@@ -97,7 +100,7 @@ mod tests {
     use crate::task::Phase;
 
     #[test]
-    fn a_registration_stays_of_a_size_that_masters_take() {
+    fn a_registration_stays_within_the_size_limit() {
         let of = |number: usize| {
             let label = v1::Label { key: Some("l".repeat(1 << 20)), value: None };
             let info = v1::TaskInfo {

@@ -1,5 +1,7 @@
-//! Status updates on their way: recorded, sent one at a time per task, repeated until acknowledged. Owns when a task is
-//! forgotten.
+//! Reliable delivery of status updates.
+//!
+//! Updates are checkpointed, sent one at a time per task, and resent until acknowledged. A task is forgotten once its
+//! terminal update is acknowledged.
 
 use std::iter;
 
@@ -16,11 +18,12 @@ use crate::view::CompletedTask;
 use crate::{Effect, Note, TaskKey};
 
 impl Agent {
-    /// Adds an update to a task; a terminal one ends it. Updates of a task that has ended are refused.
+    /// Checkpoints and queues an update for a task. A terminal update finishes the task, and later updates are
+    /// rejected.
     pub(crate) fn report(&mut self, turn: &mut Turn<'_>, key: &TaskKey, news: News) {
         let Some(task) = self.tasks.get_mut(key) else { return };
         if task.phase == Phase::Done {
-            turn.odd(format!("task {key} has ended, and now is {}", news.state.as_str_name()));
+            turn.odd(format!("task {key} is already terminal; ignored {}", news.state.as_str_name()));
             return;
         }
         let state = news.state;
@@ -49,14 +52,14 @@ impl Agent {
         }
     }
 
-    /// Sends the oldest update of a task if it is durable and none is under way. That of an abandoned task, its end, is
-    /// sent this once, or never if nobody listens.
+    /// Sends a task's oldest update if it is durable and none is in flight. The terminal update of an abandoned task is
+    /// sent only once, or not at all if the link is down.
     pub(crate) fn send_next_update(&mut self, turn: &mut Turn<'_>, key: &TaskKey) {
         let Some(task) = self.tasks.get_mut(key) else { return };
         let latest = task.outbox.durable_state(self.durable_record);
         if task.abandoned {
             if self.link.state == LinkState::Registering {
-                // The registration that is under way may name the task, so its end is told right after.
+                // The pending registration may list the task, so send its terminal update right after it.
                 return;
             }
             if let Some(status) = task.outbox.head(self.durable_record).cloned() {
@@ -87,15 +90,15 @@ impl Agent {
         self.send_update(turn, key, status, latest);
     }
 
-    /// Has an update that is sent now repeated after this pause, unless the pause is to begin when the master has taken it.
+    /// Schedules a retry of an update that is being sent, unless retry delays start at `Input::Taken`.
     pub(crate) fn repeat_after(&mut self, turn: &Turn<'_>, timer: Timer, pause_ms: u64) {
         if !self.hears_of_taken {
             self.timers.set(timer, turn.now.mono_ms.saturating_add(pause_ms));
         }
     }
 
-    /// The pause before an update is repeated begins when the master has taken it. How long it stood in a busy master's queue says nothing
-    /// about its framework, and to repeat it for that would make the queue longer.
+    /// Starts the retry delay of each update in a call that the master has accepted. Time spent in a busy master's
+    /// queue does not indicate a slow framework, and retrying because of it would only lengthen the queue.
     pub(crate) fn on_taken(&mut self, turn: &Turn<'_>, call: &Call) {
         self.hears_of_taken = true;
         for update in iter::once(call).chain(&call.more).filter_map(|call| call.update.as_ref()) {
@@ -129,7 +132,7 @@ impl Agent {
     pub(crate) fn on_acknowledge(&mut self, turn: &mut Turn<'_>, acknowledge: event::Acknowledge) {
         let Some(key) = TaskKey::from_ids(acknowledge.framework_id.as_ref(), acknowledge.task_id.as_ref())
         else {
-            turn.odd("acknowledgement without a framework id or a task id");
+            turn.odd("ignored acknowledgement without a framework id or a task id");
             return;
         };
         let uuid = acknowledge.uuid.unwrap_or_default();
@@ -137,7 +140,7 @@ impl Agent {
             self.acknowledge_answer(&key, &uuid);
             return;
         };
-        // Acknowledgements come again when updates do; only that of the oldest means anything.
+        // Resent updates cause duplicate acknowledgements. Only the one for the oldest update counts.
         let Some(status) = task.outbox.acknowledge(&uuid) else { return };
         self.timers.cancel(&Timer::Retry(key.clone()));
         let acknowledged =
@@ -146,13 +149,13 @@ impl Agent {
         if status.state().is_terminal() {
             self.forget(turn, &key);
         } else if let Some(task) = self.tasks.get_mut(&key) {
-            // If the agent stopped now it would send the acknowledged one again, which must not come behind the next.
+            // After a crash now, the agent would resend the acknowledged update, which must not follow the next one.
             task.outbox.hold(record);
             self.await_record(record, Awaiting::Updated { task: key });
         }
     }
 
-    /// Drops all knowledge of a task but a line in the history.
+    /// Removes a task, and keeps only a history entry.
     pub(crate) fn forget(&mut self, turn: &mut Turn<'_>, key: &TaskKey) {
         let Some(task) = self.tasks.remove(key) else { return };
         self.timers.cancel(&Timer::Retry(key.clone()));
@@ -165,7 +168,7 @@ impl Agent {
         let executor = task.executor.as_ref().and_then(|key| self.executors.get(key));
         let goes_on = executor.is_some_and(|executor| executor.container_id == task.container_id);
         let mut info = task.info;
-        // Nobody is shown them, and they may be long.
+        // The data is never displayed and may be large.
         info.data = None;
         if let Some(executor) = &mut info.executor {
             executor.data = None;

@@ -1,4 +1,4 @@
-//! What others may see of an agent. Owns no state; changes nothing.
+//! Read-only accessors and view types for the agent's state.
 
 use std::sync::Arc;
 
@@ -11,76 +11,76 @@ use crate::link::LinkState;
 use crate::task::Phase;
 use crate::{Config, ExecutorKey, TaskKey};
 
-/// A task that the agent knows.
+/// Read-only view of a task.
 #[derive(Clone, Debug)]
 pub struct TaskView<'a> {
     pub key: &'a TaskKey,
     pub launch_seq: u64,
-    /// Without the executor's data.
+    /// Excludes the executor's `data`.
     pub info: &'a v1::TaskInfo,
-    /// Who runs it; `None` for a command, whose executor id is its task id.
+    /// Its executor, or `None` for a command task, whose executor ID is its task ID.
     pub executor: Option<&'a ExecutorKey>,
-    /// That of the executor, if there is one.
+    /// The executor's container ID, if the task has an executor.
     pub container_id: &'a str,
     pub pid: Option<u32>,
-    /// The newest; STAGING before the first update.
+    /// The latest state, or TASK_STAGING before the first update.
     pub state: v1::TaskState,
     /// The newest update, acknowledged or not.
     pub latest: Option<&'a v1::TaskStatus>,
-    /// Raw wait status of a command that has ended, unless only the record of its exit knows it.
+    /// Raw wait status of a command that has exited. `None` if it is only in the exit record on disk.
     pub wait_status: Option<i32>,
-    /// Its processes may exist.
+    /// Whether the task may have running processes.
     pub live: bool,
-    /// No command was started yet, or the executor has not got it yet.
+    /// Whether the task is still waiting to be started or delivered to its executor.
     pub queued: bool,
 }
 
-/// A custom executor that the agent knows. Its tasks are those that name it.
+/// Read-only view of a custom executor. Its tasks are those whose `executor` is its key.
 #[derive(Clone, Debug)]
 pub struct ExecutorView<'a> {
     pub key: &'a ExecutorKey,
     pub info: &'a v1::ExecutorInfo,
     pub container_id: &'a str,
     pub pid: Option<u32>,
-    /// It has subscribed and has a stream.
+    /// Whether it has an open event stream.
     pub connected: bool,
-    /// It has not subscribed to this run of the agent yet.
+    /// Whether it has yet to subscribe to this agent process.
     pub registering: bool,
-    /// It is being ended.
+    /// Whether it is being shut down.
     pub ending: bool,
 }
 
-/// A custom executor that has ended.
+/// A custom executor that has terminated.
 #[derive(Clone, Debug)]
 pub struct CompletedExecutor {
     pub key: ExecutorKey,
-    /// Without its data.
+    /// Excludes `data`.
     pub info: v1::ExecutorInfo,
     pub container_id: String,
-    /// Raw wait status; `None` if it never ran or nobody saw its end.
+    /// Raw wait status. `None` if it never ran or the status is unknown.
     pub status: Option<i32>,
 }
 
-/// A task that was forgotten.
+/// A task that has moved to the history.
 #[derive(Clone, Debug)]
 pub struct CompletedTask {
     pub key: TaskKey,
     pub info: v1::TaskInfo,
-    /// Who ran it; `None` for a command.
+    /// Its executor, or `None` for a command task.
     pub executor: Option<ExecutorKey>,
     pub container_id: String,
     pub latest: Option<v1::TaskStatus>,
-    /// Raw wait status of a command; `None` if it never ran or nobody saw its end.
+    /// Raw wait status of a command. `None` if it never ran or the status is unknown.
     pub wait_status: Option<i32>,
 }
 
 impl Agent {
-    /// Returns the id that the cluster gave; empty before the first registration.
+    /// Returns the agent ID that the cluster assigned. Empty before the first registration.
     pub fn agent_id(&self) -> &str {
         &self.agent_id
     }
 
-    /// Returns the cluster's id; empty before the first registration.
+    /// Returns the cluster ID. Empty before the first registration.
     pub fn cluster_id(&self) -> &str {
         &self.cluster_id
     }
@@ -99,28 +99,28 @@ impl Agent {
         self.accepted_launch_seq
     }
 
-    /// Returns all dynamic reservations and volumes of this agent, as the cluster decided.
+    /// Returns all dynamic reservations and volumes of this agent, as set by the cluster.
     pub fn made_resources(&self) -> &[v1::Resource] {
         &self.resources.made
     }
 
-    /// Returns the number of that decision; 0 before the first.
+    /// Returns the version of the reservations and volumes, or 0 before the first change.
     pub fn resources_version(&self) -> u64 {
         self.resources.version
     }
 
-    /// Returns volumes that are here although the cluster does not know them.
+    /// Returns the volumes that exist on this agent but are unknown to the cluster.
     pub fn orphaned_volumes(&self) -> &[v1::Resource] {
         &self.resources.orphaned
     }
 
-    /// Returns how this agent is being drained, as far as it knows: also after a restart, and while no master leads.
+    /// Returns the last known drain state. It is also available after a restart and while there is no leader.
     pub fn drain(&self) -> Option<&Drain> {
         Some(&self.drain).filter(|drain| drain.config.is_some())
     }
 
-    /// Returns the operations on this agent's resources whose frameworks have not said that they know what became of them, by
-    /// framework and id; none after a restart until a master says which.
+    /// Returns the unacknowledged operations on this agent's resources, ordered by framework ID and operation ID. Empty
+    /// after a restart until a master resends them.
     pub fn operations(&self) -> impl Iterator<Item = &Arc<v1::Operation>> {
         self.operations.iter()
     }
@@ -160,7 +160,7 @@ impl Agent {
         })
     }
 
-    /// Returns the custom executors; commands have none.
+    /// Returns the custom executors. Command tasks have none.
     pub fn executors(&self) -> impl Iterator<Item = ExecutorView<'_>> {
         self.executors.values().map(|executor| ExecutorView {
             key: &executor.key,
@@ -173,17 +173,17 @@ impl Agent {
         })
     }
 
-    /// Returns executors that have ended, oldest first.
+    /// Returns the completed executors, oldest first.
     pub fn completed_executors(&self) -> impl Iterator<Item = &CompletedExecutor> {
         self.history.executors()
     }
 
-    /// Returns whether the processes of the checkpoint are known, so that executors may be answered.
+    /// Returns whether the checkpointed processes have been recovered, so that executor calls can be served.
     pub fn is_ready(&self) -> bool {
         self.ready
     }
 
-    /// Returns forgotten tasks, oldest first.
+    /// Returns the completed tasks, oldest first.
     pub fn completed_tasks(&self) -> impl Iterator<Item = &CompletedTask> {
         self.history.tasks()
     }

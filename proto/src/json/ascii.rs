@@ -1,4 +1,4 @@
-//! JSON output without a single byte above 127.
+//! ASCII-only JSON serialization.
 
 use std::io::{self, Write};
 
@@ -27,13 +27,13 @@ impl Formatter for Ascii {
         writer.write_all(rest.as_bytes())
     }
 
-    /// Only [`Written`] is made of bytes: those of a message are written as text.
+    /// Writes the bytes verbatim. Only [`Written`] reaches this; message fields write their bytes as base64 strings.
     fn write_byte_array<W: ?Sized + Write>(&mut self, writer: &mut W, value: &[u8]) -> io::Result<()> {
         writer.write_all(value)
     }
 }
 
-/// A value that is JSON already, for [`to_writer`] and its like; other serializers take it for bytes.
+/// Pre-serialized JSON that [`to_writer`] and related functions copy verbatim. Other serializers treat it as bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Written<'a>(pub &'a [u8]);
 
@@ -43,28 +43,28 @@ impl Serialize for Written<'_> {
     }
 }
 
-/// Writes any value as one line of ASCII JSON.
+/// Serializes a value as one line of ASCII JSON.
 ///
 /// # Errors
-/// The value has no JSON form; the messages of this crate always have one.
+/// The value cannot be represented in JSON. This never happens for the messages of this crate.
 pub fn to_vec<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, serde_json::Error> {
     let mut out = Vec::with_capacity(256);
     to_writer(&mut out, value)?;
     Ok(out)
 }
 
-/// The same into a writer, piece by piece as the value is walked; many small pieces, so the writer should collect them.
+/// Serializes a value as ASCII JSON into a writer. It makes many small writes, so the writer should be buffered.
 ///
 /// # Errors
-/// Those of the writer, and a value that has no JSON form.
+/// The writer fails, or the value cannot be represented in JSON.
 pub fn to_writer<W: Write, T: Serialize + ?Sized>(out: W, value: &T) -> Result<(), serde_json::Error> {
     value.serialize(&mut Serializer::with_formatter(out, Ascii))
 }
 
-/// Like [`to_vec`], as text.
+/// Like [`to_vec`], but returns a string.
 ///
 /// # Errors
-/// The value has no JSON form; the messages of this crate always have one.
+/// The value cannot be represented in JSON. This never happens for the messages of this crate.
 pub fn to_string<T: Serialize + ?Sized>(value: &T) -> Result<String, serde_json::Error> {
     to_vec(value).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
@@ -90,14 +90,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_already_is_a_value_like_others() {
+    fn preserialized_json_is_embedded_verbatim() {
         let list = [Written(br#"{"a":1}"#), Written(b"2")];
         assert_eq!(to_string(&list).unwrap(), r#"[{"a":1},2]"#);
     }
 
     proptest! {
         #[test]
-        fn output_is_ascii_on_one_line_and_means_the_same(text in any::<String>()) {
+        fn output_is_one_line_of_ascii_and_round_trips(text in any::<String>()) {
             let json = to_string(&text).unwrap();
             prop_assert!(json.is_ascii() && !json.contains('\n'));
             prop_assert_eq!(serde_json::from_str::<String>(&json).unwrap(), text);

@@ -1,21 +1,23 @@
-//! What follows decoding, whichever the encoding was: required fields, enum numbers nobody knows, and how deep a container id may be.
+//! Post-decode validation for both encodings: required fields, unknown enum numbers, and the nesting depth of container
+//! IDs.
 
 use std::collections::BTreeMap;
 
 use super::{Enumeration, Message};
 
-/// Puts a name before the path of what is missing.
+/// Prepends a field name to the path of a missing field.
 #[cold]
 #[inline(never)]
 pub(crate) fn under(name: &str, path: &str) -> String {
     if path.starts_with('[') { format!("{name}{path}") } else { format!("{name}.{path}") }
 }
 
-/// Containers within containers. What is nested deeper could be read in one place and not in the next, where it is wrapped once more.
+/// Maximum nesting depth of a container ID. A deeper ID might decode on its own but hit the decoder's recursion limit
+/// once it is wrapped in another message.
 const MAX_CONTAINERS: usize = 32;
 
-/// Stands at the end of the path where there are more.
-pub(crate) const TOO_DEEP: &str = "parent (containers are nested too deep)";
+/// The last element of the reported path if the nesting limit is exceeded.
+pub(crate) const TOO_DEEP: &str = "parent (containers are nested too deeply)";
 
 pub(crate) fn too_deep(id: &crate::v1::ContainerId) -> bool {
     std::iter::successors(Some(id), |id| id.parent.as_deref()).nth(MAX_CONTAINERS).is_some()

@@ -1,4 +1,4 @@
-//! One codec per kind of value: what is accepted for it in JSON, and how it is written.
+//! JSON codecs for the protobuf field types. Each defines the JSON values that it accepts and how it writes a value.
 
 use std::fmt::Display;
 use std::marker::PhantomData;
@@ -12,7 +12,7 @@ use serde::{Serialize, Serializer};
 
 use super::{Enumeration, Message, read, write};
 
-/// How one kind of value is read and written. Each reader may answer `None`: the value counts as absent.
+/// JSON codec for one field type. A reader may return `None`, which leaves the field unset.
 pub(crate) trait Kind {
     type Value;
     const EXPECTED: &'static str;
@@ -36,14 +36,14 @@ pub(crate) trait Kind {
         Err(wrong::<Self, A::Error>("an object"))
     }
 
-    /// Tells whether the value has a form in JSON at all.
+    /// Returns whether the value can be represented in JSON.
     fn is_shown(_value: &Self::Value) -> bool {
         true
     }
     fn write<S: Serializer>(value: &Self::Value, serializer: S) -> Result<S::Ok, S::Error>;
 }
 
-/// The value of a wrong type is not repeated: it may be megabytes long.
+/// Returns a type mismatch error. It omits the value, which may be megabytes long.
 pub(crate) fn wrong<K: Kind + ?Sized, E: Error>(found: &str) -> E {
     mismatch(K::EXPECTED, found)
 }
@@ -138,14 +138,14 @@ integer!(Int64, i64, "a 64-bit integer");
 integer!(Uint32, u32, "an unsigned 32-bit integer");
 integer!(Uint64, u64, "an unsigned 64-bit integer");
 
-/// `5.0` and `1e3` are integers, as long as a double holds them exactly.
+/// Converts values such as `5.0` and `1e3` to integers, within the range where a double is exact.
 fn whole(value: f64) -> Option<i64> {
     const EXACT: f64 = 9_007_199_254_740_992.0;
     #[expect(clippy::cast_possible_truncation, reason = "whole and within 2^53")]
     (value.fract() == 0.0 && value.abs() <= EXACT).then_some(value as i64)
 }
 
-/// Not every text that Rust reads as a number: no `nan`, no `inf`.
+/// Parses a double. Stricter than Rust's parser: `nan` and `inf` are rejected.
 fn decimal(text: &str) -> Option<f64> {
     match text {
         "Infinity" => Some(f64::INFINITY),
@@ -194,7 +194,7 @@ impl Kind for Double {
     }
 }
 
-/// An enum: its name and nothing else. An unknown name leaves the field unset.
+/// Codec for an enum, by name only. An unknown name leaves the field unset.
 pub(crate) struct Name<T>(PhantomData<T>);
 impl<T: Enumeration> Kind for Name<T> {
     type Value = i32;

@@ -1,11 +1,16 @@
-//! Mesos' mapping between messages and JSON, which is not protobuf's own.
+//! The Mesos JSON mapping for protobuf messages, which differs from the standard protobuf JSON mapping.
 //!
-//! Names are the protocol's (`agent_id`), unknown ones are ignored; `null` is absence; enums are names only; 64-bit numbers
-//! are bare; one value stands for a list of one; declared defaults are written; output is one line of pure ASCII, because
-//! there are clients that count characters where bytes are meant. Per message there is a generated implementation of
-//! [`Message`]; everything else is here.
+//! - Keys are the protobuf field names (`agent_id`), and unknown keys are ignored.
+//! - `null` means unset.
+//! - Enums are given by name only.
+//! - 64-bit integers are written unquoted.
+//! - A single value is accepted as a list of one.
+//! - Declared defaults are written.
+//! - Output is one line of ASCII, because some clients count characters instead of bytes.
 //!
-//! The serde implementations of messages are for JSON only. What is stored goes through protobuf.
+//! The build script generates an implementation of [`Message`] for each message; the shared logic is in this module.
+//!
+//! The serde implementations of the messages are for JSON only. Stored data uses protobuf.
 
 mod ascii;
 pub(crate) mod check;
@@ -23,23 +28,23 @@ use serde::ser::SerializeMap;
 use crate::MediaType;
 use crate::wire::{DecodeError, WireMessage};
 
-/// What is generated for every message from the `.proto` files.
+/// JSON mapping and validation, generated for every message in the `.proto` files.
 pub trait Message: Default + Sized {
-    /// Full name in the protocol.
+    /// Fully qualified protobuf name.
     const NAME: &'static str;
-    /// Names of the fields on the wire, in the order of their places.
+    /// Protobuf field names, by field index.
     const FIELDS: &'static [&'static str];
 
-    /// Returns the place of the field with this name.
+    /// Returns the index of the field with this name.
     fn place(name: &str) -> Option<usize> {
         let _ = name;
         None
     }
 
-    /// Reads the value of one field.
+    /// Reads the value of the field at index `place`.
     ///
     /// # Errors
-    /// The value does not fit the field.
+    /// The value does not match the field's type.
     fn read<'de, A: MapAccess<'de>>(&mut self, place: usize, input: &mut A) -> Result<(), A::Error> {
         let _ = (place, input);
         Ok(())
@@ -48,31 +53,31 @@ pub trait Message: Default + Sized {
     /// Writes the fields.
     ///
     /// # Errors
-    /// Those of the output.
+    /// Writing to the output fails.
     fn write<S: SerializeMap>(&self, output: &mut S) -> Result<(), S::Error> {
         let _ = output;
         Ok(())
     }
 
-    /// Returns where the fields lie in the message's bytes, in the order of their places.
+    /// Returns the field table for direct protobuf-to-JSON transcoding, by field index.
     #[must_use]
     fn packed() -> &'static [packed::Field] {
         &[]
     }
 
-    /// Reads a message that may also be written as one text.
+    /// Parses the string form of a message, if it has one.
     fn from_text(text: &str) -> Option<Self> {
         let _ = text;
         None
     }
 
-    /// Returns the dotted path of the first required field that is absent, at any depth. A required enum with an unknown
-    /// number is absent.
+    /// Returns the dotted path of the first missing required field, at any depth. A required enum with an unknown
+    /// number counts as missing.
     fn missing_field(&self) -> Option<String> {
         None
     }
 
-    /// Makes every enum field with an unknown number unset, as the protocol wants it.
+    /// Unsets every enum field with an unknown number, as the protocol requires.
     fn forget_unknown(&mut self) {}
 
     /// Implements [`crate::wire::decode`].
@@ -94,13 +99,13 @@ pub trait Message: Default + Sized {
     }
 }
 
-/// What is generated for every enum.
+/// Conversion between enum numbers and names, generated for every enum.
 pub(crate) trait Enumeration {
     fn name(number: i32) -> Option<&'static str>;
     fn number(name: &str) -> Option<i32>;
 }
 
-/// Messages with a second form: one text.
+/// A message that can also be parsed from a string.
 pub(crate) trait TextForm: Sized {
     fn parse(text: &str) -> Option<Self>;
 }
@@ -119,7 +124,7 @@ impl TextForm for crate::google::protobuf::Duration {
     }
 }
 
-/// Ties the generated part of a message to serde.
+/// Implements the serde traits for a message on top of its generated code.
 macro_rules! message {
     ($path:path) => {
         impl serde::Serialize for $path {

@@ -1,8 +1,10 @@
-//! Messages that become JSON straight from their bytes, for what is shown by the hundred thousand: nothing is taken apart, and next to
-//! nothing is allocated.
+//! Direct protobuf-to-JSON transcoding, for responses with hundreds of thousands of messages.
 //!
-//! Owns how fields are found and written; the text is the one that the message itself would have. Relies on how prost writes: fields
-//! stand in the order of their numbers, and only lists and maps have several of one number. Bytes from elsewhere have to be read first.
+//! It does not decode into structs and allocates almost nothing. The output is identical to the JSON of the decoded
+//! message.
+//!
+//! It relies on prost's encoding: fields appear in field-number order, and only lists and maps repeat a number. Bytes
+//! from any other source must be decoded first.
 
 use std::iter;
 use std::marker::PhantomData;
@@ -17,40 +19,39 @@ use serde_json::Error;
 use super::write::text;
 use super::{Message, Written, kinds};
 
-/// What a field holds: a number (also a truth, the value of an enum, or the bits of a double) or bytes (also a text or a message). The
-/// other one is empty.
+/// The raw value of an encoded field. It is in either `number` or `bytes`; the other is zero or empty.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Value<'a> {
-    /// See the type.
+    /// The value of an integer, boolean or enum field, or the bits of a double.
     pub number: u64,
-    /// See the type.
+    /// The contents of a bytes, string or message field.
     pub bytes: &'a [u8],
-    /// The whole field as it lies there, with its number in front.
+    /// The whole encoded field, including its tag.
     pub field: &'a [u8],
 }
 
 impl<'a> Value<'a> {
-    /// Returns the text; what is none is empty.
+    /// Returns the value as a string, or an empty string if it is not UTF-8.
     #[must_use]
     #[inline]
     pub fn text(self) -> &'a str {
         std::str::from_utf8(self.bytes).unwrap_or_default()
     }
 
-    /// Returns the double.
+    /// Returns the value as a double.
     #[must_use]
     pub fn double(self) -> f64 {
         f64::from_bits(self.number)
     }
 
-    /// Returns the value of an enum, or another number of 32 bits.
+    /// Returns the value as an enum number or another 32-bit integer.
     #[must_use]
     pub fn int(self) -> i32 {
         self.number as i32
     }
 }
 
-/// Nearly all keys and lengths are one byte.
+/// Reads a varint, with a fast path for a single byte, which covers almost all tags and lengths.
 #[inline]
 fn varint(bytes: &mut &[u8]) -> Option<u64> {
     match bytes.split_first()? {
@@ -67,7 +68,7 @@ fn long_varint(bytes: &mut &[u8]) -> Option<u64> {
     decode_varint(bytes).ok()
 }
 
-/// The fields of a message as they lie there, with their numbers. What cannot be read ends them.
+/// Iterates over the fields of an encoded message, with their field numbers. Stops at the first malformed field.
 #[inline]
 pub fn fields(message: &[u8]) -> impl Iterator<Item = (u32, Value<'_>)> {
     let mut left = message;
@@ -86,7 +87,7 @@ pub fn fields(message: &[u8]) -> impl Iterator<Item = (u32, Value<'_>)> {
                 let length = usize::try_from(varint(&mut rest)?).ok()?;
                 (bytes, rest) = rest.split_at_checked(length)?;
             }
-            // No message has floats, groups or numbers of a fixed length.
+            // No message uses floats, groups or fixed-width integers.
             WireType::ThirtyTwoBit | WireType::StartGroup | WireType::EndGroup => return None,
         }
         let (field, behind) = left.split_at(left.len() - rest.len());
@@ -95,17 +96,17 @@ pub fn fields(message: &[u8]) -> impl Iterator<Item = (u32, Value<'_>)> {
     })
 }
 
-/// Writes something that is always the same.
+/// Writes a constant value.
 type Write = fn(&mut Vec<u8>) -> Result<(), Error>;
 
-/// How a field is shown; there is one for each field of each message.
+/// Describes how one field of a message is written as JSON.
 pub struct Field {
     pub(crate) number: u32,
-    /// Its name with everything that stands before the first value.
+    /// The JSON that precedes the first value: the quoted name, a colon and any opening bracket.
     pub(crate) key: &'static str,
     pub(crate) shape: Shape,
     pub(crate) form: Form,
-    /// Writes what is shown if there is no value.
+    /// Writes the declared default if the field is unset.
     pub(crate) unset: Option<Write>,
 }
 
@@ -116,7 +117,7 @@ pub(crate) enum Shape {
     Map,
 }
 
-/// The kinds of `kinds`, as they lie in bytes.
+/// The type of an encoded value. Mirrors the codecs in `kinds`.
 pub(crate) enum Form {
     Text,
     Binary,
@@ -130,10 +131,10 @@ pub(crate) enum Form {
     Message(fn() -> &'static [Field]),
 }
 
-/// Writes the message of this type that lies in `bytes`.
+/// Transcodes an encoded message of type `M` to JSON.
 ///
 /// # Errors
-/// None that is known: each message has a form in JSON.
+/// None in practice: every message can be represented in JSON.
 pub fn write<M: Message>(bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Error> {
     message(M::packed(), bytes, out)
 }
@@ -144,7 +145,7 @@ fn message(shown: &[Field], bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Error
     let mut next = lying.next();
     for field in shown {
         if field.number < before {
-            // It is declared behind one with a higher number.
+            // This field is declared after one with a higher number, so restart the scan.
             lying = fields(bytes);
             next = lying.next();
         }
@@ -173,7 +174,7 @@ fn message(shown: &[Field], bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Error
     Ok(())
 }
 
-/// Puts a comma behind what stands before.
+/// Writes a comma if a value precedes this position.
 fn separate(out: &mut Vec<u8>) {
     if !matches!(out.last(), Some(b'{' | b'[' | b':')) {
         out.push(b',');
@@ -187,7 +188,7 @@ impl Field {
     }
 
     fn write(&self, value: Value<'_>, first: bool, out: &mut Vec<u8>) -> Result<(), Error> {
-        // A value that nobody knows any more is left out, and a list of such is empty.
+        // Unknown enum values are omitted. A list that has only unknown values is written as empty.
         let shown = if let Form::Name(name) = self.form { name(value.int()).is_some() } else { true };
         if first && (shown || self.shape != Shape::One) {
             self.begin(out);
@@ -230,13 +231,13 @@ impl Form {
     }
 }
 
-/// Writes a text with its quotes; what is not UTF-8 is replaced.
+/// Writes a quoted JSON string. Invalid UTF-8 is replaced.
 ///
 /// # Errors
-/// None that is known.
+/// None in practice.
 pub fn quoted(text: &[u8], out: &mut Vec<u8>) -> Result<(), Error> {
     let plain = |byte: u8| (b' '..=b'~').contains(&byte) & (byte != b'"') & (byte != b'\\');
-    // To look at all of it is quicker than to stop at the first that is not.
+    // Scanning all bytes is faster than stopping at the first one that needs escaping.
     if !text.iter().fold(true, |all, byte| all & plain(*byte)) {
         return super::to_writer(out, &String::from_utf8_lossy(text));
     }
@@ -255,14 +256,14 @@ fn binary(bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Error> {
     Ok(())
 }
 
-/// A message in its bytes, as a part of something that [`to_writer`](super::to_writer) writes.
+/// An encoded message that serializes as JSON inside a value passed to [`to_writer`](super::to_writer).
 pub struct Packed<'a, M> {
     bytes: &'a [u8],
     message: PhantomData<fn() -> M>,
 }
 
 impl<'a, M: Message> Packed<'a, M> {
-    /// Takes the bytes that prost wrote of a message of this type.
+    /// Wraps the prost encoding of a message of type `M`.
     #[must_use]
     pub fn new(bytes: &'a [u8]) -> Self {
         Packed { bytes, message: PhantomData }
@@ -271,7 +272,7 @@ impl<'a, M: Message> Packed<'a, M> {
 
 impl<M: Message> Serialize for Packed<'_, M> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        // The text is about twice as long.
+        // The JSON is about twice as long as the protobuf.
         let mut text = Vec::with_capacity(3 * self.bytes.len() + 2);
         write::<M>(self.bytes, &mut text).map_err(S::Error::custom)?;
         Written(&text).serialize(serializer)
@@ -289,12 +290,12 @@ mod tests {
         let expected = super::super::to_string(message).unwrap();
         assert_eq!(super::super::to_string(&Packed::<M>::new(&bytes)).unwrap(), expected);
         let parts: Vec<&[u8]> = fields(&bytes).map(|(_, value)| value.field).collect();
-        assert_eq!(parts.concat(), bytes, "fields lie one behind the other");
+        assert_eq!(parts.concat(), bytes, "the fields cover the whole message");
         expected
     }
 
     #[test]
-    fn the_text_is_that_of_the_message() {
+    fn transcoded_json_equals_the_json_of_the_decoded_message() {
         let label = |key: &str, value: Option<&str>| v1::Label {
             key: Some(key.into()),
             value: value.map(str::to_owned),
@@ -339,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_shown_in_the_order_of_their_declaration() {
+    fn fields_are_written_in_declaration_order() {
         let event = agent_link::Event {
             format: Some(1),
             shutdown_framework: Some(v1::FrameworkId { value: Some("f".into()) }),

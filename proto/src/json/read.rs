@@ -1,6 +1,7 @@
-//! Reading: the lenient side. Errors name the dotted path of the field, and where in the text it is.
+//! Lenient JSON deserialization of messages. Errors include the dotted path of the field and the position in the input.
 //!
-//! The functions that generated code calls are never inlined: optimizing a message with all those inside it as one function takes minutes.
+//! The functions that generated code calls are never inlined, because optimizing a message and all of its nested
+//! messages as one function takes minutes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,7 +13,7 @@ use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Visito
 use super::Message;
 use super::kinds::{Kind, Object, wrong};
 
-/// Reads a whole message; nothing but an object will do.
+/// Reads a top-level message, which must be a JSON object.
 pub(crate) fn message<'de, T: Message, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
     let read = deserializer.deserialize_any(One::<Object<T>>(PhantomData))?;
     read.ok_or_else(|| wrong::<Object<T>, D::Error>("null"))
@@ -56,7 +57,7 @@ where
     B: From<K::Value>,
     A: MapAccess<'de>,
 {
-    // A `null` for one member says nothing about the others.
+    // A `null` for one oneof member must not clear another member.
     if let Some(value) = input.next_value_seed(One::<K>(PhantomData))? {
         *slot = Some(wrap(B::from(value)));
     }
@@ -84,7 +85,7 @@ where
 
 const PREFIX: &str = "field `";
 
-/// Puts a part of a path before an error: ``field `accept.offer_ids[2].value`: expected a string``.
+/// Prepends a path segment to an error: ``field `accept.offer_ids[2].value`: expected a string``.
 #[cold]
 #[inline(never)]
 fn within<E: Error>(part: &str, error: &E) -> E {
@@ -115,7 +116,7 @@ impl Visitor<'_> for Place {
     }
 }
 
-/// One value; `null` is none.
+/// Visitor for a single value. `null` yields `None`.
 struct One<K>(PhantomData<K>);
 
 impl<'de, K: Kind> DeserializeSeed<'de> for One<K> {
@@ -156,7 +157,7 @@ impl<'de, K: Kind> Visitor<'de> for One<K> {
     }
 }
 
-/// A list: an array, arrays within arrays, or a single value.
+/// Visitor for a repeated field. Accepts an array, nested arrays (which are flattened) or a single value.
 struct Push<'a, K: Kind>(&'a mut Vec<K::Value>);
 
 impl<'de, K: Kind> DeserializeSeed<'de> for Push<'_, K> {
@@ -210,7 +211,7 @@ impl<'de, K: Kind> Visitor<'de> for Push<'_, K> {
     }
 }
 
-/// A map from text.
+/// Visitor for a map with string keys.
 struct Entries<'a, K: Kind>(&'a mut BTreeMap<String, K::Value>);
 
 impl<'de, K: Kind> DeserializeSeed<'de> for Entries<'_, K> {

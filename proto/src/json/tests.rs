@@ -1,4 +1,4 @@
-//! The table of the JSON mapping, row by row.
+//! Tests of each rule of the JSON mapping.
 
 use serde_json::json;
 
@@ -28,7 +28,7 @@ fn unknown_and_camel_case_names_are_ignored() {
 }
 
 #[test]
-fn the_old_name_of_the_agent_id_is_accepted() {
+fn slave_id_is_accepted_as_an_alias_of_agent_id() {
     let call: scheduler::Call =
         read(&json!({"type": "KILL", "kill": {"task_id": {"value": "t"}, "slave_id": {"value": "a"}}}))
             .unwrap();
@@ -36,7 +36,7 @@ fn the_old_name_of_the_agent_id_is_accepted() {
 }
 
 #[test]
-fn null_is_absence() {
+fn null_leaves_a_field_unset() {
     let call: scheduler::Call = read(&json!({
         "type": "DECLINE", "framework_id": null, "subscribe": null,
         "decline": {"offer_ids": null, "filters": {"refuse_seconds": null}},
@@ -145,7 +145,7 @@ fn doubles() {
     assert_eq!(shown(f64::INFINITY), r#"{"value":"Infinity"}"#);
 }
 
-/// Found by the fuzz targets: the parser's default is the fast way, which is the nearest double or one beside it.
+/// By default, the JSON parser uses a fast algorithm that may be off by one ULP.
 #[test]
 fn every_double_is_read_exactly() {
     let mut bits = 0x9e37_79b9_7f4a_7c15_u64;
@@ -160,9 +160,9 @@ fn every_double_is_read_exactly() {
     }
 }
 
-/// Without a bound of their own, a status that could just be read could not be read any more as a part of a log entry.
+/// Without this limit, a status that barely decodes on its own would fail to decode inside a log entry.
 #[test]
-fn containers_within_containers_are_bounded_in_both_encodings() {
+fn container_nesting_is_bounded_in_both_encodings() {
     let nested = |levels: usize| {
         let id = |parent| v1::ContainerId { value: Some("c".to_owned()), parent };
         let inner = (1..levels).fold(id(None), |inner, _| id(Some(Box::new(inner))));
@@ -223,7 +223,7 @@ fn a_single_value_is_a_list_of_one_and_nested_lists_are_flat() {
 }
 
 #[test]
-fn arrays_are_not_objects_nor_scalars() {
+fn arrays_and_scalars_are_rejected_where_an_object_is_expected() {
     let error =
         read::<scheduler::Call>(&json!({"type": "KILL", "kill": [{"task_id": {"value": "t"}}]})).unwrap_err();
     assert!(error.contains("field `kill`: expected an object, found an array"), "{error}");
@@ -246,7 +246,7 @@ fn maps() {
 }
 
 #[test]
-fn unions_keep_their_member() {
+fn oneofs_round_trip() {
     let selector: scheduler::attribute_constraint::Selector =
         read(&json!({"attribute_name": "rack"})).unwrap();
     assert_eq!(written(&selector), r#"{"attribute_name":"rack"}"#);
@@ -304,7 +304,7 @@ fn missing_fields_are_named_with_their_path() {
     for (body, path) in cases {
         let expected = format!("mesos.v1.scheduler.Call lacks the required field '{path}'");
         assert_eq!(read::<scheduler::Call>(&body).unwrap_err(), expected);
-        // The same message in the other encoding, with the same gap.
+        // The protobuf encoding of the same message reports the same missing field.
         let gappy: scheduler::Call = serde_json::from_value(body).unwrap();
         let error =
             decode::<scheduler::Call>(MediaType::Protobuf, &encode(MediaType::Protobuf, &gappy)).unwrap_err();
@@ -314,7 +314,7 @@ fn missing_fields_are_named_with_their_path() {
 }
 
 #[test]
-fn errors_name_the_field_and_the_place() {
+fn errors_include_the_field_path_and_position() {
     let text = "{\"type\": \"ACCEPT\",\n \"accept\": {\"offer_ids\": [{\"value\": \"o\"}, {\"value\": 7}]}}";
     let error = decode::<scheduler::Call>(MediaType::Json, text.as_bytes()).unwrap_err().to_string();
     assert!(
@@ -326,7 +326,7 @@ fn errors_name_the_field_and_the_place() {
     );
     let long = format!("{{\"type\": \"KILL\", \"kill\": \"{}\"}}", "x".repeat(100_000));
     let error = decode::<scheduler::Call>(MediaType::Json, long.as_bytes()).unwrap_err().to_string();
-    assert!(error.len() < 300, "an error does not repeat what was sent");
+    assert!(error.len() < 300, "an error does not echo the input");
     let error = decode::<scheduler::Call>(MediaType::Json, b"{\"type\": \"KILL\", \"kill\": {")
         .unwrap_err()
         .to_string();
@@ -382,7 +382,7 @@ fn text_is_ascii_on_one_line() {
 }
 
 #[test]
-fn every_api_has_its_types() {
+fn executor_agent_and_maintenance_messages_decode() {
     assert!(
         read::<executor::Call>(&json!({"executor_id": {"value": "e"}, "framework_id": {"value": "f"}}))
             .is_ok()

@@ -1,4 +1,4 @@
-//! Writing: names of the protocol, declared defaults, and nothing for what is unset.
+//! JSON serialization of messages. Uses the protobuf field names, and omits unset fields unless they declare a default.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -36,7 +36,7 @@ where
     slot.as_ref().map_or(Ok(()), |inner| value::<K, B, S>(output, name, inner))
 }
 
-/// A field with a declared default shows it when it is unset.
+/// Writes a field, or its declared default if it is unset.
 pub(crate) fn one_or<K: Kind, S: SerializeMap>(
     output: &mut S,
     name: &'static str,
@@ -65,7 +65,7 @@ pub(crate) fn entries<K: Kind, S: SerializeMap>(
     if slot.is_empty() { Ok(()) } else { output.serialize_entry(name, &Entries::<K>(slot)) }
 }
 
-/// Writes one value by itself.
+/// Writes a single value as JSON.
 pub(crate) fn text<K: Kind>(value: K::Value, out: &mut Vec<u8>) -> Result<(), serde_json::Error> {
     super::to_writer(out, &Out::<K>(&value))
 }

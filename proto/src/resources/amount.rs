@@ -1,4 +1,4 @@
-//! How much there is of one identity, and the arithmetic of each kind.
+//! The amount of a single resource (scalar, ranges or set), and its arithmetic.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,16 +6,16 @@ use super::identity::{Identity, ValueKind};
 use super::millis::Millis;
 use super::ranges::Ranges;
 
-/// An amount; never mixed with one of another kind, since the kind is part of the identity.
+/// The amount of a resource. Different variants never mix, because the value type is part of the identity.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Amount {
-    /// A divisible number.
+    /// A divisible scalar.
     Scalar(Millis),
-    /// Whole numbers.
+    /// Ranges of integers.
     Ranges(Ranges),
-    /// Names.
+    /// A set of strings.
     Set(BTreeSet<String>),
-    /// Scalars that cannot be divided or can be held several times, with how many there are of each size.
+    /// Indivisible or shared scalars, as a count for each size.
     Pieces(BTreeMap<Millis, u64>),
 }
 
@@ -31,7 +31,7 @@ impl Amount {
         }
     }
 
-    /// Makes the amount of one scalar in the form that its identity wants.
+    /// Creates a scalar amount in the representation that its identity requires.
     pub(super) fn scalar(identity: &Identity, millis: Millis) -> Self {
         match Self::empty(identity) {
             Self::Pieces(_) => Self::Pieces(BTreeMap::from([(millis, 1)])),
@@ -39,7 +39,7 @@ impl Amount {
         }
     }
 
-    /// Tells whether there is nothing.
+    /// Returns whether the amount is zero or empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         match self {
@@ -50,7 +50,7 @@ impl Amount {
         }
     }
 
-    /// Returns the number that there is in total; nothing for ranges and sets.
+    /// Returns the scalar total. It is zero for ranges and sets.
     #[must_use]
     pub fn total(&self) -> Millis {
         match self {
@@ -74,7 +74,7 @@ impl Amount {
                     *held = held.saturating_add(*count);
                 }
             }
-            _ => debug_assert!(false, "amounts of one identity have one kind"),
+            _ => debug_assert!(false, "amounts with the same identity must have the same type"),
         }
     }
 
@@ -90,7 +90,7 @@ impl Amount {
         }
     }
 
-    /// Takes away as much of `other` as there is.
+    /// Subtracts `other`, saturating at empty.
     pub(super) fn subtract(&mut self, other: &Self) {
         match (self, other) {
             (Self::Scalar(own), Self::Scalar(part)) => *own = (*own - *part).max(Millis::ZERO),
@@ -104,7 +104,7 @@ impl Amount {
                 }
                 own.retain(|_, held| *held > 0);
             }
-            _ => debug_assert!(false, "amounts of one identity have one kind"),
+            _ => debug_assert!(false, "amounts with the same identity must have the same type"),
         }
     }
 }

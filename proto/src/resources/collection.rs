@@ -1,4 +1,4 @@
-//! The collection: amounts by identity, with nothing empty in it.
+//! The `Resources` collection: non-empty amounts keyed by resource identity, with arithmetic and filters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::Sum;
@@ -10,25 +10,25 @@ use super::identity::{Identity, Reservation, ValueKind};
 use super::millis::Millis;
 use super::ranges::Ranges;
 
-/// Up to here lists grow by one, and are added to one by one.
+/// Up to this length, lists grow by one entry at a time and are added by inserting each entry.
 const FEW: usize = 8;
 
-/// Resources in normal form: equal collections compare equal, whatever the order and cutting they were made from. Cloning
-/// is cheap until one of the clones changes.
+/// A normalized collection of resources. Equal collections compare equal, regardless of how their inputs were ordered
+/// or split. Clones are copy-on-write.
 ///
-/// Sorted by identity. A list and not a tree: there are very many of these, with a handful of entries each, and a tree would take room
-/// for eleven.
+/// The entries are in a vector sorted by identity rather than in a B-tree: there are very many collections with only a
+/// few entries each, and a B-tree node allocates room for eleven.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Resources(Arc<Vec<(Identity, Amount)>>);
 
 impl Resources {
-    /// Makes an empty collection.
+    /// Creates an empty collection.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Makes unreserved scalars, leaving out what is zero or less.
+    /// Creates unreserved scalar resources. Skips amounts that are zero or negative.
     #[must_use]
     pub fn from_scalars<'a>(scalars: impl IntoIterator<Item = (&'a str, Millis)>) -> Self {
         let mut resources = Self::new();
@@ -40,7 +40,7 @@ impl Resources {
         resources
     }
 
-    /// Sums up in one go, however many there are.
+    /// Builds a collection from any number of parts with a single sort and merge.
     pub(super) fn of(mut parts: Vec<(Identity, Amount)>) -> Self {
         parts.retain(|(_, amount)| !amount.is_empty());
         parts.sort_by(|(one, _), (other, _)| one.cmp(other));
@@ -55,13 +55,13 @@ impl Resources {
         Self(Arc::new(parts))
     }
 
-    /// Tells whether there is nothing.
+    /// Returns whether the collection is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Returns every identity with its amount, in a fixed order.
+    /// Returns each identity with its amount, in a deterministic order.
     pub fn iter(&self) -> impl Iterator<Item = (&Identity, &Amount)> {
         self.0.iter().map(|(identity, amount)| (identity, amount))
     }
@@ -93,7 +93,7 @@ impl Resources {
                 }
             }
             Err(place) => {
-                // No room for more: what is made is kept for long.
+                // Avoid spare capacity, because collections are long-lived.
                 if list.len() < FEW {
                     list.reserve_exact(1);
                 }
@@ -102,19 +102,19 @@ impl Resources {
         }
     }
 
-    /// Tells whether all of `other` is here, identity by identity.
+    /// Returns whether this collection contains all of `other`, compared per identity.
     #[must_use]
     pub fn contains(&self, other: &Self) -> bool {
         other.iter().all(|(identity, part)| self.get(identity).is_some_and(|own| own.contains(part)))
     }
 
-    /// Returns what is left without `other`, or `None` if not all of it is here.
+    /// Subtracts `other`. Returns `None` if this collection does not contain all of it.
     #[must_use]
     pub fn checked_sub(&self, other: &Self) -> Option<Self> {
         self.contains(other).then(|| self.saturating_sub(other))
     }
 
-    /// Returns what is left without as much of `other` as is here.
+    /// Subtracts `other`, ignoring any part that this collection does not contain.
     #[must_use]
     pub fn saturating_sub(&self, other: &Self) -> Self {
         if Arc::ptr_eq(&self.0, &other.0) {
@@ -135,13 +135,13 @@ impl Resources {
         left
     }
 
-    /// Returns how much there is of a scalar, over all identities.
+    /// Returns the total of a scalar resource across all identities.
     #[must_use]
     pub fn scalar(&self, name: &str) -> Millis {
         self.0.iter().filter(|(identity, _)| &*identity.name == name).map(|(_, amount)| amount.total()).sum()
     }
 
-    /// Returns how much there is of each scalar, over all identities.
+    /// Returns the total of each scalar resource across all identities.
     #[must_use]
     pub fn scalars(&self) -> BTreeMap<Arc<str>, Millis> {
         let mut sums: BTreeMap<Arc<str>, Millis> = BTreeMap::new();
@@ -153,7 +153,7 @@ impl Resources {
         sums
     }
 
-    /// Returns the numbers of a resource made of ranges, over all identities.
+    /// Returns the union of a ranges resource across all identities.
     #[must_use]
     pub fn ranges(&self, name: &str) -> Ranges {
         let found = self.0.iter().filter(|(identity, _)| &*identity.name == name);
@@ -163,18 +163,18 @@ impl Resources {
         }))
     }
 
-    /// Returns the ports, over all identities.
+    /// Returns the ports across all identities.
     #[must_use]
     pub fn ports(&self) -> Ranges {
         self.ranges("ports")
     }
 
-    /// Returns the names that occur.
+    /// Returns the distinct resource names.
     pub fn names(&self) -> BTreeSet<&str> {
         self.identities().map(|identity| &*identity.name).collect()
     }
 
-    /// Returns the part whose identity `keep` wants.
+    /// Returns the resources whose identity satisfies `keep`.
     #[must_use]
     pub fn filter(&self, keep: impl Fn(&Identity) -> bool) -> Self {
         if self.identities().all(&keep) {
@@ -183,19 +183,19 @@ impl Resources {
         Self(Arc::new(self.0.iter().filter(|(identity, _)| keep(identity)).cloned().collect()))
     }
 
-    /// Returns what only one holder has at a time: everything that is not shared.
+    /// Returns the non-shared resources, which have one holder at a time.
     #[must_use]
     pub fn exclusive(&self) -> Self {
         self.filter(|identity| !identity.is_shared())
     }
 
-    /// Returns what several may hold at a time.
+    /// Returns the shared resources, which may have several holders at a time.
     #[must_use]
     pub fn shared(&self) -> Self {
         self.filter(Identity::is_shared)
     }
 
-    /// Returns what is still to be had while `used` is in use: what is shared always is.
+    /// Returns what remains available while `used` is in use. Shared resources always remain available.
     #[must_use]
     pub fn less(&self, used: &Self) -> Self {
         if self.identities().any(Identity::is_shared) {
@@ -205,7 +205,7 @@ impl Resources {
         }
     }
 
-    /// Tells whether all of `wanted` could be used out of this: of what is shared, one copy serves any number of users.
+    /// Returns whether this collection can satisfy `wanted`. One copy of a shared resource serves any number of users.
     #[must_use]
     pub fn covers(&self, wanted: &Self) -> bool {
         wanted.iter().all(|(identity, part)| {
@@ -218,32 +218,32 @@ impl Resources {
         })
     }
 
-    /// Returns what belongs to nobody.
+    /// Returns the unreserved resources.
     #[must_use]
     pub fn unreserved(&self) -> Self {
         self.filter(|identity| identity.reservations.is_empty())
     }
 
-    /// Returns what is reserved for exactly this role.
+    /// Returns the resources reserved for exactly this role.
     #[must_use]
     pub fn reserved_for(&self, role: &str) -> Self {
         self.filter(|identity| identity.reservation_role() == Some(role))
     }
 
-    /// Returns what a framework in this role may get.
+    /// Returns the resources that may be allocated to this role.
     #[must_use]
     pub fn allocatable_to(&self, role: &str) -> Self {
         self.filter(|identity| identity.is_allocatable_to(role))
     }
 
-    /// Returns the same amounts, all allocated to a role.
+    /// Returns a copy with all resources allocated to `role`.
     #[must_use]
     pub fn allocate(&self, role: &str) -> Self {
         let role: Arc<str> = role.into();
         self.map(|identity| identity.allocation_role = Some(Arc::clone(&role)))
     }
 
-    /// Returns the same amounts, allocated to nobody.
+    /// Returns a copy without allocation roles.
     #[must_use]
     pub fn unallocated(&self) -> Self {
         if self.identities().all(|identity| identity.allocation_role.is_none()) {
@@ -252,7 +252,7 @@ impl Resources {
         self.map(|identity| identity.allocation_role = None)
     }
 
-    /// Returns the same amounts, with one more reservation on top.
+    /// Returns a copy with `reservation` pushed onto every reservation stack.
     #[must_use]
     pub fn reserve(&self, reservation: &Reservation) -> Self {
         self.map(|identity| {
@@ -260,7 +260,7 @@ impl Resources {
         })
     }
 
-    /// Returns the roles that something is allocated to; `None` stands for what is not allocated.
+    /// Returns the distinct allocation roles. `None` stands for unallocated resources.
     pub fn allocation_roles(&self) -> BTreeSet<Option<&str>> {
         self.identities().map(|identity| identity.allocation_role.as_deref()).collect()
     }

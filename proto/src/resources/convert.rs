@@ -1,4 +1,4 @@
-//! From and to the protocol's messages, with the rules for what a peer may send.
+//! Conversion between `Resources` and protobuf `Resource` messages, with validation of input from peers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,21 +16,21 @@ use crate::v1::resource::{
 use crate::v1::value::{self, Type};
 use crate::v1::{Label, Labels, Resource, ResourceProviderId};
 
-/// The two ways to write a reservation.
+/// The wire format of reservations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReservationFormat {
     /// A stack in `reservations`.
     Stack,
-    /// `role` and `reservation`, for frameworks without RESERVATION_REFINEMENT. A refined reservation has no such form and
-    /// stays a stack.
+    /// The legacy `role` and `reservation` fields, for frameworks without RESERVATION_REFINEMENT. A refined reservation
+    /// has no legacy form and is still written as a stack.
     Single,
 }
 
 impl Resources {
-    /// Reads resources, in either form of reservations. Zero amounts are left out.
+    /// Validates and converts protobuf resources in either reservation format. Zero amounts are dropped.
     ///
     /// # Errors
-    /// The first resource that breaks a rule, and which one.
+    /// Identifies the first invalid resource and its problem.
     pub fn from_proto(list: &[Resource]) -> Result<Self, ResourceError> {
         let mut parts = Vec::with_capacity(list.len());
         for (index, proto) in list.iter().enumerate() {
@@ -40,13 +40,13 @@ impl Resources {
         Ok(Self::of(parts))
     }
 
-    /// Writes resources with reservations as stacks.
+    /// Converts to protobuf resources with reservation stacks.
     #[must_use]
     pub fn to_proto(&self) -> Vec<Resource> {
         self.to_proto_in(ReservationFormat::Stack)
     }
 
-    /// Writes resources in the form that the reader understands.
+    /// Converts to protobuf resources in the given reservation format.
     #[must_use]
     pub fn to_proto_in(&self, format: ReservationFormat) -> Vec<Resource> {
         let mut list = Vec::new();
@@ -75,7 +75,7 @@ impl Resources {
 }
 
 impl Ranges {
-    /// Writes the ranges.
+    /// Converts to protobuf ranges.
     #[must_use]
     pub fn to_proto(&self) -> value::Ranges {
         let range = self.iter().map(|(begin, end)| value::Range { begin: Some(begin), end: Some(end) });
@@ -202,7 +202,8 @@ fn read_reservations(proto: &Resource) -> Result<Vec<Reservation>, Problem> {
     Ok(stack)
 }
 
-/// A role alone is a static reservation, a role with `reservation` a dynamic one, `*` or nothing is none.
+/// Reads the legacy format. `role` alone is a static reservation, `role` with `reservation` is a dynamic one, and `*`
+/// or no role means unreserved.
 fn read_old_reservation(proto: &Resource) -> Result<Vec<Reservation>, Problem> {
     let info = proto.reservation.as_ref();
     match (proto.role.as_deref().unwrap_or(role::ANY), info) {
@@ -232,7 +233,7 @@ fn read_reservation(
     Ok(Reservation { kind, role: role.into(), principal, labels })
 }
 
-/// Everything of a resource but its value.
+/// Builds a `Resource` with every field except its value.
 fn frame(identity: &Identity, format: ReservationFormat) -> Resource {
     let kind = match identity.kind {
         ValueKind::Scalar => Type::Scalar,

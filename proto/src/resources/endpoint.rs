@@ -1,10 +1,12 @@
-//! Resources as plain endpoints show whole messages. Owns the form with both ways to write a reservation, which nothing else accepts.
+//! The resource format of the plain HTTP endpoints, which includes both the legacy and the current reservation fields.
+//!
+//! No other API accepts both at once.
 
 use crate::v1::Resource;
 use crate::v1::resource::{ReservationInfo, reservation_info};
 
-/// Old readers look at `role` and `reservation`, new ones at `reservations`; here, and only here, both are there. A refined
-/// reservation has no old form.
+/// Returns a copy with both reservation formats: `role` and `reservation` for old clients, and `reservations` for new
+/// ones. A refined reservation has no legacy form.
 #[must_use]
 pub fn both_forms(resource: &Resource) -> Resource {
     let mut shown = resource.clone();
@@ -20,8 +22,8 @@ pub fn both_forms(resource: &Resource) -> Resource {
     shown
 }
 
-/// Takes the old form away where it says the same as the new one, so that what an endpoint has shown can be sent back to one. A
-/// resource whose two forms differ stays as it is, and is refused as any other with two.
+/// Removes the legacy fields if they match `reservations`, so that an endpoint's output can be sent back as input. If
+/// the two formats differ, the resource is left unchanged and fails validation.
 pub fn one_form(resource: &mut Resource) {
     let [only] = resource.reservations.as_slice() else { return };
     let dynamic = only.r#type == Some(reservation_info::Type::Dynamic as i32);
@@ -60,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_shown_can_be_sent_back() {
+    fn endpoint_output_is_accepted_as_input() {
         use reservation_info::Type::{Dynamic, Static};
         let with = |reservations| Resource { reservations, ..Default::default() };
         for kind in [Static, Dynamic] {
@@ -83,6 +85,6 @@ mod tests {
         half.role = Some("a".into());
         let before = half.clone();
         one_form(&mut half);
-        assert_eq!(half, before, "a dynamic one has a role and a reservation, or neither");
+        assert_eq!(half, before, "incomplete legacy fields are not removed");
     }
 }

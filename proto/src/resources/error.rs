@@ -1,20 +1,20 @@
-//! What can be wrong with resources; always the sender's fault.
+//! Validation and parse errors for resources. All of them are client errors.
 
 use crate::role::RoleError;
 
-/// A resource that nobody can count with.
+/// An invalid resource in a list.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("resource {index} ('{name}') is invalid: {problem}")]
 pub struct ResourceError {
-    /// Its place in the list.
+    /// Its index in the list.
     pub index: usize,
-    /// Its name, as far as it has one.
+    /// Its name, or an empty string if it has none.
     pub name: String,
-    /// What is wrong.
+    /// Why it is invalid.
     pub problem: Problem,
 }
 
-/// What is wrong with a resource.
+/// Why a resource is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Problem {
@@ -22,79 +22,79 @@ pub enum Problem {
     #[error("it has no name")]
     NoName,
     /// The type is absent, unknown, or TEXT.
-    #[error("it has no type among SCALAR, RANGES and SET")]
+    #[error("its type must be SCALAR, RANGES or SET")]
     NoType,
-    /// The member named by the type is absent, or another one is present.
-    #[error("its value does not agree with its type")]
+    /// The value field for its type is unset, or another value field is set.
+    #[error("its value does not match its type")]
     WrongValue,
-    /// Negative, infinite, not a number, or beyond all bounds.
+    /// The scalar is negative, infinite, NaN or too large.
     #[error("its scalar is negative, not finite or too large")]
     BadScalar,
-    /// Positive, but nothing after rounding to thousandths.
+    /// The scalar is positive but rounds to zero thousandths.
     #[error("its scalar is positive but below 0.0005")]
     TooSmall,
-    /// GPUs are whole.
-    #[error("gpus come in whole numbers only")]
+    /// The number of GPUs is fractional.
+    #[error("gpus must be a whole number")]
     PartOfGpu,
-    /// A range that ends before it begins, or lacks an end.
+    /// A range ends before it begins, or lacks a bound.
     #[error("a range ends before it begins")]
     BadRange,
-    /// Ranges of one resource that share a number.
+    /// Ranges within one resource overlap.
     #[error("its ranges overlap")]
     OverlappingRanges,
-    /// A name twice in one set.
+    /// A set contains an item twice.
     #[error("its set has a duplicate")]
     DuplicateInSet,
-    /// `role` or `reservation` together with `reservations`.
-    #[error("it uses the old and the new form of reservations at once")]
+    /// `role` or `reservation` is set together with `reservations`.
+    #[error("it mixes 'role' or 'reservation' with 'reservations'")]
     TwoReservationForms,
-    /// Not a role, or `*` where somebody must be named.
+    /// A role name is invalid.
     #[error("{0}")]
     BadRole(#[from] RoleError),
-    /// A reservation for `*`.
+    /// A reservation is for the role `*`.
     #[error("it is reserved for '*'")]
     ReservedForNobody,
-    /// A reservation without a type or a role.
+    /// A reservation has no type or no role.
     #[error("a reservation lacks its type or its role")]
     IncompleteReservation,
-    /// STATIC on top of another reservation.
+    /// A STATIC reservation refines another reservation.
     #[error("only the first reservation can be STATIC")]
     StaticRefinement,
-    /// A refinement for a role that is not below the previous one.
+    /// A refinement's role is not a descendant of the previous reservation's role.
     #[error("a refined reservation is not for a role below '{0}'")]
     NotASubrole(String),
-    /// `reservation` with what only a member of `reservations` has.
-    #[error("'reservation' has a type or a role, which belong into 'reservations'")]
+    /// `reservation` sets a field that is valid only in `reservations`.
+    #[error("'reservation' has a type or a role, which are only valid in 'reservations'")]
     MixedReservation,
-    /// A source of no known type, or with a path where its type has none.
-    #[error("the source of its disk has no known type, or a path or mount that its type does not have")]
+    /// The disk source has an unknown type, or a path or mount that its type does not allow.
+    #[error("its disk source has an unknown type, or a path or mount that its type does not allow")]
     BadDiskSource,
-    /// DiskInfo on something that is no disk.
+    /// A resource other than `disk` has `DiskInfo`.
     #[error("only disk can have DiskInfo")]
     NotADisk,
-    /// Shared, but not a persistent volume.
+    /// The resource is shared but is not a persistent volume.
     #[error("only persistent volumes can be shared")]
     NotShareable,
 }
 
-/// A text that is not a list of resources or attributes.
+/// Error from parsing a list of resources or attributes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
-    /// An item without `:`.
+    /// An item is not of the form `name:value`.
     #[error("'{0}' is not of the form name:value")]
     NoValue(String),
-    /// The value cannot be read.
+    /// An item's value cannot be parsed.
     #[error("'{item}': {problem}")]
     BadValue {
         /// The whole item.
         item: String,
-        /// What is wrong with it.
+        /// Why it cannot be parsed.
         problem: String,
     },
-    /// The JSON form cannot be read.
+    /// The JSON form cannot be parsed.
     #[error("not a list of resources in JSON: {0}")]
     Json(String),
-    /// Readable, but not acceptable.
+    /// The text parses, but a resource is invalid.
     #[error(transparent)]
     Invalid(#[from] ResourceError),
 }

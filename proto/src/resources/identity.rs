@@ -1,4 +1,7 @@
-//! What sets one amount of a resource apart from another of the same name.
+//! Resource identity: the metadata that distinguishes resources of the same name.
+//!
+//! It consists of the value type, reservations, allocation role, disk info, provider, and the revocable and shared
+//! flags.
 
 use std::cmp::Ordering;
 use std::sync::{Arc, LazyLock};
@@ -10,40 +13,40 @@ use crate::v1;
 use crate::v1::resource::DiskInfo;
 use crate::v1::resource::disk_info::Persistence;
 
-/// How the amount is counted.
+/// The value type of a resource.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ValueKind {
-    /// A number.
+    /// A decimal number.
     Scalar,
-    /// Whole numbers.
+    /// Ranges of integers.
     Ranges,
-    /// Names.
+    /// A set of strings.
     Set,
 }
 
-/// Who may make and undo a reservation.
+/// How a reservation is made and removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ReservationKind {
-    /// By the agent's flags.
+    /// Configured by the agent's flags.
     Static,
-    /// By an operation.
+    /// Made by an operation.
     Dynamic,
 }
 
-/// One level of a reservation.
+/// One level of a reservation stack.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Reservation {
-    /// By whom.
+    /// Whether it is static or dynamic.
     pub kind: ReservationKind,
-    /// For whom.
+    /// The role that the resources are reserved for.
     pub role: Arc<str>,
-    /// Who asked for it.
+    /// The principal that made the reservation.
     pub principal: Option<Arc<str>>,
-    /// Sorted: the order of labels means nothing.
+    /// Labels, sorted because their order is not significant.
     pub labels: Vec<(String, Option<String>)>,
 }
 
-/// Amounts with equal identities are the same thing and add up; others never mix.
+/// Everything about a resource except its amount. Amounts can be added only if their identities are equal.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Identity {
     pub(crate) name: Arc<str>,
@@ -56,7 +59,7 @@ pub struct Identity {
     pub(crate) provider_id: Option<Arc<str>>,
 }
 
-/// The names that nearly all resources have, each once for the whole process: amounts of them are kept for every task.
+/// Interned names of the common resources. Resources are stored for every task, so sharing the names saves memory.
 static COMMON: LazyLock<[Arc<str>; 5]> =
     LazyLock::new(|| ["cpus", "mem", "disk", "ports", "gpus"].map(Arc::from));
 
@@ -67,7 +70,7 @@ fn shared_name(name: &str) -> Arc<str> {
 }
 
 impl Identity {
-    /// Makes the identity of an unreserved, unallocated, plain resource.
+    /// Creates the identity of an unreserved, unallocated resource with no other metadata.
     #[must_use]
     pub fn plain(name: &str, kind: ValueKind) -> Self {
         Self {
@@ -88,19 +91,19 @@ impl Identity {
         &self.name
     }
 
-    /// Returns how the amount is counted.
+    /// Returns the value type.
     #[must_use]
     pub fn kind(&self) -> ValueKind {
         self.kind
     }
 
-    /// Returns the stack of reservations, the first made first.
+    /// Returns the reservation stack, oldest first.
     #[must_use]
     pub fn reservations(&self) -> &[Reservation] {
         &self.reservations
     }
 
-    /// Returns the role that it is reserved for now: that of the last refinement.
+    /// Returns the role of the last (most refined) reservation.
     #[must_use]
     pub fn reservation_role(&self) -> Option<&str> {
         self.reservations.last().map(|reservation| &*reservation.role)
@@ -112,56 +115,58 @@ impl Identity {
         self.allocation_role.as_deref()
     }
 
-    /// Tells whether the last reservation was made by an operation.
+    /// Returns whether the last reservation is dynamic.
     #[must_use]
     pub fn is_dynamically_reserved(&self) -> bool {
         self.reservations.last().is_some_and(|reservation| reservation.kind == ReservationKind::Dynamic)
     }
 
-    /// Tells whether a reservation was refined, which only frameworks with RESERVATION_REFINEMENT understand.
+    /// Returns whether the reservation is refined. Only frameworks with RESERVATION_REFINEMENT support this.
     #[must_use]
     pub fn is_refined(&self) -> bool {
         self.reservations.len() > 1
     }
 
-    /// Tells whether it can be taken back at any time.
+    /// Returns whether the resource can be revoked at any time.
     #[must_use]
     pub fn is_revocable(&self) -> bool {
         self.revocable
     }
 
-    /// Tells whether several tasks may use it at once.
+    /// Returns whether several tasks may use the resource at once.
     #[must_use]
     pub fn is_shared(&self) -> bool {
         self.shared
     }
 
-    /// Returns what kind of disk it is, for anything but the agent's ordinary disk.
+    /// Returns the disk info, which the agent's default disk does not have.
     #[must_use]
     pub fn disk(&self) -> Option<&DiskInfo> {
         self.disk.as_ref().map(|disk| &*disk.proto)
     }
 
-    /// Returns the id of the persistent volume that it is.
+    /// Returns the persistence ID if this is a persistent volume.
     #[must_use]
     pub fn persistence_id(&self) -> Option<&str> {
         self.disk()?.persistence.as_ref()?.id.as_deref()
     }
 
-    /// Returns the id of the resource provider that brought it.
+    /// Returns the ID of the resource provider, if any.
     #[must_use]
     pub fn provider_id(&self) -> Option<&str> {
         self.provider_id.as_deref()
     }
 
-    /// Tells whether a framework in `role` may get it: unreserved, or reserved for the role or one above it.
+    /// Returns whether the resource may be allocated to `role`: it is unreserved, or reserved for that role or an
+    /// ancestor.
     #[must_use]
     pub fn is_allocatable_to(&self, role: &str) -> bool {
         self.reservation_role().is_none_or(|owner| owner == role || role::is_strict_subrole(role, owner))
     }
 
-    /// Persistent volumes, whole disks and raw disks that have an id go to one holder as they are or not at all. A PATH is part of
-    /// a disk, and a raw disk without an id a pool of storage: those are divided.
+    /// Returns whether the resource can only be allocated whole. This holds for persistent volumes, MOUNT and BLOCK
+    /// disks, and RAW disks with an ID. A PATH disk is part of a disk and a RAW disk without an ID is a storage pool,
+    /// so both can be split.
     pub(crate) fn is_indivisible(&self) -> bool {
         use v1::resource::disk_info::source::Type;
         self.disk().is_some_and(|disk| {
@@ -175,8 +180,9 @@ impl Identity {
     }
 }
 
-/// A disk, told apart by its source and the id of its volume alone: where a volume appears in a sandbox, and who made it, says how
-/// it is used and not what it is. So a task may mount a volume elsewhere than its creator said.
+/// Disk info that is compared only by its source and persistence ID. The mount point and the creating principal
+/// describe a volume's use rather than its identity, so a task may mount it at a different path than its creator
+/// specified.
 #[derive(Debug, Clone)]
 pub(crate) struct Disk {
     encoded: Arc<[u8]>,

@@ -1,11 +1,13 @@
-//! What operations make of an agent's resources. A *base* is what the agent itself has: static reservations stay, everything that an
-//! operation has put on top is taken off.
+//! Applies dynamic reservations and persistent volumes to an agent's base resources.
+//!
+//! The *base* of a resource is what the agent itself provides: it keeps static reservations and drops everything that
+//! operations have added.
 
 use super::Resources;
 use crate::v1::Resource;
 use crate::v1::resource::{DiskInfo, reservation_info};
 
-/// The same as a plain disk.
+/// Returns a persistent volume as the plain disk resource that it was created from.
 #[must_use]
 pub fn without_volume(resource: &Resource) -> Resource {
     let mut resource = resource.clone();
@@ -16,7 +18,7 @@ pub fn without_volume(resource: &Resource) -> Resource {
     resource
 }
 
-/// What the agent itself has of it.
+/// Returns the base of a resource, without its volume and dynamic reservations.
 #[must_use]
 pub fn base(resource: &Resource) -> Resource {
     let mut resource = match &resource.disk {
@@ -27,7 +29,8 @@ pub fn base(resource: &Resource) -> Resource {
     resource
 }
 
-/// The resources of an agent that has `own` and on which `made` was made. What no longer finds a base is returned apart.
+/// Applies the reservations and volumes in `made` to the agent's resources `own`. Returns the total, and the entries of
+/// `made` that no longer fit.
 #[must_use]
 pub fn apply_made(own: &Resources, made: &[Resource]) -> (Resources, Vec<Resource>) {
     let mut total = own.clone();

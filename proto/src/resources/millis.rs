@@ -1,21 +1,22 @@
-//! Scalars in thousandths: exact, ordered, and the same on every replica.
+//! Fixed-point scalars with three decimal places. They are exact, totally ordered and identical on every replica.
 
 use std::fmt;
 use std::iter::Sum;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 
-/// Largest accepted scalar. Far above any machine, far below where sums over a cluster overflow.
+/// Largest accepted scalar. It is far above any machine's resources, and far below where cluster-wide sums overflow.
 const MAX_UNITS: f64 = 1e12;
 
-/// An amount in thousandths of a unit (of a core, of a megabyte). Sums saturate instead of overflowing.
+/// An amount in thousandths of a unit, such as a CPU or a megabyte. Arithmetic saturates instead of overflowing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Millis(pub i64);
 
 impl Millis {
-    /// Nothing.
+    /// Zero.
     pub const ZERO: Self = Self(0);
 
-    /// Rounds to the nearest thousandth, halves away from zero. `None` for what is not finite or beyond all bounds.
+    /// Rounds to the nearest thousandth, with ties away from zero. Returns `None` if `units` is not finite or is out of
+    /// range.
     #[must_use]
     pub fn from_f64(units: f64) -> Option<Self> {
         #[expect(clippy::cast_possible_truncation, reason = "the range was just checked")]
@@ -29,7 +30,7 @@ impl Millis {
         self.0 as f64 / 1000.0
     }
 
-    /// Tells whether there is nothing.
+    /// Returns whether the amount is zero.
     #[must_use]
     pub fn is_zero(self) -> bool {
         self.0 == 0
@@ -68,7 +69,7 @@ impl Sum for Millis {
     }
 }
 
-/// Units without superfluous digits: `4`, `0.1`, `1.025`.
+/// Formats the amount in units, without trailing zeros: `4`, `0.1`, `1.025`.
 impl fmt::Display for Millis {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (whole, rest) = (self.0.unsigned_abs() / 1000, self.0.unsigned_abs() % 1000);
@@ -102,6 +103,6 @@ mod tests {
         }
         assert_eq!(Millis(i64::MAX) + Millis(1), Millis(i64::MAX));
         assert_eq!(Millis(100).to_f64() + Millis(200).to_f64(), 0.1 + 0.2);
-        assert_eq!((Millis(100) + Millis(200)).to_f64(), 0.3, "no error adds up");
+        assert_eq!((Millis(100) + Millis(200)).to_f64(), 0.3, "rounding errors do not accumulate");
     }
 }

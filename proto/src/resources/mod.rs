@@ -1,7 +1,7 @@
-//! Arithmetic over resources: one normalised collection that masters, agents and frameworks all count with.
+//! Resource arithmetic on a normalized collection, shared by masters, agents and frameworks.
 //!
-//! Owns what makes two amounts of one name the same thing (`Identity`), fixed-point scalars, coalescing ranges, sets, the
-//! rules for what a peer may send, and the text form of flags. Does not know who holds what.
+//! Covers resource identity (`Identity`), fixed-point scalars, coalesced ranges, sets, validation of input from peers,
+//! and the text format of flags. It does not track allocations.
 //!
 //! ```text
 //! [v1::Resource] --from_proto (rules)--> Resources { Identity → Amount } --to_proto--> [v1::Resource]

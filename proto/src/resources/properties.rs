@@ -1,11 +1,12 @@
-//! Laws of the arithmetic, over random collections.
+//! Property tests of resource arithmetic.
 
 use proptest::prelude::*;
 
 use super::{Millis, Resources};
 use crate::v1;
 
-/// Collections in which the same identities turn up often; `side` keeps ranges and sets of two collections disjoint.
+/// Generates collections in which identities often repeat. Collections with a different `side` have disjoint ranges and
+/// sets.
 fn some(side: u64) -> impl Strategy<Value = Resources> {
     let role = prop::sample::select(vec!["*", "web", "web/api"]);
     let name = prop::sample::select(vec!["cpus", "mem", "x"]);
@@ -37,7 +38,7 @@ proptest! {
     }
 
     #[test]
-    fn what_was_added_can_be_taken_away(a in some(0), b in some(1)) {
+    fn subtraction_undoes_addition(a in some(0), b in some(1)) {
         let sum = &a + &b;
         prop_assert!(sum.contains(&a) && sum.contains(&b));
         prop_assert_eq!(sum.checked_sub(&b), Some(a.clone()));
@@ -67,7 +68,7 @@ proptest! {
     }
 
     #[test]
-    fn messages_and_texts_read_back(a in some(0)) {
+    fn protobuf_and_text_round_trip(a in some(0)) {
         prop_assert_eq!(&Resources::from_proto(&a.to_proto()).unwrap(), &a);
         let mut backwards = a.to_proto();
         backwards.reverse();
@@ -78,7 +79,7 @@ proptest! {
     }
 
     #[test]
-    fn any_scalar_is_counted_or_refused(value in any::<f64>(), text in "[a-z:;(){}\\[\\]0-9,.*-]{0,40}") {
+    fn any_scalar_is_rounded_or_rejected(value in any::<f64>(), text in "[a-z:;(){}\\[\\]0-9,.*-]{0,40}") {
         let resource = v1::Resource {
             name: Some("cpus".into()),
             r#type: Some(v1::value::Type::Scalar.into()),

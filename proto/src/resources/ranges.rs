@@ -1,13 +1,14 @@
-//! Sets of whole numbers, kept as few ranges as possible: ports, mostly.
+//! Sets of integers stored as coalesced ranges, mostly used for ports.
 
 use std::fmt;
 
-/// Numbers as ranges that are sorted, disjoint and not adjacent.
+/// A set of integers, stored as sorted, disjoint, non-adjacent inclusive ranges.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ranges(Vec<(u64, u64)>);
 
 impl Ranges {
-    /// Takes ranges in any order; overlapping and adjacent ones become one. A range that ends before it begins is nothing.
+    /// Creates a set from ranges in any order. Overlapping and adjacent ranges are merged, and inverted ranges are
+    /// ignored.
     #[must_use]
     pub fn new(ranges: impl IntoIterator<Item = (u64, u64)>) -> Self {
         let mut sorted: Vec<(u64, u64)> = ranges.into_iter().filter(|(begin, end)| begin <= end).collect();
@@ -22,19 +23,19 @@ impl Ranges {
         Self(merged)
     }
 
-    /// Tells whether there is no number.
+    /// Returns whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Returns how many numbers there are.
+    /// Returns the number of integers in the set.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.0.iter().fold(0, |sum: u64, (begin, end)| sum.saturating_add((end - begin).saturating_add(1)))
     }
 
-    /// Returns the ranges, both ends included, in order.
+    /// Returns the inclusive ranges in ascending order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (u64, u64)> + '_ {
         self.0.iter().copied()
     }
@@ -44,7 +45,7 @@ impl Ranges {
         self.0.iter().flat_map(|(begin, end)| *begin..=*end)
     }
 
-    /// Tells whether every number of `other` is here.
+    /// Returns whether this set is a superset of `other`.
     #[must_use]
     pub fn contains(&self, other: &Self) -> bool {
         let mut own = self.0.iter().peekable();
@@ -54,7 +55,7 @@ impl Ranges {
         })
     }
 
-    /// Returns the numbers of both.
+    /// Returns the union of both sets.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
         Self::new(self.0.iter().chain(&other.0).copied())
@@ -110,7 +111,7 @@ impl Ranges {
     }
 }
 
-/// As in flags: `[31000-31005, 31010-31010]`.
+/// Formats the ranges as in flags: `[31000-31005, 31010-31010]`.
 impl fmt::Display for Ranges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("[")?;
@@ -158,13 +159,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn they_behave_like_sets_of_numbers(a in some(), b in some()) {
+        fn ranges_behave_like_sets_of_integers(a in some(), b in some()) {
             prop_assert_eq!(set(&a.union(&b)), &set(&a) | &set(&b));
             prop_assert_eq!(set(&a.difference(&b)), &set(&a) - &set(&b));
             prop_assert_eq!(a.contains(&b), set(&a).is_superset(&set(&b)));
             prop_assert_eq!(a.count(), set(&a).len() as u64);
             for result in [a.union(&b), a.difference(&b)] {
-                prop_assert_eq!(Ranges::new(result.iter()), result, "results are normalised");
+                prop_assert_eq!(Ranges::new(result.iter()), result, "results are normalized");
             }
         }
     }

@@ -1,4 +1,5 @@
-//! The text of flags: `cpus:4;mem(web):1024;ports:[31000-32000];zones:{a,b}`, or the same as JSON.
+//! Text format of resources and attributes in flags: `cpus:4;mem(web):1024;ports:[31000-32000];zones:{a,b}`. Resources
+//! may also be given as JSON.
 
 use std::fmt;
 
@@ -10,11 +11,11 @@ use crate::v1::value::{self, Type};
 use crate::v1::{Attribute, Resource};
 
 impl Resources {
-    /// Reads the text form: items `name:value` or `name(role):value` separated by semicolons; a text that begins with `[`
-    /// is a list of resources in JSON.
+    /// Parses semicolon-separated `name:value` or `name(role):value` items. Text that starts with `[` is parsed as a
+    /// JSON list of resources.
     ///
     /// # Errors
-    /// The item that cannot be read, or the rule that it breaks.
+    /// An item cannot be parsed, or a resource is invalid.
     pub fn parse(text: &str) -> Result<Self, TextError> {
         if text.trim_start().starts_with('[') {
             let list: Vec<Resource> =
@@ -26,7 +27,7 @@ impl Resources {
             let (name, role) = match name.split_once('(') {
                 Some((name, rest)) => {
                     let role =
-                        rest.strip_suffix(')').ok_or_else(|| bad(&name_value(name, value), "no ')'"))?;
+                        rest.strip_suffix(')').ok_or_else(|| bad(&name_value(name, value), "missing ')'"))?;
                     (name.trim(), Some(role.trim().to_owned()))
                 }
                 None => (name, None),
@@ -54,11 +55,11 @@ impl Resources {
     }
 }
 
-/// Reads an agent's attributes: items `name:value` separated by semicolons. Duplicates keep their order; what is neither a
-/// number nor ranges is text.
+/// Parses agent attributes from semicolon-separated `name:value` items. Duplicates are kept in order. A value that is
+/// neither a number nor ranges is text; sets are rejected.
 ///
 /// # Errors
-/// The item that cannot be read.
+/// An item cannot be parsed.
 pub fn parse_attributes(text: &str) -> Result<Vec<Attribute>, TextError> {
     let mut attributes = Vec::new();
     for (name, value) in items(text)? {
@@ -114,13 +115,13 @@ enum Parsed {
 impl Parsed {
     fn read(text: &str) -> Result<Self, String> {
         if let Some(inner) = text.strip_prefix('[') {
-            let inner = inner.strip_suffix(']').ok_or("no ']'")?;
+            let inner = inner.strip_suffix(']').ok_or("missing ']'")?;
             return Ok(Self::Ranges(value::Ranges {
                 range: parts(inner).map(range).collect::<Result<_, _>>()?,
             }));
         }
         if let Some(inner) = text.strip_prefix('{') {
-            let inner = inner.strip_suffix('}').ok_or("no '}'")?;
+            let inner = inner.strip_suffix('}').ok_or("missing '}'")?;
             return Ok(Self::Set(value::Set { item: parts(inner).map(str::to_owned).collect() }));
         }
         let numeric = text.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '-' | '+' | '.'));
@@ -135,7 +136,7 @@ fn parts(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|part| !part.is_empty())
 }
 
-/// `31000-32000`; a number alone is not a range, as in Mesos.
+/// Parses a range such as `31000-32000`. As in Mesos, a single number is not a range.
 fn range(text: &str) -> Result<value::Range, String> {
     let number =
         |text: &str| text.trim().parse::<u64>().map_err(|_| format!("'{text}' is not a whole number"));
@@ -144,7 +145,8 @@ fn range(text: &str) -> Result<value::Range, String> {
     Ok(value::Range { begin: Some(number(begin)?), end: Some(number(end)?) })
 }
 
-/// The text form, with what it cannot say in words behind the name: `cpus(eng/web){REV}<web>:4`.
+/// Formats in the text format, with annotations after the name for what that format cannot express:
+/// `cpus(eng/web){REV}<web>:4`.
 impl fmt::Display for Resources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, (identity, amount)) in self.iter().enumerate() {
@@ -200,7 +202,7 @@ mod tests {
     use crate::resources::Millis;
 
     #[test]
-    fn texts_read_and_write() {
+    fn text_is_parsed_and_round_trips() {
         let cases = [
             ("cpus:4;mem:1024;ports:[31000-32000]", "cpus:4;mem:1024;ports:[31000-32000]"),
             (" mem : 1024 ; cpus:0.5 ;", "cpus:0.5;mem:1024"),
@@ -210,7 +212,7 @@ mod tests {
             ("gpus:0", ""),
             ("", ""),
             (r#"[{"name":"cpus","type":"SCALAR","scalar":{"value":2}}]"#, "cpus:2"),
-            // Static reservations: as text, and in both forms of JSON.
+            // Static reservations, as text and in both JSON formats.
             ("cpus(web):2;ports(web):[1-2]", "cpus(web):2;ports(web):[1-2]"),
             (r#"[{"name":"cpus","type":"SCALAR","scalar":{"value":2},"role":"web"}]"#, "cpus(web):2"),
             (
@@ -228,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_texts_are_refused() {
+    fn invalid_text_is_rejected() {
         for bad in [
             "cpus",
             "cpus:",

@@ -1,7 +1,7 @@
-//! What must outlive the agent's process.
+//! The agent checkpoint: state that must survive an agent restart.
 //!
-//! A checkpoint is a sequence of [`Record`]s; its meaning is the fold of them, [`State`]. The shell keeps the sequence in a
-//! file, the simulator in memory. Nothing here opens a file.
+//! A checkpoint is a sequence of [`Record`]s. Applying them in order yields the [`State`]. The runtime stores the
+//! sequence in a file and the simulator stores it in memory; this module does no I/O.
 
 mod record;
 mod state;

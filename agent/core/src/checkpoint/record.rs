@@ -1,24 +1,24 @@
-//! One line of the checkpoint and its encoding. Owns the format number; an unknown one is refused.
+//! Checkpoint records and their protobuf encoding. Decoding rejects an unknown format version.
 
 use bytes::Bytes;
 use prost::Message;
 use tepui_proto::v1;
 
-/// Format of the records that this build writes, and the only one that it reads.
+/// The record format version that this build writes, and the only one that it reads.
 pub const FORMAT: u32 = 1;
 
-/// Why bytes are not a record.
+/// Error from decoding a checkpoint record.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
     #[error("malformed checkpoint record")]
     Malformed(#[from] prost::DecodeError),
-    #[error("checkpoint record of format {0}, this build reads format {FORMAT}")]
+    #[error("checkpoint record has format {0}, but this build reads format {FORMAT}")]
     UnknownFormat(u32),
-    #[error("checkpoint record of a kind that is not known: a newer build wrote it")]
+    #[error("unknown checkpoint record kind: a newer build wrote it")]
     UnknownKind,
 }
 
-/// One line of the checkpoint.
+/// One checkpoint record.
 #[derive(Clone, PartialEq, Message)]
 pub struct Record {
     #[prost(uint32, tag = "1")]
@@ -27,7 +27,7 @@ pub struct Record {
     pub kind: Option<Kind>,
 }
 
-/// What a record says.
+/// The payload of a record.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum Kind {
     #[prost(message, boxed, tag = "2")]
@@ -35,7 +35,7 @@ pub enum Kind {
     /// Highest epoch seen.
     #[prost(uint64, tag = "3")]
     Epoch(u64),
-    /// A framework of which tasks follow; replaces what was known of it.
+    /// A framework whose tasks follow. Replaces any earlier info for that framework.
     #[prost(message, boxed, tag = "4")]
     Framework(Box<v1::FrameworkInfo>),
     #[prost(message, boxed, tag = "5")]
@@ -46,57 +46,57 @@ pub enum Kind {
     Acknowledged(Acknowledged),
     #[prost(message, tag = "8")]
     Forgotten(Forgotten),
-    /// Highest launch sequence accepted, where the launches themselves are already forgotten.
+    /// Highest accepted launch sequence. Preserves the value after the launches themselves are forgotten.
     #[prost(uint64, tag = "9")]
     LaunchSeq(u64),
-    /// Id of a framework that is gone: nobody acknowledges updates of the tasks that it has now.
+    /// ID of a removed framework. Updates of its current tasks will never be acknowledged.
     #[prost(string, tag = "10")]
     Abandoned(String),
-    /// Replaces what was known of reservations and volumes.
+    /// Replaces the stored reservations and volumes.
     #[prost(message, tag = "30")]
     Resources(Resources),
     /// An executor that is started at most once; its tasks follow.
     #[prost(message, boxed, tag = "31")]
     Executor(Box<ExecutorLaunched>),
-    /// Launches that are carried out all or none.
+    /// A task group, accepted atomically.
     #[prost(message, tag = "32")]
     AcceptedGroup(AcceptedGroup),
     #[prost(message, tag = "33")]
     ExecutorEnded(ExecutorEnded),
-    /// A task that was never started in its former container, and never will be there.
+    /// Moves a task to a new container. It never started in the old one, and never will.
     #[prost(message, tag = "34")]
     Moved(Moved),
-    /// Replaces what was known of the updates that an executor has sent.
+    /// Replaces the stored UUIDs of the updates that an executor has sent.
     #[prost(message, tag = "50")]
     Seen(Seen),
-    /// Replaces what was known of a drain.
+    /// Replaces the stored drain state.
     #[prost(message, tag = "51")]
     Drain(Drain),
-    /// Replaces what was known of the masters' addresses.
+    /// Replaces the stored master addresses.
     #[prost(message, tag = "60")]
     Masters(Masters),
 }
 
-/// Where the masters are, as the last of them said.
+/// Master addresses, as last reported by a master.
 #[derive(Clone, PartialEq, Message)]
 pub struct Masters {
-    /// `host:port` each.
+    /// Each is `host:port`.
     #[prost(string, repeated, tag = "1")]
     pub addresses: Vec<String>,
 }
 
-/// Whether this agent is being drained.
+/// Drain state of this agent.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub struct Drain {
-    /// Absent: it is not.
+    /// `None` if the agent is not draining.
     #[prost(message, optional, tag = "1")]
     pub config: Option<v1::DrainConfig>,
-    /// When it began, by the masters' clocks; milliseconds since 1970.
+    /// Start of the drain by the masters' clocks, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "2")]
     pub start_wall_ms: u64,
 }
 
-/// What the cluster made of this agent's resources.
+/// Reservations and volumes that the cluster has created on this agent.
 #[derive(Clone, PartialEq, Message)]
 pub struct Resources {
     #[prost(uint64, tag = "1")]
@@ -104,24 +104,24 @@ pub struct Resources {
     /// All dynamic reservations and volumes.
     #[prost(message, repeated, tag = "2")]
     pub made: Vec<v1::Resource>,
-    /// Volumes that this agent holds and the cluster does not know.
+    /// Volumes that exist on this agent but are unknown to the cluster.
     #[prost(message, repeated, tag = "3")]
     pub orphaned: Vec<v1::Resource>,
 }
 
-/// The identity that the cluster gave to this agent.
+/// The identity that the cluster assigned to this agent.
 #[derive(Clone, PartialEq, Message)]
 pub struct Registered {
     #[prost(string, tag = "1")]
     pub agent_id: String,
     #[prost(string, tag = "2")]
     pub cluster_id: String,
-    /// What the cluster knows of this agent and may rely on; absent if an older build wrote this.
+    /// The `AgentInfo` that the cluster knows and may rely on. `None` in records written by older builds.
     #[prost(message, optional, tag = "3")]
     pub offered: Option<v1::AgentInfo>,
 }
 
-/// A launch that will be carried out at most once.
+/// An accepted launch. It is executed at most once.
 #[derive(Clone, PartialEq, Message)]
 pub struct Accepted {
     #[prost(string, tag = "1")]
@@ -134,14 +134,14 @@ pub struct Accepted {
     pub container_id: String,
 }
 
-/// Tasks that were launched together.
+/// The accepted launches of a task group.
 #[derive(Clone, PartialEq, Message)]
 pub struct AcceptedGroup {
     #[prost(message, repeated, tag = "1")]
     pub accepted: Vec<Accepted>,
 }
 
-/// A custom executor, with the data that is left out of its tasks.
+/// A custom executor. Includes its `data`, which the records of its tasks omit.
 #[derive(Clone, PartialEq, Message)]
 pub struct ExecutorLaunched {
     #[prost(string, tag = "1")]
@@ -152,7 +152,7 @@ pub struct ExecutorLaunched {
     pub container_id: String,
 }
 
-/// Nothing is left of an executor.
+/// An executor has terminated completely.
 #[derive(Clone, PartialEq, Message)]
 pub struct ExecutorEnded {
     #[prost(string, tag = "1")]
@@ -163,7 +163,7 @@ pub struct ExecutorEnded {
     pub container_id: String,
 }
 
-/// Another container for a task.
+/// Assigns a new container to a task.
 #[derive(Clone, PartialEq, Message)]
 pub struct Moved {
     #[prost(string, tag = "1")]
@@ -174,7 +174,7 @@ pub struct Moved {
     pub container_id: String,
 }
 
-/// A status that the master has to acknowledge.
+/// A status update that the master must acknowledge.
 #[derive(Clone, PartialEq, Message)]
 pub struct Updated {
     #[prost(string, tag = "1")]
@@ -183,7 +183,7 @@ pub struct Updated {
     pub status: Option<v1::TaskStatus>,
 }
 
-/// Which updates of a task its executor has sent.
+/// UUIDs of the updates that an executor has sent for a task.
 #[derive(Clone, PartialEq, Message)]
 pub struct Seen {
     #[prost(string, tag = "1")]
@@ -195,7 +195,7 @@ pub struct Seen {
     pub uuids: Vec<Bytes>,
 }
 
-/// An acknowledgement of the oldest status of a task.
+/// Acknowledgement of a task's oldest pending status update.
 #[derive(Clone, PartialEq, Message)]
 pub struct Acknowledged {
     #[prost(string, tag = "1")]
@@ -206,7 +206,7 @@ pub struct Acknowledged {
     pub uuid: Bytes,
 }
 
-/// The end of what the agent knows of a task.
+/// Removes a task from the checkpoint.
 #[derive(Clone, PartialEq, Message)]
 pub struct Forgotten {
     #[prost(string, tag = "1")]
@@ -224,7 +224,7 @@ impl Record {
         self.encode_to_vec()
     }
 
-    /// Refuses malformed bytes, an unknown format and an unknown kind.
+    /// Decodes a record. Rejects malformed bytes, an unknown format version and an unknown kind.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let record = <Self as Message>::decode(bytes)?;
         if record.format != FORMAT {
@@ -242,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_survives_its_encoding_and_an_unknown_format_is_named() {
+    fn a_record_round_trips_and_an_unknown_format_is_reported() {
         let record = Record::new(Kind::Epoch(7));
         assert_eq!(Record::decode(&record.encode()).unwrap(), record);
         let future = Record { format: 9, ..record };

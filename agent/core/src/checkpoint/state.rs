@@ -1,4 +1,6 @@
-//! The meaning of a checkpoint: the fold of its records. Total: no sequence of records can make it fail.
+//! Checkpointed agent state: replay of checkpoint records, and compaction back into records.
+//!
+//! Replay is infallible: it accepts any sequence of records.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -12,33 +14,33 @@ use super::record::{
 use crate::task::SEEN_MAX;
 use crate::{ExecutorKey, TaskKey};
 
-/// What an agent knows when it starts.
+/// The state that an agent recovers at startup.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct State {
     /// Empty before the first registration.
     pub agent_id: String,
     /// Empty before the first registration.
     pub cluster_id: String,
-    /// What the masters know of this agent; `None` also if an older build registered it last.
+    /// The `AgentInfo` that the masters know. Also `None` if an older build made the last registration.
     pub offered: Option<v1::AgentInfo>,
     /// Highest epoch seen.
     pub epoch: u64,
     /// Highest launch sequence accepted.
     pub accepted_launch_seq: u64,
-    /// By framework id.
+    /// Keyed by framework ID.
     pub frameworks: BTreeMap<String, v1::FrameworkInfo>,
     pub tasks: BTreeMap<TaskKey, TaskRecord>,
     pub resources: Resources,
     pub executors: BTreeMap<ExecutorKey, ExecutorRecord>,
     pub drain: Drain,
-    /// `host:port` of the masters, as the last of them said.
+    /// Master addresses (`host:port`), as last reported by a master.
     pub masters: Vec<String>,
 }
 
-/// An executor that has not ended.
+/// An executor that has not terminated.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ExecutorRecord {
-    /// Whole, with its data.
+    /// The complete info, including `data`.
     pub info: v1::ExecutorInfo,
     pub container_id: String,
 }
@@ -49,19 +51,19 @@ pub struct TaskRecord {
     pub launch_seq: u64,
     pub container_id: String,
     pub info: v1::TaskInfo,
-    /// Not yet acknowledged, oldest first.
+    /// Unacknowledged updates, oldest first.
     pub unacknowledged: VecDeque<v1::TaskStatus>,
-    /// The newest, acknowledged or not.
+    /// The latest update, acknowledged or not.
     pub latest: Option<v1::TaskStatus>,
-    /// Its framework is gone.
+    /// Whether its framework has been removed.
     pub abandoned: bool,
-    /// Of a task of an executor: uuids of the newest updates, acknowledged or not, newest last. An executor that did not hear that they
-    /// were taken sends them again.
+    /// For a task of a custom executor: UUIDs of the most recent updates, acknowledged or not, newest last. Used to
+    /// detect duplicates, since an executor resends updates whose acknowledgement it missed.
     pub seen: VecDeque<Bytes>,
 }
 
 impl State {
-    /// Takes the next record in. What refers to an unknown task is ignored.
+    /// Applies the next record. Records that refer to an unknown task are ignored.
     pub fn apply(&mut self, record: &Record) {
         let Some(kind) = &record.kind else { return };
         match kind {
@@ -124,7 +126,7 @@ impl State {
         }
     }
 
-    /// Returns a shortest sequence of records with the same meaning.
+    /// Returns a minimal sequence of records that replays to this state.
     pub fn records(&self) -> Vec<Record> {
         let mut kinds = Vec::new();
         if !self.agent_id.is_empty() {
@@ -179,7 +181,7 @@ impl State {
         self.executors.insert(key, ExecutorRecord { info, container_id: launched.container_id.clone() });
     }
 
-    /// Only of that container: there may be a later executor of the same id.
+    /// Removes the executor only if the container matches, since a later executor may have the same ID.
     fn end_executor(&mut self, ended: &ExecutorEnded) {
         let key = ExecutorKey::new(&ended.framework_id, &ended.executor_id);
         if self.executors.get(&key).is_some_and(|executor| executor.container_id == ended.container_id) {

@@ -1,5 +1,7 @@
-//! UPDATE and KILL between an executor and the agent. Owns what the agent adds to an executor's status, and that an
-//! update is acknowledged to the executor only when it is durable.
+//! Status updates (UPDATE) from custom executors, and task kills (KILL) sent to them.
+//!
+//! The agent fills in its own fields of each status, and acknowledges an update to the executor only once it is
+//! durable.
 
 use bytes::Bytes;
 use tepui_proto::v1;
@@ -14,7 +16,7 @@ use crate::task::Phase;
 use crate::{ExecutorKey, Note, TaskKey};
 
 impl Agent {
-    /// Takes an update that was checked for itself. One that came before, or that no task is left for, is only acknowledged.
+    /// Handles a validated update. A duplicate, or an update for an unknown or terminated task, is only acknowledged.
     pub(crate) fn on_executor_update(
         &mut self,
         turn: &mut Turn<'_>,
@@ -42,14 +44,14 @@ impl Agent {
             return;
         }
         if task.outbox.is_full() && !status.state().is_terminal() {
-            // Not acknowledged: it may come again when there is room.
+            // Do not acknowledge it, so that the executor can resend it when the queue has room.
             turn.note(refused(key, &status));
             return;
         }
         task.pid = executor.pid;
         let own = container(&self.config, task);
         let given = status.container_status.get_or_insert_default();
-        // An executor may have a container for each of its tasks, inside its own, and name that.
+        // An executor may run each task in a container nested in its own, and report that container.
         let names_inner = |id: &v1::ContainerId| id.parent.as_deref() == own.container_id.as_ref();
         if !given.container_id.as_ref().is_some_and(names_inner) {
             given.container_id = own.container_id;
@@ -61,7 +63,7 @@ impl Agent {
         status.source = Some(Source::Executor.into());
         status.agent_id = Some(v1::AgentId { value: Some(self.agent_id.clone()) });
         status.executor_id = Some(key.wire_executor_id());
-        #[expect(clippy::cast_precision_loss, reason = "milliseconds since 1970 fit in 53 bits for ages")]
+        #[expect(clippy::cast_precision_loss, reason = "milliseconds since 1970 fit in 53 bits")]
         status.timestamp.get_or_insert(turn.now.wall_ms as f64 / 1000.0);
         task.see(uuid.clone());
         let state = status.state();
@@ -86,7 +88,7 @@ impl Agent {
         }
     }
 
-    /// Returns whether an update of an executor can be taken now. One that came before, or that ends its task, always can.
+    /// Returns whether an executor's update can be accepted now. Duplicates and terminal updates always can.
     pub fn has_room_for(&self, key: &ExecutorKey, status: &v1::TaskStatus) -> bool {
         let task_id = status.task_id.as_ref().map_or("", v1::TaskId::value);
         let task = self.tasks.get(&TaskKey::new(key.framework_id.clone(), task_id));
@@ -107,7 +109,7 @@ impl Agent {
         self.send_to_executor(turn, key, event);
     }
 
-    /// A task of an executor is to be killed: by the executor if it has it, otherwise here and now.
+    /// Kills a task of a custom executor: through the executor if the task was delivered, otherwise immediately.
     pub(crate) fn kill_of_executor(
         &mut self,
         turn: &mut Turn<'_>,
@@ -132,7 +134,7 @@ impl Agent {
         }
     }
 
-    /// Its group was not delivered, so the whole of it goes.
+    /// Kills an undelivered task together with the rest of its task group.
     fn kill_waiting(&mut self, turn: &mut Turn<'_>, task_key: &TaskKey, group: Option<u64>) {
         let same = |task: &crate::task::Task| {
             let waits = matches!(task.phase, Phase::Accepting | Phase::Queued);

@@ -1,4 +1,4 @@
-//! What a call of an executor must be by itself. Owns the texts of the refusals; the caller answers 400.
+//! Stateless validation of executor API calls. The HTTP handler returns the error messages with status 400.
 
 use prost::Message as _;
 use tepui_proto::v1;
@@ -6,17 +6,17 @@ use v1::executor::{Call, call::Type};
 use v1::task_status::Source;
 
 const UUID_BYTES: usize = 16;
-/// A status goes to the scheduler in one event, and some readers take no event above 4 MiB.
+/// A status reaches the scheduler as one event, and some clients reject events larger than 4 MiB.
 const STATUS_BYTES_MAX: usize = 4 << 20;
-/// What goes to the master must fit into what it takes at once, with room to spare.
+/// A message must fit within the master's request size limit, with some margin.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
-/// Checks a call against nothing but itself.
+/// Validates a call without consulting agent state.
 ///
-/// SUBSCRIBE without its `subscribe` member counts as one with nothing to report: some executors send that.
+/// A SUBSCRIBE without its `subscribe` field is treated as an empty one, because some executors omit it.
 ///
 /// # Errors
-/// The text names what is wrong.
+/// Returns a message that describes the problem.
 pub fn check_call(call: &Call) -> Result<(), String> {
     if call.framework_id.as_ref().is_none_or(|id| id.value().is_empty()) {
         return Err("expecting 'framework_id' to be present".to_owned());
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn each_flaw_is_named() {
+    fn each_validation_error_names_its_cause() {
         let named = |executor: &str| Some(v1::ExecutorId { value: Some(executor.to_owned()) });
         let cases: Vec<(Call, &str)> = vec![
             (update(|_| {}), ""),

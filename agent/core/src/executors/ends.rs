@@ -1,4 +1,6 @@
-//! How executors end: asked to, forced to, or by themselves; and what that means for their tasks and for the master.
+//! Executor termination: graceful shutdown, forced kill and spontaneous exit.
+//!
+//! Generates terminal updates for the executor's remaining tasks and reports the exit to the master.
 
 use tepui_proto::tepui::agent_link::{Call, call};
 use tepui_proto::v1;
@@ -17,12 +19,12 @@ use crate::timers::Timer;
 use crate::view::CompletedExecutor;
 use crate::{Effect, ExecutorKey, Exit, Note, TaskKey};
 
-/// Ends that wait for the master before the oldest is dropped.
+/// Maximum number of executor exits buffered for the master. The oldest is dropped first.
 const UNSENT_ENDS_MAX: usize = 1_000;
-/// As in Mesos, where nobody saw the wait status.
+/// Reported when the wait status is unknown, as in Mesos.
 const UNKNOWN_STATUS: i32 = -1;
 
-/// How an executor ended.
+/// How an executor terminated.
 pub(crate) enum End {
     Exited(Exit),
     /// It never ran.
@@ -32,7 +34,7 @@ pub(crate) enum End {
 }
 
 impl Agent {
-    /// Asks an executor to end, and arranges to force it.
+    /// Asks an executor to shut down, and schedules a kill after its grace period.
     pub(crate) fn shut_executor_down(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey, cause: Cause) {
         let Some(executor) = self.executors.get_mut(key).filter(|executor| executor.ending.is_none()) else {
             return;
@@ -43,10 +45,10 @@ impl Agent {
         let grace_ms = executor.grace_ms(&self.config);
         match (executor.phase, executor.connection) {
             (Phase::Accepting, _) => {
-                let message = "ended before it was started".to_owned();
+                let message = "executor was shut down before it started".to_owned();
                 self.executor_ended(turn, key, End::NotStarted { message });
             }
-            // It is ended as soon as there is a process.
+            // The executor is killed as soon as its process exists.
             (Phase::Launching, None) => {
                 let container_id = executor.container_id.clone();
                 turn.push(Effect::GiveUp { container_id });
@@ -62,7 +64,7 @@ impl Agent {
         }
     }
 
-    /// The grace is over.
+    /// Kills an executor whose shutdown grace period has expired.
     pub(crate) fn on_executor_grace_over(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey) {
         if self.executors.contains_key(key) {
             turn.push(Effect::KillExecutor { executor: key.clone(), grace_ms: 0 });
@@ -78,7 +80,9 @@ impl Agent {
         if self.executors.get(key).is_some_and(|executor| executor.phase == Phase::Launching) {
             self.executor_ended(turn, key, End::NotStarted { message });
         } else {
-            turn.odd(format!("start of executor {key} failed, but none was under way: {message}"));
+            turn.odd(format!(
+                "unexpected launch failure of executor {key}, which is not launching: {message}"
+            ));
         }
     }
 
@@ -87,17 +91,17 @@ impl Agent {
             Some(executor) if executor.phase != Phase::Accepting => {
                 self.executor_ended(turn, key, End::Exited(exit));
             }
-            _ => turn.odd(format!("executor {key} ended, but it did not run")),
+            _ => turn.odd(format!("unexpected exit of executor {key}, which is not running")),
         }
     }
 
-    /// Nothing is left of an executor: its tasks end with it, and the master is told.
+    /// Removes a terminated executor, terminates its remaining tasks and notifies the master.
     pub(crate) fn executor_ended(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey, end: End) {
         let Some(executor) = self.executors.remove(key) else { return };
         for timer in [Timer::ExecutorRegistration, Timer::ExecutorHeartbeat, Timer::ExecutorShutdown] {
             self.timers.cancel(&timer(key.clone()));
         }
-        turn.note(Note::ExecutorState { executor: key.clone(), what: "ended" });
+        turn.note(Note::ExecutorState { executor: key.clone(), what: "terminated" });
         let mut tasks: Vec<(u64, TaskKey)> = self
             .tasks_of_executor(key)
             .filter(|task| task.phase != task::Phase::Done)
@@ -140,7 +144,7 @@ impl Agent {
             End::Exited(Exit::Status { status, .. } | Exit::Limited { status, .. }) => {
                 describe("executor", *status)
             }
-            End::Exited(Exit::Unknown { message }) => format!("executor ended: {message}"),
+            End::Exited(Exit::Unknown { message }) => format!("executor terminated: {message}"),
             End::NotStarted { message } => message.clone(),
         };
         if task.abandoned || executor.ending == Some(Cause::FrameworkRemoved) {
@@ -170,7 +174,7 @@ impl Agent {
         }
     }
 
-    /// Tells the master that an executor is gone; if there is none, the next one.
+    /// Reports an executor exit to the master. If the link is down, buffers it for the next registration.
     pub(crate) fn tell_of_end(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey, status: i32) {
         let exited = call::ExecutorExited {
             framework_id: Some(key.wire_framework_id()),
@@ -187,15 +191,16 @@ impl Agent {
         self.unsent_ends.push_back(exited);
     }
 
-    /// A launch was refused whose executor the master counts since then: it must not count it for ever. It hears of that
-    /// once the refused launch counts as accepted; before, it would keep the executor for that very launch.
+    /// Schedules an exit report for the executor of a rejected launch, which the master would otherwise account for
+    /// indefinitely. The report waits until the rejected launch counts as accepted; before that, the master would keep
+    /// the executor for that launch.
     pub(crate) fn executor_refused(&mut self, executor: Option<ExecutorKey>) {
         if let Some(executor) = executor.filter(|key| !self.executors.contains_key(key)) {
             self.await_record(self.last_record, Awaiting::ExecutorRefused { executor });
         }
     }
 
-    /// The master charges an executor that this agent may not have.
+    /// Reports an exit for an executor that the master accounts for, unless this agent has it.
     pub(crate) fn tell_of_no_executor(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey) {
         if !self.executors.contains_key(key) {
             self.tell_of_end(turn, key, UNKNOWN_STATUS);

@@ -1,5 +1,6 @@
-//! From a launch to a running executor. Owns that an executor's process is started once, after its record is durable, and
-//! that tasks wait for it.
+//! Acceptance of launches and task groups, and startup of custom executors.
+//!
+//! An executor's process is started once, after its record is durable. Its tasks are queued until it subscribes.
 
 use tepui_proto::tepui::agent_link::event;
 use tepui_proto::v1;
@@ -14,24 +15,24 @@ use crate::task;
 use crate::timers::Timer;
 use crate::{Allowance, Effect, ExecutorKey, LaunchExecutor, Note, TaskKey};
 
-/// A task that is to be accepted.
+/// A task about to be accepted.
 pub(crate) struct NewTask {
     pub(crate) key: TaskKey,
     pub(crate) info: v1::TaskInfo,
     pub(crate) launch_seq: u64,
-    /// The first launch sequence of its group.
+    /// The first launch sequence of its task group.
     pub(crate) group: Option<u64>,
 }
 
 impl Agent {
-    /// Tasks that are launched together or not at all; their launch sequences follow each other.
+    /// Handles the launch of a task group, which is accepted atomically. Its launch sequences are consecutive.
     pub(crate) fn on_run_group(&mut self, turn: &mut Turn<'_>, run: event::RunTask) {
         let (framework, group) = (run.framework.unwrap_or_default(), run.task_group.unwrap_or_default());
         let first = run.launch_seq.unwrap_or(0);
         let mut new = Vec::new();
         for (launch_seq, info) in (first..).zip(group.tasks) {
             let Some(key) = TaskKey::from_ids(framework.id.as_ref(), info.task_id.as_ref()) else {
-                turn.odd("launch of a group without a framework id or a task id");
+                turn.odd("ignored task group launch without a framework id or a task id");
                 return;
             };
             new.push(NewTask { key, info, launch_seq, group: Some(first) });
@@ -46,14 +47,17 @@ impl Agent {
         }
         if self.leaving.is_some() {
             for task in new {
-                turn.note(Note::TaskRefused { task: task.key, message: "the agent is leaving".to_owned() });
+                turn.note(Note::TaskRefused {
+                    task: task.key,
+                    message: "the agent is shutting down".to_owned(),
+                });
             }
             return;
         }
         let runs =
             |task: &NewTask| self.tasks.get(&task.key).is_some_and(|old| old.phase != task::Phase::Done);
         if let Some(task) = new.iter().find(|task| runs(task)) {
-            turn.odd(format!("launch {first} of a group with task {}, which has not ended", task.key));
+            turn.odd(format!("ignored task group launch {first}: task {} is still active", task.key));
             return;
         }
         let refusal = self.refuse_group(&new);
@@ -70,7 +74,7 @@ impl Agent {
         }
     }
 
-    /// Returns why a group cannot run here; one bad member spoils it.
+    /// Returns why a task group is rejected, if it is. One invalid task rejects the whole group.
     fn refuse_group(&self, new: &[NewTask]) -> Option<Refusal> {
         let executors: Vec<_> = new.iter().map(|task| &task.info.executor).collect();
         if executors.windows(2).any(|pair| pair[0] != pair[1]) || executors.iter().any(|one| one.is_none()) {
@@ -79,27 +83,27 @@ impl Agent {
         new.iter().find_map(|task| self.refuse(&task.key, &task.info, true))
     }
 
-    /// Returns why a task cannot run here. The executor of a group makes sense of the commands in it.
+    /// Returns why a task is rejected, if it is. The commands of a task group are left to its executor to interpret.
     pub(crate) fn refuse(&self, key: &TaskKey, info: &v1::TaskInfo, grouped: bool) -> Option<Refusal> {
         if let Err(refusal) = check_task(&self.agent_id, self.config.has_views, key, info, grouped) {
             return Some(refusal);
         }
         if self.tasks.len() >= self.config.tasks_max {
-            return Some(Refusal::failed("the agent holds too many tasks"));
+            return Some(Refusal::failed("the agent has too many tasks"));
         }
         let executor = ExecutorKey::of_task(&key.framework_id, info)?;
         let ending = self.executors.get(&executor).is_some_and(|executor| executor.ending.is_some());
         ending.then(|| self.never_delivered(key, "its executor is being shut down"))
     }
 
-    /// DROPPED, or LOST for a framework that does not know that state.
+    /// Returns a rejection with TASK_DROPPED, or with TASK_LOST if the framework is not partition-aware.
     pub(crate) fn never_delivered(&self, key: &TaskKey, message: &str) -> Refusal {
         let aware = self.has_capability(key, v1::framework_info::capability::Type::PartitionAware);
         let state = if aware { v1::TaskState::TaskDropped } else { v1::TaskState::TaskLost };
         Refusal { state, reason: Reason::ExecutorTerminated, message: message.to_owned() }
     }
 
-    /// Returns the container of the executor that this task needs; begins a new executor if there is none.
+    /// Returns the container ID of the task's executor, and creates the executor if it does not exist.
     pub(crate) fn container_of(
         &mut self,
         turn: &mut Turn<'_>,
@@ -133,13 +137,13 @@ impl Agent {
         container_id
     }
 
-    /// A task of an executor is durable: it is handed over, or waits.
+    /// Delivers or queues a task of a custom executor once its launch is durable.
     pub(crate) fn queue_task(&mut self, turn: &mut Turn<'_>, key: &TaskKey, executor_key: &ExecutorKey) {
         let Some(task) = self.tasks.get_mut(key) else { return };
         task.phase = task::Phase::Queued;
         let Some(executor) = self.executors.get(executor_key) else {
-            // It ended while the launch was on its way to the disk.
-            let refusal = self.never_delivered(key, "its executor ended before it got the task");
+            // The executor terminated before the launch became durable.
+            let refusal = self.never_delivered(key, "executor terminated before it received the task");
             self.report(turn, key, News::agent(refusal.state, refusal.reason, refusal.message));
             return;
         };
@@ -167,12 +171,12 @@ impl Agent {
 
     pub(crate) fn on_executor_launched(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey, pid: u32) {
         let Some(executor) = self.executors.get_mut(key).filter(|executor| executor.pid.is_none()) else {
-            turn.odd(format!("executor {key} was started, but no start was under way"));
+            turn.odd(format!("unexpected start of executor {key}, which is not launching"));
             return;
         };
         executor.pid = Some(pid);
         if executor.phase != Phase::Launching {
-            // It was quicker than the news of its start. An order to end it may have found no process yet.
+            // The executor subscribed before its launch was reported. An earlier kill may have found no process.
             if executor.ending.is_some() && executor.connection.is_none() {
                 let grace_ms = executor.grace_ms(&self.config);
                 turn.push(Effect::KillExecutor { executor: key.clone(), grace_ms });
@@ -190,7 +194,7 @@ impl Agent {
         self.timers.set(Timer::ExecutorRegistration(key.clone()), at_ms);
     }
 
-    /// An executor that did not subscribe in time is destroyed.
+    /// Destroys an executor that did not subscribe in time.
     pub(crate) fn on_registration_timeout(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey) {
         let Some(executor) = self.executors.get_mut(key) else { return };
         executor.ending = Some(match executor.phase {
@@ -204,7 +208,8 @@ impl Agent {
 }
 
 impl Agent {
-    /// Takes launches in: recorded as one, so that a crash keeps all of a group or none of it. `fit`: they may be started.
+    /// Accepts launches in a single record, so that a crash keeps either the whole task group or none of it. `fit` is
+    /// whether they passed validation and may be started.
     pub(crate) fn accept(
         &mut self,
         turn: &mut Turn<'_>,
@@ -212,7 +217,7 @@ impl Agent {
         new: Vec<NewTask>,
         fit: bool,
     ) {
-        // A master that launches an id again no longer waits for what the former task of that id had to say.
+        // A master that reuses a task ID no longer expects updates from the previous task with that ID.
         for task in &new {
             if self.tasks.contains_key(&task.key) {
                 self.forget(turn, &task.key);
@@ -231,7 +236,7 @@ impl Agent {
                 None => self.ids.uuid_text(),
             };
             if let Some(executor) = &mut new.info.executor {
-                // Kept once, with the executor: it may be large.
+                // The data may be large, so it is stored only once, with the executor.
                 executor.data = None;
             }
             tasks.push((new, executor, container_id));

@@ -1,7 +1,9 @@
-//! MESSAGE between executors and their frameworks: at most once, and never written down. Owns those that wait for a registration.
+//! Forwarding of messages (MESSAGE) between executors and their frameworks. Delivery is at most once, and messages are
+//! never persisted.
 //!
-//! An executor may be back with its restarted agent before that is back with a master. It cannot know, and the first thing it says then
-//! is often what its scheduler waits for.
+//! Messages from executors are buffered while the agent is not registered. After an agent restart, an executor may
+//! resubscribe before the agent has re-registered. The executor cannot detect this, and its first message is often the
+//! one that its scheduler is waiting for.
 
 use std::collections::VecDeque;
 
@@ -16,10 +18,10 @@ use crate::{ExecutorKey, Note};
 
 const WAITING_MAX: usize = 256;
 const WAITING_BYTES_MAX: usize = 4 << 20;
-/// What has waited longer is no news any more.
+/// Messages buffered for longer than this are stale and are dropped.
 const WAIT_MS_MAX: u64 = 30_000;
 
-/// Messages of executors that no master could be given yet, oldest first.
+/// Executor messages that could not be sent to a master yet, oldest first.
 #[derive(Default)]
 pub(crate) struct UnsentMessages(VecDeque<Unsent>);
 
@@ -53,7 +55,7 @@ fn dropped(key: ExecutorKey) -> Note {
 }
 
 impl Agent {
-    /// MESSAGE of an executor: best effort.
+    /// Forwards an executor's message to the master, best effort.
     pub(crate) fn on_executor_message(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey, data: Bytes) {
         if self.link.state != LinkState::Up {
             self.unsent_messages.keep(turn, key, data);
@@ -74,7 +76,7 @@ impl Agent {
         }
     }
 
-    /// MESSAGE of a framework: best effort.
+    /// Forwards a framework's message to its executor, best effort.
     pub(crate) fn on_framework_message(&mut self, turn: &mut Turn<'_>, message: link_event::Message) {
         let key = ExecutorKey::from_ids(message.framework_id.as_ref(), message.executor_id.as_ref());
         let listens = |key: &ExecutorKey| {

@@ -1,4 +1,4 @@
-//! Custom executors: programs of frameworks that run tasks on an agent and speak the executor API.
+//! Lifecycle of custom executors: framework programs that run tasks on an agent and use the executor API.
 //!
 //! ```text
 //! Accepting ──durable──► Launching ──started──► Registering ──SUBSCRIBE──► Running ──exit──► gone
@@ -6,8 +6,8 @@
 //!     └─ all its tasks killed ─► gone               └────── destroyed ───────┴──────► gone
 //!                            (agent restart) Recovering ──SUBSCRIBE──► Running │ timeout: destroyed
 //! ```
-//! Owns the life of an executor and what it and the agent tell each other. Its tasks live in the table of all tasks; they
-//! end at the latest with it.
+//! The submodules handle the calls and events between the agent and an executor. An executor's tasks are stored in the
+//! agent's task table, and terminate with the executor at the latest.
 
 mod calls;
 mod check;
@@ -28,68 +28,68 @@ use crate::{Allowance, Config, ExecutorKey};
 
 pub(crate) struct Executor {
     pub(crate) key: ExecutorKey,
-    /// Whole, with its data.
+    /// The complete info, including `data`.
     pub(crate) info: v1::ExecutorInfo,
     pub(crate) container_id: String,
     pub(crate) phase: Phase,
     pub(crate) pid: Option<u32>,
-    /// The stream that events go to.
+    /// Its current event stream.
     pub(crate) connection: Option<u64>,
-    /// A task was handed to it.
+    /// Whether any task has been delivered to it.
     pub(crate) ever_sent: bool,
-    /// What its container was last given.
+    /// The limits last applied to its container.
     pub(crate) allowance: Allowance,
-    /// It is being ended, for this reason.
+    /// Why it is being shut down, if it is.
     pub(crate) ending: Option<Cause>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// The launch that brought it is not durable yet.
+    /// The launch that created it is not durable yet.
     Accepting,
     /// Its process is being started.
     Launching,
-    /// Its process runs, and has not subscribed yet.
+    /// Its process is running but has not subscribed yet.
     Registering,
-    /// It has subscribed; it may be between two streams.
+    /// It has subscribed, but may currently be disconnected.
     Running,
-    /// It ran when the agent stopped; it is to subscribe again.
+    /// It was running when the agent stopped, and must resubscribe.
     Recovering,
 }
 
-/// Why an executor is being ended.
+/// Why an executor is being shut down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
     Asked,
     FrameworkRemoved,
     AgentShutdown,
-    /// All tasks that it was started for were killed before it got one.
+    /// All of its tasks were killed before any was delivered.
     NothingToDo,
     RegistrationTimeout,
     ReregistrationTimeout,
 }
 
 impl Executor {
-    /// Returns the grace between SHUTDOWN and force.
+    /// Returns the grace period between SHUTDOWN and the forced kill.
     pub(crate) fn grace_ms(&self, config: &Config) -> u64 {
         let own = self.info.shutdown_grace_period.as_ref().and_then(|period| period.nanoseconds);
         own.map_or(config.executor_shutdown_grace_ms, |ns| u64::try_from(ns).unwrap_or(0) / 1_000_000)
     }
 }
 
-/// Where an executor that calls stands; each but `Subscribed` is refused with a status of its own.
+/// Subscription state of a calling executor. Every state except `Subscribed` is rejected with its own status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
     UnknownFramework,
     UnknownExecutor,
-    /// The agent has restarted and waits for it to subscribe again.
+    /// The agent has restarted and is waiting for the executor to resubscribe.
     Recovering,
     NotSubscribed,
     Subscribed,
 }
 
 impl crate::Agent {
-    /// Returns where an executor stands.
+    /// Returns the subscription state of an executor.
     pub fn executor_standing(&self, key: &ExecutorKey) -> Standing {
         if !self.frameworks.contains_key(&key.framework_id) {
             return Standing::UnknownFramework;
@@ -103,12 +103,12 @@ impl crate::Agent {
         }
     }
 
-    /// Returns the container of an executor: what its token has to name.
+    /// Returns an executor's container ID, which its authentication token must match.
     pub fn executor_container(&self, key: &ExecutorKey) -> Option<&str> {
         self.executors.get(key).map(|executor| executor.container_id.as_str())
     }
 
-    /// Returns whether executors of an earlier run have not subscribed again and still may.
+    /// Returns whether any recovered executor can still resubscribe and has not yet done so.
     pub fn awaits_executors(&self) -> bool {
         let waits = |executor: &Executor| executor.phase == Phase::Recovering && executor.ending.is_none();
         self.executors.values().any(waits)

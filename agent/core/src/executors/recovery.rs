@@ -1,5 +1,6 @@
-//! What becomes of the executors in the checkpoint when an agent starts again. Owns that those of frameworks without
-//! checkpointing do not survive their agent.
+//! Recovery of checkpointed executors after an agent restart.
+//!
+//! Executors of frameworks without checkpointing do not survive the restart.
 
 use super::{Cause, Executor, Phase};
 use crate::agent::{Agent, Turn};
@@ -10,7 +11,7 @@ use crate::timers::Timer;
 use crate::{Allowance, ExecutorKey, Exit, Found, TaskKey};
 
 impl State {
-    /// Returns whether the tasks and executors of this framework outlive their agent: it asked for checkpointing.
+    /// Returns whether this framework enabled checkpointing, so that its tasks and executors survive an agent restart.
     pub fn outlives_agent(&self, framework_id: &str) -> bool {
         self.frameworks.get(framework_id).is_some_and(|framework| framework.checkpoint())
     }
@@ -25,7 +26,7 @@ impl Executor {
             phase: Phase::Recovering,
             pid: None,
             connection: None,
-            // Nobody knows: it may have got one.
+            // Unknown, so assume that a task was delivered.
             ever_sent: true,
             allowance: Allowance::default(),
             ending: None,
@@ -43,23 +44,23 @@ impl Agent {
             Some(Found::Running { pid, .. }) => self.await_executor(turn, key, pid),
             Some(Found::Exited(exit)) => self.executor_ended(turn, key, End::Exited(exit)),
             Some(Found::NeverStarted) => {
-                // Its tasks never reached it.
+                // Its tasks were never delivered.
                 self.requeue(key);
                 let message = "the agent restarted before the executor was started".to_owned();
                 self.executor_ended(turn, key, End::Exited(Exit::Unknown { message }));
             }
             Some(Found::Lost { message }) => {
-                let message = format!("lost while the agent was away: {message}");
+                let message = format!("lost while the agent was down: {message}");
                 self.executor_ended(turn, key, End::Exited(Exit::Unknown { message }));
             }
             None => {
-                let message = "nothing was found of it".to_owned();
+                let message = "no process or exit status was found".to_owned();
                 self.executor_ended(turn, key, End::Exited(Exit::Unknown { message }));
             }
         }
     }
 
-    /// Its tasks count as handed over until it says which of them it knows.
+    /// Waits for a recovered executor to resubscribe. Its tasks count as delivered until it reports which ones it has.
     fn await_executor(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey, pid: u32) {
         let Some(executor) = self.executors.get_mut(key) else { return };
         executor.pid = Some(pid);
@@ -85,7 +86,8 @@ impl Agent {
         }
     }
 
-    /// The agent's death ended it, as its framework wanted; the master said so to the framework when the agent was gone.
+    /// Drops an executor of a framework without checkpointing. It terminated with the agent, and the master notified
+    /// the framework when the agent disconnected.
     fn forget_executor(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey) {
         let message = "the agent restarted, and the framework does not checkpoint".to_owned();
         let tasks: Vec<TaskKey> = self.tasks_of_executor(key).map(|task| task.key.clone()).collect();

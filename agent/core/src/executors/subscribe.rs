@@ -1,4 +1,4 @@
-//! SUBSCRIBE and what follows from it: tasks that waited are handed over. Owns which stream an executor listens on.
+//! Executor subscription (SUBSCRIBE): tracks each executor's event stream and delivers its queued tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,12 +22,12 @@ impl Agent {
         subscribe: call::Subscribe,
     ) {
         let Some(executor) = self.executors.get_mut(key) else {
-            // It ended between the check of the call and now.
+            // The executor terminated after the call was validated.
             turn.push(Effect::CloseExecutor { connection });
             return;
         };
         if executor.phase == Phase::Accepting {
-            // Its process is not started yet, so this is somebody else.
+            // The executor's process has not started yet, so the caller is a different process.
             turn.push(Effect::CloseExecutor { connection });
             return;
         }
@@ -70,8 +70,8 @@ impl Agent {
         self.send_to_executor(turn, key, event);
     }
 
-    /// A task that was handed over and of which the executor knows nothing never reached it: its stream, or this agent,
-    /// broke at that moment. As in Mesos it is not tried again.
+    /// Drops tasks that were sent to the executor but that it does not know: the stream or this agent failed during
+    /// delivery. As in Mesos, delivery is not retried.
     fn drop_undelivered(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey, known: &BTreeSet<String>) {
         let lost: Vec<TaskKey> = self
             .tasks_of_executor(key)
@@ -86,8 +86,8 @@ impl Agent {
         }
     }
 
-    /// Hands every task that waits to an executor that listens, in the order of launches, a group as one. One with volumes follows
-    /// when they are in the sandbox.
+    /// Delivers all queued tasks to a subscribed executor in launch order, each task group as one event. A task with
+    /// volumes is delivered once they are in the sandbox.
     pub(crate) fn deliver(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey) {
         let Some(executor) = self.executors.get(key).filter(|executor| {
             executor.phase == Phase::Running && executor.connection.is_some() && executor.ending.is_none()
@@ -95,11 +95,11 @@ impl Agent {
             return;
         };
         let info = executor.info.clone();
-        // Before it gets them.
+        // Grow the container before the executor receives the tasks.
         self.resize_executor(turn, key);
         let mut waiting: BTreeMap<u64, Vec<TaskKey>> = BTreeMap::new();
         let mut groups = BTreeSet::new();
-        // A group is queued member by member, in one turn; it is whole or not there.
+        // A task group is queued one task at a time within one turn. Deliver it only when it is complete.
         let own = || self.tasks.values().filter(|task| task.executor.as_ref() == Some(key));
         let accepting: BTreeSet<u64> =
             own().filter(|task| task.phase == task::Phase::Accepting).filter_map(|task| task.group).collect();
@@ -130,7 +130,7 @@ impl Agent {
         }
     }
 
-    /// A task is on its way to its executor from here on.
+    /// Marks a task as delivered and returns its `TaskInfo` with the complete `ExecutorInfo`.
     fn hand_over(&mut self, task: &TaskKey, executor: &v1::ExecutorInfo) -> Option<v1::TaskInfo> {
         let task = self.tasks.get_mut(task)?;
         task.phase = task::Phase::Running;
@@ -140,7 +140,7 @@ impl Agent {
         Some(whole)
     }
 
-    /// An executor that was away is told again what is to be killed.
+    /// Resends pending kills to an executor that has resubscribed.
     fn kill_again(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey) {
         let wishes: Vec<_> = self
             .tasks_of_executor(key)
@@ -172,7 +172,7 @@ impl Agent {
         };
         executor.connection = None;
         self.timers.cancel(&Timer::ExecutorHeartbeat(key.clone()));
-        turn.note(Note::ExecutorState { executor: key.clone(), what: "left its stream" });
+        turn.note(Note::ExecutorState { executor: key.clone(), what: "disconnected" });
     }
 
     pub(crate) fn on_heartbeat(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey) {
@@ -183,7 +183,7 @@ impl Agent {
         }
     }
 
-    /// Sends to an executor that listens; nobody else hears it.
+    /// Sends an event to an executor. The event is dropped if the executor is not connected.
     pub(crate) fn send_to_executor(&self, turn: &mut Turn<'_>, key: &ExecutorKey, event: Event) {
         if let Some(connection) = self.executors.get(key).and_then(|executor| executor.connection) {
             turn.push(Effect::ToExecutor { connection, event: Box::new(event) });

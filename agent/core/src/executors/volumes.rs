@@ -1,5 +1,7 @@
-//! Volumes of tasks that an executor runs: they appear in its sandbox before it gets the task, as Mesos' agents update a
-//! container. Owns that order, and what becomes of a task whose volume cannot be shown.
+//! Persistent volumes for tasks of custom executors.
+//!
+//! A task's volumes are exposed in the executor's sandbox before the task is delivered, like the container update of a
+//! Mesos agent. The task fails if a volume cannot be exposed.
 
 use tepui_proto::v1;
 use v1::task_status::Reason;
@@ -11,7 +13,7 @@ use crate::task::{Phase, Shown};
 use crate::{Effect, ExecutorKey, ShowVolumes, TaskKey};
 
 impl Agent {
-    /// Returns whether these tasks, of one launch, can be handed over; asks for their volumes if they cannot.
+    /// Returns whether the tasks of one launch can be delivered. If not, requests their volumes.
     pub(super) fn volumes_are_shown(
         &mut self,
         turn: &mut Turn<'_>,
@@ -58,7 +60,7 @@ impl Agent {
         false
     }
 
-    /// The volumes of these tasks appear in the sandbox, or never will.
+    /// Handles the result of `ShowVolumes`: delivers the tasks on success and fails them otherwise.
     pub(crate) fn on_volumes_shown(
         &mut self,
         turn: &mut Turn<'_>,
@@ -68,7 +70,7 @@ impl Agent {
         failure: Option<String>,
     ) {
         for task in tasks {
-            // It may have been killed meanwhile, and another one may have its name.
+            // The task may have been killed in the meantime, and a new task may have reused its ID.
             let asked = self.tasks.get_mut(task).filter(|task| {
                 (task.executor.as_ref(), task.container_id.as_str()) == (Some(key), container_id)
                     && (task.phase, task.volumes) == (Phase::Queued, Shown::Asked)

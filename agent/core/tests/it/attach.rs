@@ -1,4 +1,4 @@
-//! ATTACH: how an agent stands, when that is all that it says, and what it remembers of masters.
+//! Tests of re-registration by state digest (ATTACH) and of the stored master addresses.
 
 use tepui_agent_core::{Effect, Input};
 use tepui_proto::tepui::agent_link::{call, event};
@@ -6,7 +6,7 @@ use tepui_proto::v1;
 
 use crate::rig::Rig;
 
-/// Loses the link and gets another; returns what the agent says then.
+/// Drops and restores the link. Returns the type of the agent's registration call.
 fn comes_back(rig: &mut Rig) -> call::Type {
     rig.input(Input::LinkDown);
     rig.input(Input::LinkUp);
@@ -18,7 +18,7 @@ fn standing(rig: &Rig) -> Vec<u8> {
 }
 
 #[test]
-fn whoever_was_known_attaches_and_tells_all_if_asked() {
+fn a_known_agent_sends_a_digest_and_its_full_state_on_request() {
     let mut rig = Rig::registered();
     assert_eq!(comes_back(&mut rig), call::Type::Attach);
     rig.epoch = 2;
@@ -28,31 +28,35 @@ fn whoever_was_known_attaches_and_tells_all_if_asked() {
     let told = rig.sent.last().unwrap();
     assert_eq!(told.r#type(), call::Type::Tell);
     assert!(told.register.is_some() && !rig.agent.is_registered());
-    assert_eq!(rig.disk.epoch, 1, "of which cluster the master is, nobody knows yet");
+    assert_eq!(rig.disk.epoch, 1, "the master's cluster is not known yet");
     rig.confirm();
     assert!(rig.agent.is_registered());
     rig.event(event::Type::TellAll, |_| {});
-    assert_eq!(rig.sent.last().unwrap().r#type(), call::Type::Tell, "nothing more is said");
+    assert_eq!(rig.sent.last().unwrap().r#type(), call::Type::Tell, "no further call is sent");
     assert_eq!(comes_back(&mut rig), call::Type::Attach);
     rig.confirm();
-    assert!(rig.agent.is_registered(), "that was enough");
+    assert!(rig.agent.is_registered(), "the digest is sufficient");
 }
 
 #[test]
-fn a_master_that_does_not_take_it_gets_a_registration() {
+fn a_rejected_attach_falls_back_to_a_full_registration() {
     let mut rig = Rig::registered();
     assert_eq!(comes_back(&mut rig), call::Type::Attach);
     rig.input(Input::AttachRefused);
     assert_eq!(comes_back(&mut rig), call::Type::Register);
     rig.confirm();
-    assert_eq!(comes_back(&mut rig), call::Type::Attach, "the next one may");
+    assert_eq!(comes_back(&mut rig), call::Type::Attach, "the next master may accept ATTACH");
     rig.restart(vec![]);
     rig.input(Input::LinkUp);
-    assert_eq!(rig.sent.last().unwrap().r#type(), call::Type::Register, "nobody knows this run yet");
+    assert_eq!(
+        rig.sent.last().unwrap().r#type(),
+        call::Type::Register,
+        "this process has not registered yet"
+    );
 }
 
 #[test]
-fn a_tell_all_of_a_past_epoch_is_no_order() {
+fn a_full_state_request_of_a_stale_epoch_is_rejected() {
     let mut rig = Rig::registered();
     rig.epoch = 7;
     comes_back(&mut rig);
@@ -78,7 +82,7 @@ fn the_digest_follows_launches_and_states_that_are_durable() {
     rig.slow_disk = true;
     rig.input(Input::Launched { task: crate::rig::key("t"), pid: 7 });
     comes_back(&mut rig);
-    assert_eq!(standing(&rig), launched, "what a crash would take back is not said");
+    assert_eq!(standing(&rig), launched, "the digest excludes state that is not durable");
     rig.sync(usize::MAX);
     comes_back(&mut rig);
     assert_ne!(standing(&rig), launched);
@@ -89,7 +93,7 @@ fn the_digest_follows_launches_and_states_that_are_durable() {
 }
 
 #[test]
-fn the_masters_are_remembered_over_restarts() {
+fn master_addresses_survive_restarts() {
     let mut rig = Rig::new();
     rig.masters = vec!["a:1".to_owned(), "b:2".to_owned()];
     rig.register();
@@ -108,17 +112,17 @@ fn the_masters_are_remembered_over_restarts() {
     });
     assert_eq!(follows(&rig).last().unwrap(), &["b:2", "c:3"]);
     rig.event(event::Type::UpdateMasters, |event| event.update_masters = Some(Default::default()));
-    assert_eq!(follows(&rig).len(), 2, "an empty list says nothing");
+    assert_eq!(follows(&rig).len(), 2, "an empty list is ignored");
     rig.restart(vec![]);
     assert_eq!(rig.disk.masters, ["b:2", "c:3"]);
-    // And once more through the shortest sequence of records.
+    // The addresses also survive compaction.
     let mut state = tepui_agent_core::checkpoint::State::default();
     rig.disk.records().iter().for_each(|record| state.apply(record));
     assert_eq!(state, rig.disk);
 }
 
 #[test]
-fn an_agent_with_orphaned_volumes_tells_everything() {
+fn an_agent_with_orphaned_volumes_sends_a_full_registration() {
     let mut rig = Rig::registered();
     rig.restart(vec![]);
     let mut disk = rig.disk.clone();

@@ -1,4 +1,4 @@
-//! Custom executors: their life, their tasks, and what the master and the framework hear of it.
+//! Tests of custom executors: their lifecycle, task delivery, and what is reported to the master and the framework.
 
 use bytes::Bytes;
 use tepui_agent_core::{Effect, ExecutorKey, Exit, Found, Input, Standing};
@@ -70,7 +70,7 @@ impl Rig {
         self.input(Input::ExecutorExited { executor: key(executor), exit });
     }
 
-    /// Takes the events that executors got, with the streams they went to.
+    /// Removes and returns the events sent to executors, each with its connection.
     fn heard(&mut self) -> Vec<(u64, Event)> {
         let mut heard = Vec::new();
         self.effects.retain(|effect| match effect {
@@ -87,7 +87,7 @@ impl Rig {
         self.heard().iter().map(|(_, event)| event.r#type()).collect()
     }
 
-    /// An executor that runs one task.
+    /// Sets up an executor with one running task.
     pub(crate) fn with_executor(&mut self, task: &str, executor: &str) {
         self.run_executor(task, executor, 1);
         self.started(executor);
@@ -167,7 +167,7 @@ fn an_update_is_acknowledged_when_it_is_durable_and_counts_once() {
     assert_eq!(status.executor_id.unwrap().value(), "e");
     assert_eq!(status.agent_id.unwrap().value(), "a");
     assert!(status.container_status.unwrap().container_id.is_some() && status.timestamp.is_some());
-    // Again, after its end, and for a task that there never was: all are acknowledged, none goes further.
+    // A duplicate, an update after the terminal one, and one for an unknown task are acknowledged but not forwarded.
     rig.status("e", "t", State::TaskFinished, 2);
     rig.status("e", "t", State::TaskRunning, 3);
     rig.status("e", "none", State::TaskRunning, 4);
@@ -175,14 +175,14 @@ fn an_update_is_acknowledged_when_it_is_durable_and_counts_once() {
     assert_eq!(rig.states(), [State::TaskFinished]);
     rig.acknowledge_all();
     assert_eq!(rig.agent.tasks().count(), 0);
-    assert_eq!(rig.agent.executors().count(), 1, "it stays without a task");
+    assert_eq!(rig.agent.executors().count(), 1, "an idle executor is kept");
     rig.executor_exit("e", 0);
     assert_eq!((rig.agent.executors().count(), rig.agent.frameworks().count()), (0, 0));
     assert_eq!(rig.exits(), [0]);
 }
 
 #[test]
-fn an_executor_may_name_a_container_inside_its_own_and_no_other() {
+fn an_executor_may_report_only_containers_nested_in_its_own() {
     let mut rig = Rig::registered();
     rig.with_executor("t", "e");
     let own = rig.agent.executors().next().unwrap().container_id.to_owned();
@@ -208,7 +208,7 @@ fn a_task_that_is_killed_before_its_delivery_never_runs() {
     rig.started("e");
     rig.kill("t1", None);
     assert_eq!(rig.reasons(), [(State::TaskKilled, Reason::TaskKilledDuringLaunch)]);
-    // Nothing is left to do for it.
+    // The executor has no tasks left, so it is killed.
     assert_eq!(rig.executor_kills(), [5_000]);
     rig.subscribe("e", 1, &[]);
     assert_eq!(rig.heard_types(), [Type::Shutdown]);
@@ -222,7 +222,7 @@ fn a_task_that_is_killed_before_its_delivery_never_runs() {
     rig.kill("t3", None);
     rig.sync(usize::MAX);
     assert_eq!(rig.launched_executors(), 1);
-    assert_eq!(rig.exits(), [15, -1], "the master charges it no longer");
+    assert_eq!(rig.exits(), [15, -1], "the master can release its resources");
 }
 
 #[test]
@@ -237,12 +237,12 @@ fn a_group_is_delivered_as_one_and_killed_as_one() {
     assert_eq!(tasks, [executor_task("a", "e"), executor_task("b", "e")]);
     assert_eq!(rig.agent.accepted_launch_seq(), 2);
     rig.run_group(&["a", "b"], "e", 1);
-    assert!(rig.heard().is_empty(), "it came again");
+    assert!(rig.heard().is_empty(), "a duplicate launch is ignored");
 
     rig.run_group(&["c", "d"], "late", 3);
     rig.kill("c", None);
     assert_eq!(rig.states(), [State::TaskKilled, State::TaskKilled]);
-    // One bad member spoils all of it.
+    // One invalid task rejects the whole group.
     rig.run_with("", 5, |run| {
         let bad = executor_task("y", "worse");
         run.task = None;
@@ -253,7 +253,7 @@ fn a_group_is_delivered_as_one_and_killed_as_one() {
 }
 
 #[test]
-fn the_end_of_an_executor_is_the_end_of_its_tasks() {
+fn an_executor_exit_terminates_its_tasks() {
     let mut rig = Rig::registered();
     rig.with_executor("t1", "e");
     rig.input(Input::ExecutorDisconnected { executor: key("e"), connection: 1 });
@@ -266,7 +266,7 @@ fn the_end_of_an_executor_is_the_end_of_its_tasks() {
     assert!(rig.statuses()[0].message().contains("SIGKILL"));
     assert_eq!(rig.exits(), [9]);
     assert!(rig.effects.iter().any(|effect| matches!(effect, Effect::ExecutorForgotten { .. })));
-    // The same id again is a new executor.
+    // Reusing the ID starts a new executor.
     rig.run_executor("t3", "e", 3);
     assert_eq!(rig.launched_executors(), 2);
     rig.input(Input::ExecutorLaunchFailed { executor: key("e"), message: "no".to_owned() });
@@ -275,7 +275,7 @@ fn the_end_of_an_executor_is_the_end_of_its_tasks() {
 }
 
 #[test]
-fn the_end_of_a_refused_executor_covers_the_launch_that_would_have_brought_it() {
+fn the_exit_of_a_rejected_executor_is_reported_after_its_launch_is_durable() {
     let refused = |task: &str| {
         let mut info = executor_task(task, "e");
         let docker = v1::ContainerInfo { docker: Some(Default::default()), ..Default::default() };
@@ -295,9 +295,9 @@ fn the_end_of_a_refused_executor_covers_the_launch_that_would_have_brought_it() 
         assert_eq!(rig.reasons(), vec![(State::TaskFailed, Reason::ContainerLaunchFailed); tasks]);
         let end = rig.sent.iter().position(|call| call.executor_exited.is_some()).unwrap();
         assert_eq!(rig.sent[end].accepted_launch_seq, Some(tasks as u64));
-        assert!(rig.sent[end..].iter().all(|call| call.update.is_none()), "after the word of its tasks");
+        assert!(rig.sent[end..].iter().all(|call| call.update.is_none()), "task updates come first");
         assert_eq!(rig.exits(), [-1]);
-        // A launch that came meanwhile brings the executor.
+        // A valid launch that arrives in the meantime starts the executor, so no exit is reported.
         rig.run_with("v", 3, |run| run.task = Some(refused("v")));
         rig.run_executor("w", "e", 4);
         rig.sync(usize::MAX);
@@ -306,7 +306,7 @@ fn the_end_of_a_refused_executor_covers_the_launch_that_would_have_brought_it() 
 }
 
 #[test]
-fn an_executor_that_only_the_master_knows_ends_with_its_framework() {
+fn framework_shutdown_reports_an_exit_for_executors_only_the_master_knows() {
     let mut rig = Rig::registered();
     rig.with_executor("t", "e");
     let named = ["e", "phantom"].map(|name| v1::ExecutorId { value: Some(name.to_owned()) });
@@ -320,7 +320,7 @@ fn an_executor_that_only_the_master_knows_ends_with_its_framework() {
 }
 
 #[test]
-fn an_end_that_no_master_heard_of_is_told_to_the_next() {
+fn an_exit_while_disconnected_is_reported_after_registration() {
     let mut rig = Rig::registered();
     rig.with_executor("t", "e");
     rig.input(Input::LinkDown);
@@ -331,7 +331,7 @@ fn an_end_that_no_master_heard_of_is_told_to_the_next() {
 }
 
 #[test]
-fn one_that_does_not_subscribe_in_time_is_destroyed() {
+fn an_executor_that_does_not_subscribe_in_time_is_destroyed() {
     let mut rig = Rig::registered();
     rig.run_executor("t", "e", 1);
     rig.wait(50_000);
@@ -347,7 +347,7 @@ fn one_that_does_not_subscribe_in_time_is_destroyed() {
 }
 
 #[test]
-fn a_shutdown_is_forced_after_the_grace() {
+fn a_shutdown_is_forced_after_the_grace_period() {
     let mut rig = Rig::registered();
     rig.with_executor("t", "e");
     let shutdown = link_event::ShutdownExecutor {
@@ -357,7 +357,7 @@ fn a_shutdown_is_forced_after_the_grace() {
     rig.event(link_event::Type::ShutdownExecutor, |event| event.shutdown_executor = Some(shutdown));
     assert_eq!(rig.heard_types(), [Type::Shutdown]);
     rig.status("e", "t", State::TaskKilled, 2);
-    assert_eq!(rig.states(), [State::TaskKilled], "what it says meanwhile counts");
+    assert_eq!(rig.states(), [State::TaskKilled], "updates during shutdown are forwarded");
     rig.wait(4_999);
     assert!(rig.executor_kills().is_empty());
     rig.wait(1);
@@ -365,7 +365,7 @@ fn a_shutdown_is_forced_after_the_grace() {
 }
 
 #[test]
-fn a_removed_framework_takes_its_executors_along() {
+fn removing_a_framework_shuts_down_its_executors() {
     let mut rig = Rig::registered();
     rig.with_executor("t1", "e");
     rig.run_executor("t2", "idle", 2);
@@ -385,7 +385,7 @@ fn a_removed_framework_takes_its_executors_along() {
 }
 
 #[test]
-fn an_end_that_overtakes_the_news_of_the_start_is_asked_for_again() {
+fn a_kill_sent_before_the_launch_is_reported_is_repeated() {
     let mut rig = Rig::registered();
     rig.run_executor("t", "e", 1);
     rig.subscribe("e", 1, &[]);
@@ -410,13 +410,13 @@ fn an_executor_without_tasks_is_shut_down_with_its_framework() {
     rig.ping();
     assert!(rig.executor_kills().is_empty());
     rig.wait(1);
-    assert_eq!(rig.executor_kills(), [0], "it does not listen");
+    assert_eq!(rig.executor_kills(), [0], "it ignored SHUTDOWN");
     rig.executor_exit("e", 9);
     assert_eq!((rig.exits(), rig.agent.frameworks().count()), (vec![9], 0));
 }
 
 #[test]
-fn a_second_stream_ends_the_first_and_kills_are_told_again() {
+fn resubscribing_closes_the_old_stream_and_resends_kills() {
     let mut rig = Rig::registered();
     rig.with_executor("t", "e");
     rig.input(Input::ExecutorDisconnected { executor: key("e"), connection: 1 });
@@ -436,7 +436,7 @@ fn a_second_stream_ends_the_first_and_kills_are_told_again() {
 }
 
 #[test]
-fn a_restarted_agent_takes_its_executors_back() {
+fn a_restarted_agent_recovers_its_executors() {
     let mut rig = Rig::registered();
     rig.with_executor("known", "e");
     rig.run_executor("lost", "e", 2);
@@ -449,7 +449,7 @@ fn a_restarted_agent_takes_its_executors_back() {
     rig.kill("known", None);
     rig.subscribe("e", 5, &["known"]);
     assert_eq!(rig.heard_types(), [Type::Subscribed, Type::Kill]);
-    assert_eq!(rig.reasons(), [(State::TaskLost, Reason::AgentRestarted)], "it never got that one");
+    assert_eq!(rig.reasons(), [(State::TaskLost, Reason::AgentRestarted)], "that task was never delivered");
     rig.wait(10_000);
     assert!(rig.executor_kills().is_empty());
 
@@ -463,7 +463,7 @@ fn a_restarted_agent_takes_its_executors_back() {
 }
 
 #[test]
-fn what_ended_while_the_agent_was_away_is_told() {
+fn an_exit_while_the_agent_was_down_is_reported() {
     let mut rig = Rig::registered();
     rig.with_executor("t", "e");
     rig.restart_with(
@@ -486,7 +486,7 @@ fn without_checkpointing_nothing_is_left_after_a_restart() {
     });
     rig.started("e");
     rig.subscribe("e", 1, &[]);
-    // Commands likewise: one that runs, one whose end nobody acknowledged, one that is still being accepted.
+    // Likewise for commands: one running, one with an unacknowledged terminal update, one still launching.
     for (seq, task) in (2..).zip(["runs", "ended"]) {
         rig.run_with(task, seq, unchecked);
         rig.input(Input::Launched { task: crate::rig::key(task), pid: 7 });
@@ -494,7 +494,7 @@ fn without_checkpointing_nothing_is_left_after_a_restart() {
     rig.exit("ended", 0);
     rig.run_with("late", 4, unchecked);
     rig.sent.clear();
-    // Whatever the shell says of them.
+    // They are dropped even if the runtime reports them as running.
     let found = ["runs", "late"].map(|task| (crate::rig::key(task), Found::Running { pid: 7, ran_ms: 0 }));
     rig.restart(found.to_vec());
     assert_eq!((rig.agent.tasks().count(), rig.agent.executors().count()), (0, 0));
@@ -504,7 +504,7 @@ fn without_checkpointing_nothing_is_left_after_a_restart() {
 }
 
 #[test]
-fn messages_go_both_ways_while_somebody_listens() {
+fn messages_are_forwarded_both_ways_while_connected() {
     let mut rig = Rig::registered();
     rig.run_executor("t", "e", 1);
     let message = |data: &'static [u8]| link_event::Message {
@@ -525,14 +525,14 @@ fn messages_go_both_ways_while_somebody_listens() {
 }
 
 #[test]
-fn an_update_that_was_taken_before_a_restart_is_known_after_it() {
+fn duplicate_updates_are_detected_across_a_restart() {
     let mut rig = Rig::registered();
     rig.with_executor("t", "e");
     for uuid in [2, 3] {
         rig.status("e", "t", State::TaskRunning, uuid);
         rig.acknowledge_all();
     }
-    // The shortest checkpoint remembers them as the long one does.
+    // The UUIDs survive compaction.
     let mut folded = tepui_agent_core::checkpoint::State::default();
     rig.disk.records().iter().for_each(|record| folded.apply(record));
     assert_eq!(folded, rig.disk);
@@ -545,5 +545,5 @@ fn an_update_that_was_taken_before_a_restart_is_known_after_it() {
         rig.status("e", "t", State::TaskRunning, uuid);
     }
     assert_eq!(rig.heard_types(), [Type::Acknowledged; 3]);
-    assert_eq!(rig.statuses(), [], "the scheduler has had all of them");
+    assert_eq!(rig.statuses(), [], "duplicates are not forwarded");
 }

@@ -1,4 +1,4 @@
-//! The agent's core, driven from outside: scenarios that read like stories, and random histories with laws.
+//! Integration tests of the agent core: scenario tests, and property tests over random histories.
 
 #![expect(clippy::unwrap_used, reason = "a test may fail by panicking")]
 

@@ -1,4 +1,4 @@
-//! What executors say to their frameworks while the agent has no master.
+//! Tests of the buffering of executor messages while the agent is not registered.
 
 use tepui_agent_core::{ExecutorKey, Found, Input};
 
@@ -25,7 +25,7 @@ fn without_master() -> Rig {
 }
 
 #[test]
-fn an_executor_that_is_back_before_its_agent_is_registered_is_heard_once() {
+fn messages_sent_before_registration_are_forwarded_once() {
     let mut rig = without_master();
     rig.restart_with(vec![], vec![(ExecutorKey::new("f", "e"), Found::Running { pid: 9, ran_ms: 0 })]);
     rig.subscribe("e", 2, &["t"]);
@@ -41,7 +41,7 @@ fn an_executor_that_is_back_before_its_agent_is_registered_is_heard_once() {
 }
 
 #[test]
-fn what_waits_is_bounded_in_size_and_number() {
+fn the_message_buffer_is_bounded_in_size_and_count() {
     let mut rig = without_master();
     rig.say(&vec![0; 5 << 20]);
     (0..1_000).for_each(|_| rig.say(b"more"));
@@ -50,7 +50,7 @@ fn what_waits_is_bounded_in_size_and_number() {
 }
 
 #[test]
-fn what_is_old_is_dropped() {
+fn expired_messages_are_dropped() {
     let mut rig = without_master();
     rig.say(b"old");
     rig.wait(20_000);

@@ -1,4 +1,4 @@
-//! What the agent is told to show: its drain, which it remembers, and operations, which it is told again.
+//! Tests of display-only state: the drain, which is checkpointed, and operations, which the master resends.
 
 use tepui_agent_core::checkpoint::State;
 use tepui_proto::tepui::agent_link::{OperationName, event};
@@ -49,7 +49,7 @@ fn ids(rig: &Rig) -> Vec<String> {
 }
 
 #[test]
-fn a_drain_is_remembered_over_a_restart_until_it_is_over() {
+fn a_drain_survives_restarts_until_it_is_cleared() {
     let mut rig = Rig::registered();
     assert!(rig.agent.drain().is_none());
     drain(&mut rig, Some(5_000), 77);
@@ -57,8 +57,8 @@ fn a_drain_is_remembered_over_a_restart_until_it_is_over() {
     assert_eq!(known.start_wall_ms, 77);
     assert_eq!(known.config.unwrap().max_grace_period.unwrap().nanoseconds, Some(5_000_000_000));
     rig.restart(vec![]);
-    assert_eq!(rig.agent.drain(), Some(&known), "before any master said so");
-    // Neither the link's end nor a new registration changes it.
+    assert_eq!(rig.agent.drain(), Some(&known), "recovered without a master");
+    // Neither a lost link nor a new registration changes the drain state.
     rig.register();
     assert_eq!(rig.agent.drain(), Some(&known));
     drain(&mut rig, None, 78);
@@ -70,7 +70,7 @@ fn a_drain_is_remembered_over_a_restart_until_it_is_over() {
 }
 
 #[test]
-fn what_is_known_of_a_drain_is_not_written_again() {
+fn an_unchanged_drain_is_not_checkpointed_again() {
     let mut rig = Rig::registered();
     rig.slow_disk = true;
     for _ in 0..3 {
@@ -94,7 +94,7 @@ fn a_compacted_checkpoint_still_holds_the_drain() {
 }
 
 #[test]
-fn operations_come_change_and_go() {
+fn operations_are_added_updated_and_removed() {
     use v1::OperationState::{OperationDropped, OperationFinished};
     let mut rig = Rig::registered();
     tell(&mut rig, false, vec![operation("b", OperationFinished), operation("a", OperationFinished)], &[]);
@@ -103,7 +103,7 @@ fn operations_come_change_and_go() {
     assert_eq!(ids(&rig), ["b"]);
     let shown = rig.agent.operations().next().unwrap();
     assert_eq!(shown.latest_status.as_ref().unwrap().state(), OperationDropped);
-    // What was told while the link was up stays while it is down, and goes with a new process.
+    // Operations survive a lost link, but not a restart.
     rig.input(tepui_agent_core::Input::LinkDown);
     rig.register();
     assert_eq!(ids(&rig), ["b"]);
@@ -117,7 +117,7 @@ fn operations_come_change_and_go() {
 }
 
 #[test]
-fn news_of_a_past_leader_is_refused() {
+fn a_drain_from_a_stale_leader_is_rejected() {
     let mut rig = Rig::registered();
     rig.epoch = 5;
     rig.ping();

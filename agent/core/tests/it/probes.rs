@@ -1,4 +1,4 @@
-//! Checks and health checks of commands, and what containers may use.
+//! Tests of checks and health checks of command tasks, and of container limits.
 
 use tepui_agent_core::{Allowance, Bounded, Effect, Excess, Exit, Found, How, Input, Probe, ProbeKind, Seen};
 use tepui_proto::v1;
@@ -37,7 +37,7 @@ impl Rig {
         }
     }
 
-    /// Waits until the task is looked at, and tells what is seen.
+    /// Asserts that the next probe is due after exactly `seconds`, and responds with `seen`.
     fn see(&mut self, seconds: u64, seen: Seen) {
         self.pass(seconds - 1);
         self.wait(999);
@@ -47,7 +47,7 @@ impl Rig {
         self.input(Input::Probed { task, container_id, kind, seen });
     }
 
-    /// What was told since the last call.
+    /// Returns the updates sent since the last call.
     fn told(&mut self) -> Vec<v1::TaskStatus> {
         self.acknowledge_all();
         let told = self.statuses();
@@ -63,10 +63,10 @@ fn http_health() -> v1::HealthCheck {
 }
 
 #[test]
-fn a_health_check_tells_failures_and_the_first_success_and_kills_in_the_end() {
+fn a_health_check_reports_failures_and_recovery_and_kills_at_the_limit() {
     let mut rig = Rig::watched(None, Some(http_health()));
     assert_eq!(rig.told().last().unwrap().healthy, None);
-    // The delay is 15 s, the interval 10 s, the grace 10 s: over by then.
+    // The delay is 15 s and the interval 10 s. The 10 s grace period has expired by the first probe.
     rig.see(15, Seen::Answered(200));
     let healthy = rig.told().remove(0);
     assert_eq!((healthy.state(), healthy.healthy), (State::TaskRunning, Some(true)));
@@ -84,14 +84,14 @@ fn a_health_check_tells_failures_and_the_first_success_and_kills_in_the_end() {
     rig.see(10, Seen::Answered(404));
     assert_eq!(rig.kills(), [3_000]);
     rig.pass(100);
-    assert_eq!(rig.looks().len(), 0, "what is being killed is not looked at");
+    assert_eq!(rig.looks().len(), 0, "a task that is being killed is not probed");
     rig.exit("t", 15);
     let last = rig.told().pop().unwrap();
     assert_eq!((last.state(), last.healthy), (State::TaskKilled, Some(false)));
 }
 
 #[test]
-fn failures_do_not_count_before_the_task_had_time_to_get_healthy() {
+fn failures_are_ignored_during_the_grace_period() {
     let check = v1::HealthCheck {
         delay_seconds: Some(1.0),
         interval_seconds: Some(3.0),
@@ -106,7 +106,7 @@ fn failures_do_not_count_before_the_task_had_time_to_get_healthy() {
     assert_eq!((rig.told(), rig.kills()), (vec![], vec![]));
     rig.see(3, Seen::Answered(500));
     assert_eq!((rig.told().len(), rig.kills().len()), (1, 1));
-    // Once healthy, there is no grace.
+    // The grace period no longer applies once the task has been healthy.
     let mut rig = Rig::watched(None, Some(check));
     rig.see(1, Seen::Answered(200));
     rig.see(3, Seen::Answered(500));
@@ -114,7 +114,7 @@ fn failures_do_not_count_before_the_task_had_time_to_get_healthy() {
 }
 
 #[test]
-fn a_check_tells_changes_beside_what_is_known_of_health() {
+fn a_check_reports_changes_together_with_the_health_status() {
     let command = v1::CommandInfo { value: Some("test -e ready".to_owned()), ..Default::default() };
     let check = v1::CheckInfo {
         command: Some(v1::check_info::Command { command: Some(command.clone()) }),
@@ -138,7 +138,7 @@ fn a_check_tells_changes_beside_what_is_known_of_health() {
         rig.input(Input::Probed { task, container_id, kind: ProbeKind::Check, seen: Seen::Exited(status) });
     };
     answer(&mut rig, "another", 0);
-    assert_eq!(rig.told(), [], "that was an earlier task of this name");
+    assert_eq!(rig.told(), [], "the result is for an earlier task with this ID");
     answer(&mut rig, &look.container_id, 1 << 8);
     let told = rig.told().remove(0);
     assert_eq!(
@@ -151,14 +151,14 @@ fn a_check_tells_changes_beside_what_is_known_of_health() {
     rig.register();
     rig.told();
     rig.pass(15);
-    assert_eq!(rig.looks().len(), 2, "it goes on after a restart");
+    assert_eq!(rig.looks().len(), 2, "probes resume after a restart");
     rig.exit("t", 0);
     let last = rig.told().pop().unwrap();
     assert_eq!((last.state(), last.healthy, exit_code(&last)), (State::TaskFinished, Some(true), Some(1)));
 }
 
 #[test]
-fn whoever_used_too_much_is_told_what() {
+fn an_exceeded_limit_is_reported_with_the_resource_and_amounts() {
     let mut rig = Rig::registered();
     rig.running("t", 1);
     let excess = Excess { of: Bounded::Memory, used_bytes: 48 << 20, allowed_bytes: 32 << 20 };

@@ -1,5 +1,7 @@
-//! Random histories: launches that come again, kills, exits, lost links, lagging disks, restarts. The laws: a launch starts
-//! at most once, updates of a task come in their order, an end is final, and once the world calms down every end is told.
+//! Property test over random histories of duplicate launches, kills, exits, lost links, slow disks and restarts.
+//!
+//! Checks that a launch starts at most once, that a task's updates arrive in order, that a terminal state is final, and
+//! that every terminal state is reported once the faults stop.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,18 +49,18 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..120)
 }
 
-/// The world around the agent, as it really is.
+/// Model of the real state of the agent's environment.
 #[derive(Default)]
 struct World {
-    /// Ordered, but not started yet.
+    /// Launches that were requested but have not started.
     starting: Vec<TaskKey>,
     running: BTreeMap<TaskKey, String>,
-    /// How each container ended.
+    /// Wait status of each container that has exited.
     ended: BTreeMap<String, i32>,
-    /// Containers that were ever ordered to start.
+    /// All containers whose launch was ever requested.
     started: BTreeSet<String>,
     next_seq: u64,
-    /// By container: the order in which updates were first seen.
+    /// Updates by container, in the order in which they were first seen.
     seen: BTreeMap<String, Vec<TaskStatus>>,
     taken: usize,
 }
@@ -80,7 +82,7 @@ impl World {
             };
             let seen = self.seen.entry(container.value.unwrap()).or_default();
             if seen.iter().any(|known| known.uuid == status.uuid) {
-                assert_eq!(seen.last().unwrap().uuid, status.uuid, "an older update came again");
+                assert_eq!(seen.last().unwrap().uuid, status.uuid, "an older update was resent");
                 continue;
             }
             if let Some(last) = seen.last() {
@@ -122,7 +124,7 @@ fn step(rig: &mut Rig, world: &mut World, step: Step) {
             rig.run(&name(task), seq);
         }
         Step::RunNext { task } => {
-            // As a master does: an id is free again when its end was acknowledged.
+            // Like a master, reuse an ID only after its terminal update was acknowledged.
             let known = rig.agent.tasks().any(|view| *view.key == key(&name(task)));
             if !known {
                 world.next_seq += 1;
@@ -169,7 +171,7 @@ fn step(rig: &mut Rig, world: &mut World, step: Step) {
         Step::Restart => {
             let mut folded = State::default();
             rig.disk.records().iter().for_each(|record| folded.apply(record));
-            assert_eq!(folded, rig.disk, "the shortest checkpoint means something else");
+            assert_eq!(folded, rig.disk, "compaction changed the checkpoint state");
             let starting = std::mem::take(&mut world.starting);
             let mut processes = Vec::new();
             for (task, record) in &rig.disk.tasks {
@@ -186,7 +188,7 @@ fn step(rig: &mut Rig, world: &mut World, step: Step) {
                 };
                 processes.push((task.clone(), found));
             }
-            // What the checkpoint does not know any more is not adopted: the shell ends it.
+            // The runtime kills containers that are no longer in the checkpoint instead of adopting them.
             world.running.retain(|task, container| {
                 rig.disk.tasks.get(task).is_some_and(|record| record.container_id == *container)
             });
@@ -201,18 +203,18 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn laws_hold_in_any_history(steps in steps()) {
+    fn invariants_hold_in_any_history(steps in steps()) {
         let mut rig = Rig::registered();
         rig.slow_disk = true;
         let mut world = World::default();
         for one in steps {
             step(&mut rig, &mut world, one);
         }
-        // The world calms down: everything becomes durable, starts, ends, and is acknowledged.
+        // Stop the faults: every record becomes durable, and every task starts, exits and is acknowledged.
         rig.slow_disk = false;
         rig.sync(usize::MAX);
         rig.register();
-        // Tasks that a former run of the agent had taken begin a moment after the registration.
+        // Tasks that a previous agent run accepted start shortly after the registration.
         rig.wait(1_000);
         world.observe(&mut rig);
         for task in std::mem::take(&mut world.starting) {
@@ -225,7 +227,7 @@ proptest! {
         rig.acknowledge_all();
         world.observe(&mut rig);
         let left: Vec<_> = rig.agent.tasks().map(|task| (task.key.clone(), task.state)).collect();
-        prop_assert!(left.is_empty(), "never told: {left:?}");
+        prop_assert!(left.is_empty(), "never reported as terminal: {left:?}");
         prop_assert!(rig.disk.tasks.is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! Reservations and volumes on the agent: remembered in a version, destroyed by name only.
+//! Tests of reservations and volumes: versioned checkpointing, and destruction only on explicit request.
 
 use tepui_agent_core::{Effect, VolumeName};
 use tepui_proto::tepui::agent_link::{DestroyedVolume, call, event};
@@ -41,7 +41,7 @@ fn update(rig: &mut Rig, version: u64, volumes: &[&str], destroyed: &[(u64, &str
     rig.event(event::Type::UpdateResources, |event| event.update_resources = Some(update));
 }
 
-/// What was to be done with folders since the last look: destroyed, then created.
+/// Returns the volume effects since the last call, as (destroyed, created).
 fn folders(rig: &mut Rig) -> Vec<(Vec<VolumeName>, Vec<VolumeName>)> {
     let effects = std::mem::take(&mut rig.effects);
     let folders = effects.into_iter().filter_map(|effect| match effect {
@@ -51,7 +51,7 @@ fn folders(rig: &mut Rig) -> Vec<(Vec<VolumeName>, Vec<VolumeName>)> {
     folders.collect()
 }
 
-/// Versions that were confirmed since the last look.
+/// Returns the versions confirmed since the last call.
 fn confirmed(rig: &mut Rig) -> Vec<u64> {
     let sent = std::mem::take(&mut rig.sent);
     let confirmed = sent.into_iter().filter(|call| call.r#type() == call::Type::ResourcesAccepted);
@@ -59,7 +59,7 @@ fn confirmed(rig: &mut Rig) -> Vec<u64> {
 }
 
 #[test]
-fn a_version_is_confirmed_when_it_is_durable_and_done_once() {
+fn a_version_is_applied_once_and_confirmed_when_durable() {
     let mut rig = Rig::registered();
     rig.slow_disk = true;
     update(&mut rig, 1, &["one", "two"], &[]);
@@ -68,38 +68,38 @@ fn a_version_is_confirmed_when_it_is_durable_and_done_once() {
     rig.sync(usize::MAX);
     assert_eq!(confirmed(&mut rig), [1]);
     update(&mut rig, 1, &["one", "two"], &[(1, "one")]);
-    assert_eq!(folders(&mut rig), [], "what is done is not done again, least of all destroyed");
+    assert_eq!(folders(&mut rig), [], "a duplicate version creates and destroys nothing");
     assert_eq!(confirmed(&mut rig), [1]);
 }
 
 #[test]
-fn a_volume_that_was_destroyed_and_made_again_is_empty() {
+fn a_destroyed_and_recreated_volume_is_empty() {
     let mut rig = Rig::registered();
     update(&mut rig, 1, &["one", "two"], &[]);
     folders(&mut rig);
     update(&mut rig, 4, &["one", "two"], &[(2, "one"), (1, "two")]);
-    assert_eq!(folders(&mut rig), [(vec![name("one")], vec![name("one")])], "the other one was before");
+    assert_eq!(folders(&mut rig), [(vec![name("one")], vec![name("one")])], "an old destroy is ignored");
 }
 
 #[test]
-fn a_volume_that_the_cluster_forgot_stays_and_is_named() {
+fn a_volume_unknown_to_the_cluster_is_kept_and_reported_as_orphaned() {
     let mut rig = Rig::registered();
     update(&mut rig, 1, &["one", "two"], &[]);
     folders(&mut rig);
     update(&mut rig, 5, &["two"], &[]);
-    assert_eq!(folders(&mut rig), [], "nothing is removed that nobody named");
+    assert_eq!(folders(&mut rig), [], "a volume is removed only on explicit request");
     assert_eq!(rig.agent.orphaned_volumes(), [volume("one")]);
     rig.restart(vec![]);
     rig.register();
     assert_eq!(
         folders(&mut rig),
         [(vec![], vec![name("one"), name("two")])],
-        "lost power may have left neither"
+        "both may be missing after a power loss"
     );
     let register = rig.last_register();
     assert_eq!(register.orphaned_volumes, [volume("one")]);
     assert_eq!((register.resources, register.resources_version), (vec![volume("two")], Some(5)));
-    // A volume of its name takes it over, as it is.
+    // A new volume with the same name adopts the orphan with its contents.
     update(&mut rig, 6, &["one", "two"], &[]);
     assert_eq!(folders(&mut rig), [(vec![], vec![name("one")])]);
     assert_eq!(rig.agent.orphaned_volumes(), []);
@@ -110,11 +110,11 @@ fn a_volume_that_the_cluster_forgot_stays_and_is_named() {
     for record in rig.disk.records() {
         folded.apply(&record);
     }
-    assert_eq!(folded, rig.disk, "the shortest checkpoint holds it");
+    assert_eq!(folded, rig.disk, "the state survives compaction");
 }
 
 #[test]
-fn names_that_are_no_names_lead_nowhere() {
+fn unsafe_volume_names_are_ignored() {
     let mut rig = Rig::registered();
     update(&mut rig, 1, &["..", "a/b", "fine"], &[(1, "../../etc")]);
     assert_eq!(folders(&mut rig), [(vec![], vec![name("fine")])]);

@@ -1,5 +1,6 @@
-//! Surroundings for an agent in a test: a disk that may lag, a link, and short words for events. Checks invariants after
-//! every input.
+//! Test harness for the agent core: a simulated disk that can lag, a master link, and helpers for building events.
+//!
+//! Checks the agent's invariants after every input.
 
 use bytes::Bytes;
 use tepui_agent_core::checkpoint::{Record, State};
@@ -11,17 +12,17 @@ pub(crate) struct Rig {
     pub(crate) agent: Agent,
     pub(crate) now: Now,
     pub(crate) epoch: u64,
-    /// What a crash leaves.
+    /// The durable state, which survives a crash.
     pub(crate) disk: State,
     /// Written, but not yet durable.
     pub(crate) unsynced: Vec<(u64, Record)>,
-    /// Sync by hand.
+    /// If set, records become durable only when the test calls `sync`.
     pub(crate) slow_disk: bool,
     pub(crate) sent: Vec<Call>,
     pub(crate) launched: Vec<Launch>,
-    /// All but those above.
+    /// All effects that the fields above do not collect.
     pub(crate) effects: Vec<Effect>,
-    /// What the master names at registrations.
+    /// Master addresses to send in REGISTERED.
     pub(crate) masters: Vec<String>,
     starts: u8,
 }
@@ -51,7 +52,7 @@ impl Rig {
         }
     }
 
-    /// An agent that is registered.
+    /// Returns a harness with a registered agent.
     pub(crate) fn registered() -> Self {
         let mut rig = Self::new();
         rig.register();
@@ -65,16 +66,16 @@ impl Rig {
         self.confirm();
     }
 
-    /// Registers and tells everything.
+    /// Brings the link up and has the agent send its full state.
     pub(crate) fn come_back(&mut self) {
         self.input(Input::LinkUp);
         if self.sent.last().is_some_and(|call| call.attach.is_some()) {
-            // A master that wants to know everything.
+            // Act as a master that requests the full state.
             self.event(event::Type::TellAll, |_| {});
         }
     }
 
-    /// The master answers the registration.
+    /// Responds to the registration with REGISTERED.
     pub(crate) fn confirm(&mut self) {
         let registered = event::Registered {
             agent_id: Some(v1::AgentId { value: Some("a".to_owned()) }),
@@ -108,12 +109,12 @@ impl Rig {
         }
     }
 
-    /// Makes the oldest `count` records durable and says so.
+    /// Makes the oldest `count` records durable and notifies the agent.
     pub(crate) fn sync(&mut self, count: usize) {
         let count = count.min(self.unsynced.len());
         let mut last = None;
         for (id, record) in self.unsynced.drain(..count) {
-            let record = Record::decode(&record.encode()).expect("a record is read as it was written");
+            let record = Record::decode(&record.encode()).expect("an encoded record decodes");
             self.disk.apply(&record);
             last = Some(id);
         }
@@ -156,7 +157,7 @@ impl Rig {
         self.run_with(task, seq, |_| {});
     }
 
-    /// A task that runs, and whose updates are acknowledged.
+    /// Launches a task, brings it to TASK_RUNNING and acknowledges its updates.
     pub(crate) fn running(&mut self, task: &str, seq: u64) {
         self.run(task, seq);
         self.input(Input::Launched { task: key(task), pid: 7 });
@@ -177,7 +178,7 @@ impl Rig {
         self.event(event::Type::KillTask, |event| event.kill_task = Some(kill));
     }
 
-    /// A kill by a master that drains this agent.
+    /// Sends a kill as a master that is draining this agent would.
     pub(crate) fn drain(&mut self, task: &str, max_grace_ms: u64) {
         let kill = event::KillTask {
             framework_id: framework_id(),
@@ -198,7 +199,7 @@ impl Rig {
         self.event(event::Type::Acknowledge, |event| event.acknowledge = Some(acknowledge));
     }
 
-    /// Acknowledges whatever was sent, until nothing new comes. Leaves what was sent.
+    /// Acknowledges sent updates until no new ones appear. Does not clear `sent`.
     pub(crate) fn acknowledge_all(&mut self) {
         let mut next = 0;
         while next < self.sent.len() {
@@ -220,12 +221,12 @@ impl Rig {
         self.event(event::Type::Ping, |_| {});
     }
 
-    /// Kills the agent's process and starts it again with what was durable.
+    /// Simulates a crash and restarts the agent from its durable state.
     pub(crate) fn restart(&mut self, processes: Vec<(TaskKey, Found)>) {
         self.restart_with(processes, Vec::new());
     }
 
-    /// Likewise, with executors.
+    /// Like `restart`, with recovered executors.
     pub(crate) fn restart_with(
         &mut self,
         processes: Vec<(TaskKey, Found)>,
@@ -248,7 +249,7 @@ impl Rig {
             .collect()
     }
 
-    /// The states sent so far, whatever the task.
+    /// The states sent so far, for all tasks.
     pub(crate) fn states(&self) -> Vec<v1::TaskState> {
         self.statuses().iter().map(v1::TaskStatus::state).collect()
     }

@@ -1,4 +1,4 @@
-//! One story per rule of the agent.
+//! Scenario tests of command tasks and the master link, one for each rule of the agent.
 
 use tepui_agent_core::{Effect, Exit, Found, Input};
 use tepui_proto::tepui::agent_link::{call, event};
@@ -16,7 +16,7 @@ fn a_command_runs_and_its_updates_come_in_order() {
     assert_eq!(rig.sent.iter().filter(|call| call.r#type() == call::Type::Accepted).count(), 1);
     rig.input(Input::Launched { task: key("t"), pid: 7 });
     rig.exit("t", 0);
-    assert_eq!(rig.states(), [State::TaskStarting], "only the oldest is under way");
+    assert_eq!(rig.states(), [State::TaskStarting], "only the oldest is in flight");
     rig.acknowledge_all();
     assert_eq!(rig.states(), [State::TaskStarting, State::TaskRunning, State::TaskFinished]);
     assert_eq!(rig.agent.tasks().count(), 0);
@@ -33,7 +33,7 @@ fn a_command_runs_and_its_updates_come_in_order() {
 }
 
 #[test]
-fn the_newest_state_travels_with_the_oldest_update() {
+fn the_oldest_update_carries_the_latest_state() {
     let mut rig = Rig::registered();
     rig.running("t", 1);
     rig.exit("t", 3 << 8);
@@ -43,14 +43,14 @@ fn the_newest_state_travels_with_the_oldest_update() {
 }
 
 #[test]
-fn nothing_starts_and_nothing_is_told_before_it_is_durable() {
+fn nothing_is_started_or_reported_before_it_is_durable() {
     let mut rig = Rig::registered();
     rig.slow_disk = true;
     rig.run("t", 1);
     assert!(rig.launched.is_empty() && rig.sent.is_empty());
     rig.come_back();
     let register = rig.last_register();
-    assert!(register.tasks.is_empty(), "a launch that may be lost is not claimed");
+    assert!(register.tasks.is_empty(), "a launch that is not durable is not reported");
     assert_eq!(rig.sent[0].accepted_launch_seq(), 0);
     rig.register();
     rig.sent.clear();
@@ -62,7 +62,7 @@ fn nothing_starts_and_nothing_is_told_before_it_is_durable() {
 }
 
 #[test]
-fn a_state_that_a_crash_would_take_back_is_not_told() {
+fn a_registration_reports_only_durable_states() {
     let mut rig = Rig::registered();
     rig.running("t", 1);
     rig.slow_disk = true;
@@ -77,7 +77,7 @@ fn a_state_that_a_crash_would_take_back_is_not_told() {
 }
 
 #[test]
-fn a_launch_that_comes_again_runs_once() {
+fn a_duplicate_launch_runs_once() {
     let mut rig = Rig::registered();
     rig.slow_disk = true;
     rig.run("t", 5);
@@ -95,7 +95,7 @@ fn a_launch_that_comes_again_runs_once() {
 }
 
 #[test]
-fn a_kill_before_the_start_means_that_it_never_starts() {
+fn a_task_killed_before_its_start_never_starts() {
     let mut rig = Rig::registered();
     rig.slow_disk = true;
     rig.run("t", 1);
@@ -108,7 +108,7 @@ fn a_kill_before_the_start_means_that_it_never_starts() {
 }
 
 #[test]
-fn a_kill_while_it_starts_reaches_it_with_what_is_left_of_the_grace() {
+fn a_kill_during_launch_uses_the_remaining_grace_period() {
     let mut rig = Rig::registered();
     rig.run("t", 1);
     rig.kill("t", Some(500));
@@ -122,7 +122,7 @@ fn a_kill_while_it_starts_reaches_it_with_what_is_left_of_the_grace() {
 }
 
 #[test]
-fn a_drain_cuts_the_grace_that_only_the_agent_knows() {
+fn a_drain_caps_the_default_grace_period() {
     for (max_ms, expected) in [(500, 500), (60_000, 3_000)] {
         let mut rig = Rig::registered();
         rig.running("t", 1);
@@ -132,7 +132,7 @@ fn a_drain_cuts_the_grace_that_only_the_agent_knows() {
 }
 
 #[test]
-fn a_nearer_end_wins_and_a_later_one_is_ignored() {
+fn the_earliest_kill_deadline_wins() {
     let mut rig = Rig::registered();
     rig.running("t", 1);
     rig.kill("t", None);
@@ -141,11 +141,11 @@ fn a_nearer_end_wins_and_a_later_one_is_ignored() {
     rig.kill("t", Some(100));
     assert_eq!(rig.kills(), [3_000, 100]);
     rig.exit("t", 0);
-    assert_eq!(rig.states(), [State::TaskKilled], "a kill was asked for, whatever the exit status");
+    assert_eq!(rig.states(), [State::TaskKilled], "a requested kill overrides the exit status");
 }
 
 #[test]
-fn killing_is_told_only_to_frameworks_that_know_it() {
+fn task_killing_is_sent_only_to_frameworks_with_the_capability() {
     for capable in [false, true] {
         let mut rig = Rig::registered();
         let capability = v1::framework_info::Capability {
@@ -166,7 +166,7 @@ fn killing_is_told_only_to_frameworks_that_know_it() {
 }
 
 #[test]
-fn updates_repeat_with_growing_pauses_and_at_once_after_a_new_registration() {
+fn updates_are_resent_with_backoff_and_immediately_after_registration() {
     let mut rig = Rig::registered();
     rig.run("t", 1);
     let mut sent_after = Vec::new();
@@ -201,7 +201,7 @@ fn an_acknowledgement_counts_once_and_only_for_the_oldest() {
 }
 
 #[test]
-fn orders_of_a_past_epoch_are_refused_even_after_a_restart() {
+fn events_of_a_stale_epoch_are_rejected_even_after_a_restart() {
     let mut rig = Rig::new();
     rig.epoch = 7;
     rig.register();
@@ -211,7 +211,7 @@ fn orders_of_a_past_epoch_are_refused_even_after_a_restart() {
     assert_eq!(rig.reconnects().len(), 1);
     rig.epoch = 7;
     rig.run("t", 1);
-    assert!(rig.launched.is_empty(), "the link was given up");
+    assert!(rig.launched.is_empty(), "the link was dropped");
     rig.restart(vec![]);
     rig.epoch = 6;
     rig.register();
@@ -220,7 +220,7 @@ fn orders_of_a_past_epoch_are_refused_even_after_a_restart() {
 }
 
 #[test]
-fn a_foreign_cluster_another_format_and_another_id_are_refused() {
+fn a_foreign_cluster_another_format_and_another_id_are_rejected() {
     let id = |id: &str| Some(v1::AgentId { value: Some(id.to_owned()) });
     let cases = [
         (event::Registered { agent_id: id("a"), cluster_id: Some("x".to_owned()), ..Default::default() }, 1),
@@ -241,7 +241,7 @@ fn a_foreign_cluster_another_format_and_another_id_are_refused() {
 }
 
 #[test]
-fn a_cluster_founded_anew_is_followed_and_the_former_one_never_again() {
+fn the_agent_joins_a_rebootstrapped_cluster_and_rejects_the_old_one() {
     let registered = |cluster: &str, former: &[&str]| event::Registered {
         agent_id: Some(v1::AgentId { value: Some("a".to_owned()) }),
         cluster_id: Some(cluster.to_owned()),
@@ -256,12 +256,12 @@ fn a_cluster_founded_anew_is_followed_and_the_former_one_never_again() {
         rig.event(event::Type::Registered, |event| event.registered = Some(answer));
         rig.agent.is_registered()
     };
-    assert!(!link(&mut rig, 1_000_002, registered("new", &["b"])), "it continues another one");
+    assert!(!link(&mut rig, 1_000_002, registered("new", &["b"])), "not a successor of this cluster");
     assert!(link(&mut rig, 1_000_002, registered("new", &["b", "c"])));
-    assert_eq!((rig.disk.cluster_id.as_str(), rig.disk.epoch), ("new", 1_000_002), "it is remembered");
+    assert_eq!((rig.disk.cluster_id.as_str(), rig.disk.epoch), ("new", 1_000_002), "checkpointed");
     let told = rig.last_register();
-    assert_eq!((told.cluster_id(), told.tasks.len()), ("c", 1), "it came with its task");
-    // A master of the former cluster is of a past epoch, and of a foreign cluster whatever its epoch.
+    assert_eq!((told.cluster_id(), told.tasks.len()), ("c", 1), "the task is reported");
+    // A master of the former cluster is rejected for its stale epoch, or else for its cluster ID.
     for epoch in [2, 2_000_000] {
         assert!(!link(&mut rig, epoch, registered("c", &[])), "{epoch}");
     }
@@ -271,7 +271,7 @@ fn a_cluster_founded_anew_is_followed_and_the_former_one_never_again() {
 }
 
 #[test]
-fn a_silent_master_is_left_and_an_unanswered_registration_is_given_up() {
+fn the_agent_reconnects_after_a_ping_or_registration_timeout() {
     let mut rig = Rig::registered();
     rig.wait(4_000);
     rig.ping();
@@ -279,14 +279,14 @@ fn a_silent_master_is_left_and_an_unanswered_registration_is_given_up() {
     rig.wait(4_999);
     assert!(rig.reconnects().is_empty());
     rig.wait(1);
-    assert_eq!(rig.reconnects(), ["master is silent"]);
+    assert_eq!(rig.reconnects(), ["master ping timed out"]);
     rig.input(Input::LinkUp);
     rig.wait(10_000);
     assert_eq!(rig.reconnects().len(), 2);
 }
 
 #[test]
-fn reconciliation_tells_a_launch_that_never_came_from_a_task_that_is_gone() {
+fn reconciliation_distinguishes_dropped_from_gone_tasks() {
     let mut rig = Rig::registered();
     rig.running("known", 5);
     for (task, seq) in [("known", 5), ("gone", 3), ("never", 9)] {
@@ -304,11 +304,11 @@ fn reconciliation_tells_a_launch_that_never_came_from_a_task_that_is_gone() {
         rig.wait(1_000);
         rig.ping();
     }
-    assert!(rig.updates().is_empty(), "answers end with their acknowledgement");
+    assert!(rig.updates().is_empty(), "acknowledged updates are not resent");
 }
 
 #[test]
-fn tasks_of_a_removed_framework_end_and_are_forgotten_without_acknowledgement() {
+fn tasks_of_a_removed_framework_are_killed_and_need_no_acknowledgement() {
     let mut rig = Rig::registered();
     rig.running("t", 1);
     rig.run("u", 2);
@@ -319,9 +319,9 @@ fn tasks_of_a_removed_framework_end_and_are_forgotten_without_acknowledgement() 
     assert_eq!(
         rig.states(),
         [State::TaskFinished],
-        "the master heard only of its start and charges it until now"
+        "the master has seen only TASK_STARTING and still accounts for the task"
     );
-    assert_eq!(rig.agent.tasks().count(), 1, "what has ended is forgotten at once");
+    assert_eq!(rig.agent.tasks().count(), 1, "a terminated task is forgotten at once");
     rig.sent.clear();
     rig.exit("t", 15);
     assert_eq!(rig.states(), [State::TaskKilled]);
@@ -330,29 +330,29 @@ fn tasks_of_a_removed_framework_end_and_are_forgotten_without_acknowledgement() 
 }
 
 #[test]
-fn an_end_without_a_framework_during_a_registration_is_told_after_it() {
+fn an_abandoned_task_that_exits_during_registration_is_reported_after_it() {
     let mut rig = Rig::registered();
     rig.running("t", 1);
     rig.event(event::Type::ShutdownFramework, |event| event.shutdown_framework = framework_id());
     rig.come_back();
-    assert_eq!(rig.last_register().tasks.len(), 1, "the master is told that the task is there");
+    assert_eq!(rig.last_register().tasks.len(), 1, "the registration lists the task");
     rig.sent.clear();
     rig.exit("t", 15);
-    assert!(rig.updates().is_empty(), "nobody listens yet");
+    assert!(rig.updates().is_empty(), "the agent is not registered yet");
     rig.confirm();
     assert_eq!(rig.states(), [State::TaskKilled]);
     assert_eq!(rig.agent.tasks().count(), 0);
 }
 
 #[test]
-fn shutdown_waits_for_the_tasks_but_not_for_ever() {
+fn shutdown_waits_for_tasks_until_a_timeout() {
     let mut rig = Rig::registered();
     rig.running("t", 1);
     rig.running("u", 2);
     rig.event(event::Type::Shutdown, |_| {});
     assert_eq!(rig.kills().len(), 2);
     rig.run("late", 3);
-    assert!(rig.disk.accepted_launch_seq < 3, "a leaving agent accepts nothing");
+    assert!(rig.disk.accepted_launch_seq < 3, "no launch is accepted during shutdown");
     rig.exit("t", 15);
     let left = |rig: &Rig| rig.effects.iter().any(|effect| matches!(effect, Effect::Shutdown { .. }));
     assert!(!left(&rig));
@@ -361,13 +361,13 @@ fn shutdown_waits_for_the_tasks_but_not_for_ever() {
 }
 
 #[test]
-fn a_leaving_agent_says_what_it_can_but_does_not_register_again() {
+fn during_shutdown_the_agent_sends_updates_but_does_not_reregister() {
     let mut rig = Rig::registered();
     rig.running("t", 1);
     rig.running("u", 2);
     rig.event(event::Type::Shutdown, |_| {});
     rig.exit("t", 15);
-    assert_eq!(rig.updates().last().map(|(task, _)| task.as_str()), Some("t"), "while the master listens");
+    assert_eq!(rig.updates().last().map(|(task, _)| task.as_str()), Some("t"), "while the link is up");
     rig.input(Input::LinkDown);
     rig.sent.clear();
     rig.input(Input::LinkUp);
@@ -380,7 +380,7 @@ fn a_leaving_agent_says_what_it_can_but_does_not_register_again() {
 }
 
 #[test]
-fn what_cannot_run_here_is_refused_with_its_reason_and_stays_refused() {
+fn an_invalid_task_is_rejected_with_a_reason_and_the_rejection_is_durable() {
     let mut rig = Rig::registered();
     rig.run_with("t", 1, |run| run.task.as_mut().unwrap().executor = Some(v1::ExecutorInfo::default()));
     assert!(rig.launched.is_empty());
@@ -390,7 +390,7 @@ fn what_cannot_run_here_is_refused_with_its_reason_and_stays_refused() {
 }
 
 #[test]
-fn a_task_that_may_only_run_so_long_is_ended_then() {
+fn a_task_is_killed_at_its_max_completion_time() {
     let mut rig = Rig::registered();
     rig.run_with("t", 1, |run| {
         run.task.as_mut().unwrap().max_completion_time =
@@ -408,7 +408,7 @@ fn a_task_that_may_only_run_so_long_is_ended_then() {
 }
 
 #[test]
-fn a_task_that_began_before_anything_of_it_was_written_down_is_told_from_its_beginning() {
+fn a_recovered_task_without_durable_updates_reports_starting_and_running() {
     let mut rig = Rig::registered();
     rig.slow_disk = true;
     rig.run("t", 1);
@@ -424,7 +424,7 @@ fn a_task_that_began_before_anything_of_it_was_written_down_is_told_from_its_beg
 }
 
 #[test]
-fn a_new_agent_counts_the_time_that_a_task_has_run() {
+fn max_completion_time_includes_the_time_before_a_restart() {
     let limited = |rig: &mut Rig| {
         rig.run_with("t", 1, |run| {
             run.framework.as_mut().unwrap().capabilities = vec![v1::framework_info::Capability {
@@ -444,7 +444,7 @@ fn a_new_agent_counts_the_time_that_a_task_has_run() {
     assert!(rig.kills().is_empty());
     rig.wait(1);
     assert_eq!(rig.kills(), [3_000]);
-    // The next one is told of no more than a kill, and knows by the time what for.
+    // The next agent run sees only TASK_KILLING, and infers the reason from the elapsed time.
     rig.restart(found(60_001));
     rig.register();
     rig.wait(1);
@@ -452,7 +452,7 @@ fn a_new_agent_counts_the_time_that_a_task_has_run() {
     rig.acknowledge_all();
     let status = rig.statuses().pop().unwrap();
     assert_eq!((status.state(), status.reason()), (State::TaskFailed, Reason::MaxCompletionTimeReached));
-    // One that had time left when somebody wanted its end was killed for that, however long it takes.
+    // A task killed before its time limit is reported as killed, however long it takes to exit.
     let mut rig = Rig::registered();
     limited(&mut rig);
     rig.kill("t", Some(40_000));
@@ -466,7 +466,7 @@ fn a_new_agent_counts_the_time_that_a_task_has_run() {
 }
 
 #[test]
-fn an_id_is_used_again_although_the_former_end_was_never_acknowledged() {
+fn a_task_id_can_be_reused_before_its_terminal_update_is_acknowledged() {
     let mut rig = Rig::registered();
     rig.running("t", 1);
     rig.exit("t", 0);
@@ -474,11 +474,11 @@ fn an_id_is_used_again_although_the_former_end_was_never_acknowledged() {
     assert_eq!(rig.launched.len(), 2);
     assert_ne!(rig.launched[0].container_id, rig.launched[1].container_id);
     rig.run("t", 3);
-    assert_eq!(rig.launched.len(), 2, "it runs: the id is taken");
+    assert_eq!(rig.launched.len(), 2, "the ID of a running task is not reused");
 }
 
 #[test]
-fn a_task_that_was_taken_and_not_started_is_started_by_the_next_agent() {
+fn an_accepted_task_that_never_started_is_started_after_a_restart() {
     let mut rig = Rig::registered();
     rig.run("t", 1);
     let former = rig.launched[0].container_id.clone();
@@ -487,19 +487,19 @@ fn a_task_that_was_taken_and_not_started_is_started_by_the_next_agent() {
     rig.sync(usize::MAX);
     rig.slow_disk = false;
     rig.wait(10_000);
-    assert!(rig.launched.is_empty(), "nobody may want it any more");
+    assert!(rig.launched.is_empty(), "the task waits for a master");
     rig.register();
     rig.wait(499);
-    assert!(rig.launched.is_empty(), "whoever leads says first what is to be killed");
+    assert!(rig.launched.is_empty(), "the leader gets time to kill the task first");
     rig.wait(1);
     let launched = rig.launched.pop().unwrap();
-    assert_ne!(launched.container_id, former, "whoever comes late to the former one starts nothing");
+    assert_ne!(launched.container_id, former, "the old container is not reused");
     assert_eq!(rig.disk.tasks[&key("t")].container_id, launched.container_id);
     rig.input(Input::Launched { task: key("t"), pid: 7 });
     rig.exit("t", 0);
     rig.acknowledge_all();
     assert_eq!(rig.states(), [State::TaskStarting, State::TaskRunning, State::TaskFinished]);
-    // Killed while it waits, it never runs.
+    // A task that is killed while it waits never runs.
     rig.run("u", 2);
     rig.launched.clear();
     rig.restart(vec![(key("u"), Found::NeverStarted)]);
@@ -510,7 +510,7 @@ fn a_task_that_was_taken_and_not_started_is_started_by_the_next_agent() {
 }
 
 #[test]
-fn a_command_that_ran_while_nobody_watched_is_told_as_running_before_its_end() {
+fn a_command_that_ran_while_the_agent_was_down_reports_running_first() {
     let mut rig = Rig::registered();
     rig.run("t", 1);
     rig.restart(vec![(key("t"), Found::Exited(Exit::Status { status: 0, kill_asked: false }))]);
@@ -520,7 +520,7 @@ fn a_command_that_ran_while_nobody_watched_is_told_as_running_before_its_end() {
 }
 
 #[test]
-fn a_restarted_agent_says_what_became_of_its_tasks() {
+fn a_restarted_agent_reports_the_state_of_its_tasks() {
     let cases = [
         (Some(Found::Running { pid: 9, ran_ms: 0 }), None, None),
         (Some(Found::NeverStarted), Some(State::TaskLost), Some(Reason::AgentRestarted)),
@@ -572,7 +572,7 @@ fn a_restart_keeps_updates_until_they_are_acknowledged() {
 }
 
 #[test]
-fn the_shortest_checkpoint_means_the_same() {
+fn compaction_preserves_the_checkpoint_state() {
     let mut rig = Rig::registered();
     rig.running("t", 1);
     rig.run("u", 2);

@@ -1,11 +1,11 @@
-//! When updates are said again.
+//! Tests of the retry timing of status updates.
 
 use tepui_agent_core::Input;
 
 use crate::rig::{Rig, key};
 
 #[test]
-fn what_waits_in_the_masters_queue_is_not_said_again_for_that() {
+fn time_in_the_masters_queue_does_not_trigger_a_retry() {
     let mut rig = Rig::registered();
     rig.run("t", 1);
     let wait = |rig: &mut Rig, seconds: u64| {
@@ -23,14 +23,14 @@ fn what_waits_in_the_masters_queue_is_not_said_again_for_that() {
     let uuid = call.update.clone().and_then(|update| update.status?.uuid).unwrap();
     rig.acknowledge("t", uuid);
     rig.input(Input::Launched { task: key("t"), pid: 7 });
-    // An answer that comes behind the acknowledgement is about nothing any more.
+    // A response that arrives after the acknowledgement has no effect.
     rig.input(Input::Taken(Box::new(call)));
-    assert_eq!(wait(&mut rig, 60), 3, "the next one still waits for the master");
+    assert_eq!(wait(&mut rig, 60), 3, "the master has not accepted the next update yet");
     let call = rig.sent.iter().rfind(|call| call.update.is_some()).cloned().unwrap();
     rig.input(Input::Taken(Box::new(call)));
     assert_eq!(wait(&mut rig, 9), 3);
     assert_eq!(wait(&mut rig, 1), 4);
-    // With another link there is another attempt, whatever became of the last one.
+    // A new link resends the update, regardless of the previous attempt.
     rig.input(Input::LinkDown);
     rig.register();
     assert_eq!(rig.updates().len(), 5);

@@ -1,4 +1,4 @@
-//! The rules of `from_proto`, each broken once, and both forms of reservations.
+//! Tests of each validation rule of `from_proto`, and of both reservation formats.
 
 use serde_json::{Value, json};
 
@@ -18,7 +18,7 @@ fn with(mut resource: Value, key: &str, value: Value) -> Value {
 }
 
 #[test]
-fn broken_rules_are_named() {
+fn each_validation_error_is_reported() {
     let dynamic = |role: &str| json!({"type": "DYNAMIC", "role": role});
     let disk = |source: Value| with(scalar("disk", 1.0), "disk", json!({ "source": source }));
     let cases = [
@@ -115,7 +115,7 @@ fn broken_rules_are_named() {
 }
 
 #[test]
-fn zero_means_nothing_and_adjacent_ports_are_fine() {
+fn zero_amounts_are_dropped_and_adjacent_ports_are_merged() {
     let ports: Vec<Value> =
         (0..100).map(|port| json!({"begin": 31_000 + port, "end": 31_000 + port})).collect();
     let resources = Resources::from_proto(&list(&json!([
@@ -128,7 +128,7 @@ fn zero_means_nothing_and_adjacent_ports_are_fine() {
 }
 
 #[test]
-fn both_forms_of_a_reservation_are_one_thing() {
+fn both_reservation_formats_are_equivalent() {
     let labels = json!({"labels": [{"key": "b"}, {"key": "a", "value": "1"}]});
     let sorted = json!({"labels": [{"key": "a", "value": "1"}, {"key": "b"}]});
     let pairs = [
@@ -169,7 +169,7 @@ fn both_forms_of_a_reservation_are_one_thing() {
 }
 
 #[test]
-fn different_things_do_not_mix() {
+fn resources_with_different_identities_are_not_merged() {
     let all = json!([
         scalar("disk", 10.0),
         with(scalar("disk", 10.0), "allocation_info", json!({"role": "web"})),
@@ -233,7 +233,7 @@ fn allocation_and_reservation() {
 }
 
 #[test]
-fn a_stack_grows_by_a_stricter_role_each_time() {
+fn a_reservation_stack_refines_to_descendant_roles() {
     let level = |kind: &str, role: &str| json!({"type": kind, "role": role, "principal": "p"});
     let stack = json!([level("STATIC", "a"), level("DYNAMIC", "a/b"), level("DYNAMIC", "a/b/c")]);
     let whole = list(&json!([with(scalar("cpus", 1.0), "reservations", stack)]));
@@ -242,14 +242,14 @@ fn a_stack_grows_by_a_stricter_role_each_time() {
     assert!(identity.is_refined() && identity.is_dynamically_reserved());
     assert_eq!(identity.reservation_role(), Some("a/b/c"));
     assert_eq!(resources.to_proto(), whole);
-    // A stack that differs anywhere is another resource.
+    // A stack that differs at any level is a different resource.
     let other = json!([level("STATIC", "a"), level("DYNAMIC", "a/x"), level("DYNAMIC", "a/x/c")]);
     let other = list(&json!([with(scalar("cpus", 1.0), "reservations", other)]));
     assert!(!resources.contains(&Resources::from_proto(&other).unwrap()));
 }
 
 #[test]
-fn one_that_is_below_half_a_thousandth_is_nothing_and_from_there_on_it_is_one() {
+fn scalars_round_to_thousandths_and_tiny_ones_are_rejected() {
     let read = |value: f64| Resources::from_proto(&list(&json!([scalar("x", value)])));
     for (value, millis) in [
         (0.0, 0),
@@ -265,7 +265,7 @@ fn one_that_is_below_half_a_thousandth_is_nothing_and_from_there_on_it_is_one() 
     for bad in [0.000_499_999, 5e-324, -0.0004, -1.0, 1.1e12, f64::MAX] {
         assert!(read(bad).is_err(), "{bad}");
     }
-    // Whole GPUs in thousandths: what rounds to a whole one is one.
+    // GPUs are checked after rounding to thousandths.
     let gpus = |value: f64| Resources::from_proto(&list(&json!([scalar("gpus", value)])));
     assert_eq!(gpus(2.0).unwrap().scalar("gpus"), Millis(2000));
     assert_eq!(gpus(1.000_4).unwrap().scalar("gpus"), Millis(1000));
