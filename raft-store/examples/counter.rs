@@ -1,9 +1,10 @@
-//! A counter on three replicas. It is raised, its leader is killed, it is raised further, the killed one comes back and has everything.
+//! Example: a counter replicated on three replicas. It increments the counter, kills the leader, continues on the new
+//! leader, then restarts the killed replica and waits for it to catch up.
 //!
 //!     cargo run -p tepui-raft-store --example counter
 //!
-//! The three replicas are three stores in one process here, so that the example runs by one command; each has a folder and a port of its
-//! own, and three processes would do the same.
+//! The replicas are three stores in one process, so that one command runs the example. Each has its own directory and
+//! port; three processes would work the same way.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -16,15 +17,15 @@ use tepui_raft_store::{
     Config, Entry, Lead, Leadership, OpenError, Peer, ProposeError, RaftStore, StateMachine,
 };
 
-/// The state: one number.
+/// The replicated state: a single number.
 #[derive(Default)]
 struct Counter(u64);
 
 impl StateMachine for Counter {
     type Frozen = u64;
 
-    /// A command is two numbers: what the counter must be, and what it becomes. The answer is what it is afterwards. So a command
-    /// whose outcome is unknown may be sent again: it never counts twice.
+    /// A command is a compare-and-set: the expected value and the new value. The response is the resulting value.
+    /// Commands are thus idempotent, and one with an unknown outcome can be retried safely.
     fn apply(&mut self, entries: Vec<Entry>) -> Vec<Bytes> {
         let mut answers = Vec::new();
         for entry in entries {
@@ -59,7 +60,7 @@ fn number(bytes: &[u8], at: usize) -> u64 {
 
 type Replicas = BTreeMap<u64, RaftStore>;
 
-/// Opens one replica. One that was killed a moment ago may still hold its folder or port.
+/// Opens one replica. Retries while a just-killed replica still holds the directory or the port.
 async fn open(id: u64, dir: &Path, peers: &BTreeMap<u64, Peer>) -> anyhow::Result<RaftStore> {
     let me = peers[&id].clone();
     let listen: SocketAddr = me.peer_addr.parse()?;
@@ -75,7 +76,7 @@ async fn open(id: u64, dir: &Path, peers: &BTreeMap<u64, Peer>) -> anyhow::Resul
     }
 }
 
-/// The replica that leads, once there is one.
+/// Waits for a leader and returns it.
 async fn leader(replicas: &Replicas) -> (u64, Lead) {
     loop {
         for (id, store) in replicas {
@@ -88,17 +89,17 @@ async fn leader(replicas: &Replicas) -> (u64, Lead) {
     }
 }
 
-/// Raises the counter by one and returns what it is then.
+/// Increments the counter and returns the new value.
 async fn raise(replicas: &Replicas, from: u64) -> anyhow::Result<u64> {
     let command = Bytes::from([from.to_le_bytes(), (from + 1).to_le_bytes()].concat());
     loop {
         let (id, lead) = leader(replicas).await;
         match replicas[&id].propose(&lead, command.clone()).await {
-            // On disk at a majority, and applied here.
+            // Durable on a majority and applied locally.
             Ok(applied) => return Ok(number(&applied.answer, 0)),
-            // Surely without effect: somebody else leads, or will soon.
+            // Guaranteed to have no effect: retry, on the new leader if there is one.
             Err(ProposeError::NotLeading { .. } | ProposeError::Busy) => {}
-            // With effect or without: this command may be sent again.
+            // May or may not have been committed. The command is idempotent, so retry.
             Err(ProposeError::Unknown(_)) => {}
             Err(error) => return Err(error.into()),
         }
@@ -123,7 +124,7 @@ pub(crate) async fn main() -> anyhow::Result<()> {
     for id in 1..=3 {
         replicas.insert(id, open(id, dir.path(), &peers).await?);
     }
-    // Exactly once in the life of the cluster, on exactly one replica.
+    // Bootstrap exactly once in the lifetime of the cluster, on exactly one replica.
     replicas[&1].bootstrap(peers.clone()).await?;
 
     let mut count = 0;
@@ -131,7 +132,7 @@ pub(crate) async fn main() -> anyhow::Result<()> {
         count = raise(&replicas, count).await?;
     }
     let (killed, _) = leader(&replicas).await;
-    writeln!(std::io::stdout(), "counted to {count}; replica {killed} leads and is killed")?;
+    writeln!(std::io::stdout(), "counted to {count}; killing the leader, replica {killed}")?;
     drop(replicas.remove(&killed));
 
     while count < 200 {
@@ -139,14 +140,14 @@ pub(crate) async fn main() -> anyhow::Result<()> {
     }
     let (leads, lead) = leader(&replicas).await;
     writeln!(std::io::stdout(), "counted to {count}; replica {leads} leads in term {}", lead.term)?;
-    anyhow::ensure!(count == 200 && leads != killed, "the counter must go on elsewhere");
+    anyhow::ensure!(count == 200 && leads != killed, "the counter must continue on a new leader");
 
     replicas.insert(killed, open(killed, dir.path(), &peers).await?);
     let everything = replicas[&leads].read_barrier(&lead).await?;
     while replicas[&killed].status().applied_index < Some(everything) {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    writeln!(std::io::stdout(), "replica {killed} is back and has everything")?;
+    writeln!(std::io::stdout(), "replica {killed} has restarted and caught up")?;
     for store in replicas.values() {
         store.shutdown().await;
     }

@@ -1,7 +1,7 @@
-//! Copies of the state for keeping: the newest snapshot as it lies on disk, and the check of such a copy.
+//! Backups: exports the latest snapshot, and verifies and reads a backup file.
 //!
-//! Owns what a copy says of itself and how it is read again. A copy is a snapshot file, byte for byte: it names its cluster and
-//! its last entry, and every block of it carries a checksum. What the state means is the caller's.
+//! A backup is a byte-for-byte copy of a snapshot file. Its header names the cluster and the last included entry, and
+//! every block has a checksum. The caller interprets the state inside.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -13,14 +13,14 @@ use crate::error::OpenError;
 use crate::snapshot::SnapshotFile;
 use crate::types::StoredMembership;
 
-/// A place in the log: under which leader, and where.
+/// ID of a log entry: the leader that appended it, and its index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
-    /// The raft term of the leader that appended the entry.
+    /// Raft term of the leader that appended the entry.
     pub term: u64,
-    /// That leader.
+    /// Node ID of that leader.
     pub node_id: NodeId,
-    /// The entry's number.
+    /// Log index of the entry.
     pub index: u64,
 }
 
@@ -36,21 +36,20 @@ impl From<Position> for LogIdRecord {
     }
 }
 
-/// What a copy says of itself.
+/// Metadata of a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupInfo {
-    /// The cluster whose state it is.
+    /// ID of the cluster that the backup was taken from.
     pub cluster_id: String,
-    /// The last entry whose effect it contains.
+    /// Last log entry included in the backup.
     pub last: Option<Position>,
-    /// Who belonged to that cluster then, and whether they voted.
+    /// Cluster members at that entry, each with a flag that is true for voters.
     pub members: BTreeMap<NodeId, (Peer, bool)>,
-    /// Length of the whole file.
+    /// File size in bytes.
     pub bytes: u64,
 }
 
-/// A copy of the state that is ready to be carried away. As long as it is held its bytes can be read, whatever newer snapshots
-/// take its place.
+/// An open backup. It stays readable while this handle is held, even after newer snapshots replace the file.
 #[derive(Debug)]
 pub struct Backup {
     info: BackupInfo,
@@ -63,22 +62,22 @@ impl Backup {
         Ok(Backup { info, file })
     }
 
-    /// What the copy says of itself.
+    /// Returns the backup's metadata.
     pub fn info(&self) -> &BackupInfo {
         &self.info
     }
 
-    /// All its bytes, from the first. Reading blocks on the disk.
+    /// Returns a reader over the whole file. Reads block on disk I/O.
     pub fn reader(&self) -> impl Read + Send + use<> {
         self.file.raw(0)
     }
 }
 
-/// Verifies all of a copy, and hands its state to `state` to read. What that returns is returned too.
+/// Verifies a whole backup file, then passes its body to `state`. Returns the metadata and the result of `state`.
 ///
 /// # Errors
-/// Names the file and what is wrong with it: that it is no copy, is of another format version, is damaged or cut short, or that
-/// `state` does not understand what is in it.
+/// The error names the file and the cause: it is not a backup, has another format version, is corrupt or truncated, or
+/// `state` cannot decode its body.
 pub fn read_backup<T>(
     path: &Path,
     state: impl FnOnce(&mut dyn Read) -> Result<T, anyhow::Error>,
@@ -105,7 +104,7 @@ fn info(file: &SnapshotFile) -> Result<BackupInfo, String> {
     })
 }
 
-/// Who belongs to it, and whether they vote.
+/// Returns the members, each with a flag that is true for voters.
 pub(crate) fn members(stored: &StoredMembership) -> BTreeMap<NodeId, (Peer, bool)> {
     let membership = stored.membership();
     let voters: Vec<NodeId> = membership.voter_ids().collect();

@@ -1,13 +1,13 @@
-//! Work that blocks: on a thread of its own, so that nobody else waits for it.
+//! Wrapper around `spawn_blocking`, which keeps blocking work off the async threads.
 //!
-//! Owns the choice of the place: in a simulation, where a thread would make two runs differ, it is done on the spot.
+//! In a simulation the work runs inline, because a thread would make the run nondeterministic.
 
 use tokio::task::JoinError;
 
-/// Does it and returns what it returned.
+/// Runs `work` on a blocking thread and returns its result.
 ///
 /// # Errors
-/// If it panicked, or the runtime is being shut down.
+/// Fails if `work` panics or the runtime is shutting down.
 pub(crate) async fn run<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {

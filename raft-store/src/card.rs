@@ -1,7 +1,8 @@
-//! What a folder says about itself, beside the log: which folder it is, and whose.
+//! Identity file of a Raft data directory: its incarnation and node ID.
 //!
-//! Owns one small file that is written when the folder is first used and never changed but to add the number. It is what tells a
-//! folder that lost its log, or was emptied, from the one that the cluster knows. Refuses a folder whose log is gone.
+//! The file is written when the directory is first used, and changes only to add the node ID. It distinguishes the
+//! directory that the cluster knows from one that was wiped or lost its log. A directory whose log is missing is
+//! rejected.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -17,19 +18,19 @@ use crate::seat::Incarnation;
 
 const FILE: &str = "incarnation";
 const PLACE: u64 = 0x696e_6361_726e;
-/// What the files of the log begin with.
+/// File name prefix of the log files.
 const LOG: &str = "log";
 
-/// See the module head.
+/// Node identity, as stored in the identity file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Card {
     pub(crate) incarnation: Incarnation,
-    /// Absent while a number is being asked for.
+    /// `None` until the cluster has assigned a node ID.
     pub(crate) node_id: Option<NodeId>,
 }
 
 impl Card {
-    /// The card in this folder, if there is one.
+    /// Reads the identity file of `dir`, if there is one.
     pub(crate) fn read(dir: &Path) -> Result<Option<Card>, OpenError> {
         let file = dir.join(FILE);
         let bytes = match fs::read(&file) {
@@ -41,7 +42,8 @@ impl Card {
         card.map(Some).map_err(|e| OpenError::Damaged { file, reason: e.to_string() })
     }
 
-    /// The card of a folder that asks for a number: the same one each time, so that asking again gives the same number.
+    /// Returns the identity to request a node ID with, creating it if needed. It is persisted first, so that a repeated
+    /// request gets the same node ID.
     pub(crate) fn draft(dir: &Path) -> Result<Card, OpenError> {
         make_folder(dir)?;
         if let Some(card) = Card::read(dir)? {
@@ -52,7 +54,7 @@ impl Card {
         Ok(card)
     }
 
-    /// Before the log is opened: the folder must be this replica's, and must not have lost its log.
+    /// Checks that the directory belongs to this replica and has not lost its log. Called before the log is opened.
     pub(crate) fn check(dir: &Path, node_id: NodeId) -> Result<(), OpenError> {
         let Some(Card { node_id: Some(owner), .. }) = Card::read(dir)? else { return Ok(()) };
         let file = dir.join(FILE);
@@ -66,11 +68,12 @@ impl Card {
                 return Ok(());
             }
         }
-        let reason = format!("the log of replica {node_id} is missing, although this folder was in use");
+        let reason = format!("the log of replica {node_id} is missing, but the directory was used before");
         Err(OpenError::Damaged { file: dir.to_owned(), reason })
     }
 
-    /// After the log was opened or made: the folder is this replica's from now on. Folders of earlier versions get a card now.
+    /// Assigns the directory to this replica, after the log was opened or created. Creates the identity file in
+    /// directories from older versions, which have none.
     pub(crate) fn complete(dir: &Path, node_id: NodeId) -> Result<Incarnation, OpenError> {
         let found = Card::read(dir)?;
         let incarnation = found.map_or_else(Incarnation::draw, |card| card.incarnation);
@@ -81,7 +84,7 @@ impl Card {
         Ok(incarnation)
     }
 
-    /// Durable when it returns; never half a file.
+    /// Writes the file atomically and durably.
     fn write(&self, dir: &Path) -> Result<(), OpenError> {
         let (path, draft) = (dir.join(FILE), dir.join(format!("{FILE}.new")));
         let bytes = codec::seal(PLACE, &codec::to_bytes(self));
@@ -97,7 +100,7 @@ impl Card {
     }
 }
 
-/// The log holds what clients submitted, secrets of theirs included: nobody else reads it.
+/// Creates the data directory with mode 0700, because the log holds client commands, which may contain secrets.
 pub(crate) fn make_folder(dir: &Path) -> Result<(), OpenError> {
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
     made.map_err(|source| OpenError::Io { what: dir.display().to_string(), source })
@@ -108,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn asking_again_is_asking_for_the_same_folder() {
+    fn the_identity_is_stable_across_join_attempts() {
         let folder = tempfile::tempdir().unwrap();
         let dir = folder.path().join("raft");
         let card = Card::draft(&dir).unwrap();
@@ -119,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_lost_its_log_is_refused() {
+    fn a_directory_that_lost_its_log_is_rejected() {
         let folder = tempfile::tempdir().unwrap();
         let dir = folder.path();
         Card::complete(dir, 2).unwrap();
@@ -130,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_noticed() {
+    fn corruption_is_detected() {
         let folder = tempfile::tempdir().unwrap();
         let dir = folder.path();
         Card::complete(dir, 2).unwrap();

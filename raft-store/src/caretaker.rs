@@ -1,8 +1,8 @@
-//! Looks after this replica once a second: gives the leadership away when its disk is slow or nearly full, keeps the log within its
-//! bounds, and notes what operators are shown.
+//! Storage monitor: once a second, checks the disk, transfers leadership if it is slow or nearly full, trims the log to
+//! its size limit and updates the storage metrics.
 //!
-//! Owns the rhythm and the memory of what was tried when, so that a leadership never swings to and fro. Measures and judges nothing
-//! itself: `pace.rs`, `space.rs` and `meter.rs` do, and `standing.rs` says who stands for election.
+//! A cooldown after each transfer attempt keeps leadership from flapping. The measurements come from `pace.rs`,
+//! `space.rs` and `meter.rs`; `standing.rs` decides whether the replica campaigns.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,17 +22,18 @@ use crate::status::Leadership;
 use crate::types::Raft;
 
 const EVERY: Duration = Duration::from_secs(1);
-/// After a hand-over, or an attempt at one, this replica keeps what it has for so long: a disk may be slow only under a leader's load.
+/// Cooldown after a leadership transfer or an attempt at one. It is long because a disk may be slow only under a
+/// leader's load.
 const PAUSE: Duration = Duration::from_secs(60);
-/// And for so long if it did hand over for want of room, which does not come and go with the leadership. Enough for one that begins to
-/// serve and dies again to be noticed less often.
+/// Cooldown after a successful transfer caused by low disk space. It is shorter because free space does not depend on
+/// leadership, but still limits how often clients notice a successor that starts serving and dies again.
 const PAUSE_FOR_ROOM: Duration = Duration::from_secs(10);
-/// How long a successor may take; nothing is written meanwhile.
+/// Timeout of a leadership transfer. Writes are blocked during the transfer.
 const HAND_OVER_WITHIN: Duration = Duration::from_millis(500);
-/// How soon a leader that takes no commands looks again for somebody who does.
+/// Interval at which a leader with a full disk looks for a successor.
 const SOON: Duration = Duration::from_millis(100);
 
-/// See the module head.
+/// The storage monitor task.
 pub(crate) struct Caretaker {
     config: Config,
     raft: Raft,
@@ -40,9 +41,9 @@ pub(crate) struct Caretaker {
     log: LogStore,
     meter: Arc<Meter>,
     space: Option<Space>,
-    /// When the leadership was given away last, or nobody took it, and which of the two it was.
+    /// Time of the last transfer attempt, and whether it succeeded.
     tried: Option<(Instant, bool)>,
-    /// The commit index that has not moved, and since when, while something waits for it.
+    /// The stalled commit index and the start of the stall, while uncommitted entries are waiting.
     stalled: Option<(Option<u64>, Instant)>,
 }
 
@@ -83,7 +84,7 @@ impl Caretaker {
                     self.look_at_commits();
                     self.bound_log().await;
                 }
-                // It may have been elected, since nobody else could be.
+                // This replica may just have been elected as a last resort.
                 () = gate.changes() => {}
                 () = tokio::time::sleep(SOON), if useless => {}
             }
@@ -99,21 +100,21 @@ impl Caretaker {
             let found = space.look();
             (space, found)
         });
-        // It panicked: from now on nobody looks, and the disk says itself when it is full.
+        // The check panicked: space is no longer monitored, and a full disk shows up as a write error.
         let Ok((space, found)) = looked.await else { return };
         self.space = Some(space);
         let (free, level) = match found {
             Ok(found) => found,
             Err(error) => {
-                tracing::warn!(%error, "cannot tell how much room the disk has");
+                tracing::warn!(%error, "failed to read free disk space");
                 return;
             }
         };
         let before = self.gate.health().level();
         if level > before {
-            tracing::warn!(free, ?level, "the disk of this replica fills up");
+            tracing::warn!(free, ?level, "the disk of this replica is filling up");
         } else if level < before {
-            tracing::info!(free, ?level, "the disk of this replica has room again");
+            tracing::info!(free, ?level, "the disk of this replica has more free space again");
         }
         self.gate.health().note_space(free, level);
     }
@@ -126,7 +127,7 @@ impl Caretaker {
             health.note_slow(slow);
             match slow {
                 true => tracing::warn!(?limit, seconds, "the disk of this replica is slow"),
-                false => tracing::info!("the disk of this replica is quick again"),
+                false => tracing::info!("the disk of this replica is no longer slow"),
             }
         }
     }
@@ -147,11 +148,12 @@ impl Caretaker {
         self.gate.health().note_stall(stall);
     }
 
-    /// Purges what is behind the snapshot and more than the log should keep, in bytes. Entries are bounded by raft itself.
+    /// Purges entries that are covered by the snapshot and exceed `keep_bytes`. Openraft itself limits the number of
+    /// entries.
     async fn bound_log(&self) {
         let snapshot = self.raft.metrics().borrow_watched().snapshot.map(|id| id.index);
         if let Some(upto) = self.meter.excess(self.config.keep_bytes).filter(|upto| Some(*upto) <= snapshot) {
-            // It ended: nothing grows any more.
+            // An error means that Raft has stopped, so the log no longer grows.
             drop(self.raft.trigger().purge_log(upto).await);
             self.meter.purged(upto);
         }
@@ -170,15 +172,15 @@ impl Caretaker {
         let given =
             handover::hand_over(&self.raft, &self.gate, self.config.node_id, None, fresh, HAND_OVER_WITHIN)
                 .await;
-        // Who does not lead any more, or knows nobody to give it to, has tried nothing.
+        // Lost leadership or the lack of a candidate does not count as an attempt.
         if matches!(given, Ok(_) | Err(HandOverError::TimedOut { .. })) {
             self.tried = Some((Instant::now(), given.is_ok()));
         }
         let full = level >= DiskLevel::Low;
         match given {
-            Ok(to) => tracing::warn!(to, full, "gave the leadership away because of the disk"),
+            Ok(to) => tracing::warn!(to, full, "transferred leadership: the disk is slow or nearly full"),
             Err(error) => {
-                tracing::warn!(%error, full, "nobody took the leadership in time: the others elect")
+                tracing::warn!(%error, full, "failed to transfer leadership to a healthier replica")
             }
         }
     }
@@ -188,8 +190,8 @@ impl Caretaker {
     }
 }
 
-/// How long this replica keeps the leadership after it gave one away, or could not. One that can take no command serves nobody by
-/// keeping it.
+/// Returns the cooldown after a transfer attempt; `taken` is whether it succeeded. A leader that cannot accept commands
+/// has no cooldown, since keeping leadership helps no client.
 fn pause_after(level: DiskLevel, taken: bool) -> Duration {
     match level {
         DiskLevel::Full | DiskLevel::Exhausted => Duration::ZERO,
@@ -203,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_leader_that_still_takes_commands_keeps_the_leadership_for_a_while() {
+    fn the_cooldown_applies_only_to_a_leader_that_accepts_commands() {
         for taken in [true, false] {
             assert_eq!(pause_after(DiskLevel::Enough, taken), PAUSE, "slow");
             for level in [DiskLevel::Full, DiskLevel::Exhausted] {
@@ -211,6 +213,6 @@ mod tests {
             }
         }
         assert_eq!(pause_after(DiskLevel::Low, true), PAUSE_FOR_ROOM);
-        assert_eq!(pause_after(DiskLevel::Low, false), PAUSE, "nobody took it");
+        assert_eq!(pause_after(DiskLevel::Low, false), PAUSE, "the transfer failed");
     }
 }

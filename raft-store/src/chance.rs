@@ -1,20 +1,21 @@
-//! Every random number of this package comes from here, so that a simulated replica can be given its own.
+//! Random number source of this crate. All randomness comes from here, so that a simulation can replace it with a
+//! seeded generator.
 //!
-//! Owns the choice of the source. Numbers are for timers and names: nothing here guards a secret.
+//! The numbers are used for timers and IDs only, never for secrets.
 
 use std::hash::BuildHasher;
 
-/// A random number.
+/// Returns a random number.
 pub(crate) fn number() -> u64 {
     #[cfg(any(test, feature = "simulation"))]
     if let Some(number) = crate::simulation::chance() {
         return number;
     }
-    // Keyed by the operating system once for each thread, and anew with each call.
+    // The OS seeds the keys once per thread, and they change with each call.
     std::hash::RandomState::new().hash_one(0_u8)
 }
 
-/// A number that nobody else draws.
+/// Returns a globally unique random number.
 pub(crate) fn unique() -> u128 {
     #[cfg(any(test, feature = "simulation"))]
     if let (Some(high), Some(low)) = (crate::simulation::chance(), crate::simulation::chance()) {
@@ -23,12 +24,12 @@ pub(crate) fn unique() -> u128 {
     uuid::Uuid::new_v4().as_u128()
 }
 
-/// A name that nobody else draws.
+/// Returns a random UUID as a string.
 pub(crate) fn name() -> String {
     uuid::Builder::from_random_bytes(unique().to_be_bytes()).into_uuid().to_string()
 }
 
-/// Whether everything around this replica is simulated; never in a program.
+/// Returns whether this replica runs in a simulation. Always false in production.
 pub(crate) fn is_simulated() -> bool {
     #[cfg(any(test, feature = "simulation"))]
     return crate::simulation::is_simulated();

@@ -1,8 +1,8 @@
-//! Which cluster this replica belongs to, and who may speak to it.
+//! Cluster identity and peer authentication.
 //!
-//! Owns the cluster id, drawn once by whoever creates the cluster and adopted once by everybody else, and the rules of the
-//! greeting that comes with every message between replicas. Refuses messages of another cluster, to another replica, or
-//! without the secret.
+//! The replica that bootstraps the cluster generates the cluster ID, and every other replica adopts it once. Each peer
+//! request carries identifying headers (`Greeting`). A request is rejected if it comes from another cluster, is
+//! addressed to another replica or lacks the secret.
 
 use std::sync::Arc;
 
@@ -16,45 +16,45 @@ use crate::log::{Identity, LogStore};
 use crate::roster::{Expelled, Roster};
 use crate::seat::Incarnation;
 
-/// What comes with every message between replicas.
+/// Identifying headers of a peer request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Greeting {
     pub(crate) cluster_id: String,
     pub(crate) from: NodeId,
     pub(crate) to: NodeId,
     pub(crate) secret: Option<String>,
-    /// What the sender's build can do, if it tells.
+    /// Feature level of the sender's build, if it reports one.
     pub(crate) level: Option<u32>,
-    /// Which folder the sender works in; absent from earlier versions.
+    /// Incarnation of the sender's data directory. Older versions do not send it.
     pub(crate) incarnation: Option<Incarnation>,
-    /// Which folder the addressee is expected to work in, if the sender knows.
+    /// Incarnation that the sender expects the recipient to have, if known.
     pub(crate) expects: Option<Incarnation>,
 }
 
-/// Why a greeting was refused.
+/// Reason for rejecting a peer request.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
-    #[error("the greeting is incomplete: {0}")]
+    #[error("incomplete peer request headers: {0}")]
     Incomplete(&'static str),
     #[error("the secret does not match")]
     Secret,
     #[error("this is replica {here}, not {to}")]
     NotMe { here: NodeId, to: NodeId },
-    #[error("the sender claims to be this very replica")]
+    #[error("the sender has the same node ID as this replica")]
     Myself,
     #[error("this replica belongs to cluster {here}, not to {theirs}")]
     OtherCluster { here: String, theirs: String },
     #[error("replica {0} was removed from the cluster")]
     Removed(NodeId),
-    #[error("replica {0} is known with another folder: its disk was lost, emptied or exchanged")]
+    #[error("replica {0} is bound to another data directory: its disk was lost, wiped or replaced")]
     OtherFolder(NodeId),
-    #[error("this replica works in another folder than the one that is spoken to")]
+    #[error("this replica's data directory is not the one that the sender expects")]
     NotThisFolder,
-    #[error("the cluster id could not be stored: {0}")]
+    #[error("failed to store the cluster ID: {0}")]
     Storage(String),
 }
 
-/// See the module head. All clones are the same.
+/// Cluster identity of this replica. Clones share state.
 #[derive(Clone)]
 pub(crate) struct Cluster {
     shared: Arc<Shared>,
@@ -66,7 +66,7 @@ struct Shared {
     levels: Levels,
     log: LogStore,
     id: ArcSwapOption<String>,
-    /// Held while the id is given.
+    /// Held while the cluster ID is being assigned.
     giving: Mutex<()>,
 }
 
@@ -75,7 +75,7 @@ impl Cluster {
         Self::of_level(node_id, secret, log, 0)
     }
 
-    /// The same for a build that can do so much.
+    /// Like `new`, with the feature level of this build.
     pub(crate) fn of_level(node_id: NodeId, secret: Option<String>, log: LogStore, level: u32) -> Cluster {
         let id = log.identity().and_then(|identity| identity.cluster_id).map(Arc::new);
         let levels = Levels::new(node_id, level);
@@ -88,20 +88,20 @@ impl Cluster {
         self.shared.id.load().as_ref().map(|id| id.as_ref().clone())
     }
 
-    /// The cluster that this replica belongs to for good; none while it has an id that it drew itself, and nothing else: then it was interrupted
-    /// while it created the cluster, and can finish that.
+    /// Returns the cluster that this replica permanently belongs to. Returns `None` while it has only an ID that it
+    /// generated itself: its bootstrap was interrupted and can still be completed.
     pub(crate) fn joined(&self) -> Option<String> {
         let log = &self.shared.log;
         let begun_here = log.identity().is_some_and(|identity| identity.created_here);
         self.id().filter(|_| !(begun_here && log.is_pristine()))
     }
 
-    /// Whether this is the secret of the cluster.
+    /// Returns whether `secret` is the cluster secret.
     pub(crate) fn knows(&self, secret: Option<&str>) -> bool {
         same_secret(secret, self.shared.secret.as_deref())
     }
 
-    /// The greeting for a message to a peer; `None` as long as there is no cluster.
+    /// Returns the headers for a request to a peer, or `None` if this replica has no cluster yet.
     pub(crate) fn greet(
         &self,
         to: NodeId,
@@ -115,12 +115,13 @@ impl Cluster {
         Some(Greeting { cluster_id, from, to, secret, level, incarnation: Some(incarnation), expects })
     }
 
-    /// What each replica's build can do, as far as it was heard of.
+    /// Returns the last reported feature level of each replica.
     pub(crate) fn levels(&self) -> &Levels {
         &self.shared.levels
     }
 
-    /// Checks the greeting of a message; a replica without a cluster joins the one of its first valid message.
+    /// Validates the headers of a peer request. A replica without a cluster adopts the cluster ID of the first valid
+    /// request.
     pub(crate) async fn check(&self, greeting: &Greeting, roster: &Roster) -> Result<(), Refusal> {
         let shared = &self.shared;
         if !self.knows(greeting.secret.as_deref()) {
@@ -133,7 +134,7 @@ impl Cluster {
             return Err(Refusal::Myself);
         }
         if greeting.cluster_id.is_empty() {
-            return Err(Refusal::Incomplete("no cluster id"));
+            return Err(Refusal::Incomplete("no cluster ID"));
         }
         if let Some(here) = shared.id.load().as_ref() {
             compare(here, &greeting.cluster_id)?;
@@ -141,7 +142,7 @@ impl Cluster {
             shared.levels.heard(greeting.from, greeting.level);
             return Ok(());
         }
-        // Not taken in before it is clear that this folder is meant.
+        // Adopt the cluster ID only after checking that the request is meant for this incarnation.
         welcome(greeting, roster)?;
         let _giving = shared.giving.lock().await;
         if let Some(here) = shared.id.load().as_ref() {
@@ -152,8 +153,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Draws the id of a new cluster. Answers with the same id again as long as nothing was logged or voted for, so that a
-    /// creation that was interrupted can be finished.
+    /// Generates the ID of a new cluster. Returns the same ID again until an entry or a vote is stored, so that an
+    /// interrupted bootstrap can be completed.
     pub(crate) async fn create(&self) -> Result<String, BootstrapError> {
         let _giving = self.shared.giving.lock().await;
         if let Some(cluster_id) = self.joined() {
@@ -176,11 +177,11 @@ impl Cluster {
     }
 }
 
-/// Whether the sender may still speak, and means this very folder.
+/// Checks that the sender was not removed and that the incarnations of both sides are the expected ones.
 fn welcome(greeting: &Greeting, roster: &Roster) -> Result<(), Refusal> {
     let from = greeting.from;
     if greeting.expects.is_some_and(|expected| expected != roster.incarnation()) {
-        roster.expel(Expelled::OtherFolder, &format!("as replica {from} says"));
+        roster.expel(Expelled::OtherFolder, &format!("according to replica {from}"));
         return Err(Refusal::NotThisFolder);
     }
     if roster.is_removed(from) {
@@ -199,7 +200,7 @@ fn compare(here: &str, theirs: &str) -> Result<(), Refusal> {
     Err(Refusal::OtherCluster { here: here.to_owned(), theirs: theirs.to_owned() })
 }
 
-/// Compares without telling by its duration how much of it was right.
+/// Compares secrets in constant time, so that timing does not reveal how many bytes matched.
 fn same_secret(shown: Option<&str>, expected: Option<&str>) -> bool {
     let (shown, expected) = (shown.unwrap_or_default().as_bytes(), expected.unwrap_or_default().as_bytes());
     let differences = shown.iter().zip(expected).fold(0, |acc, (a, b)| acc | (a ^ b));
@@ -211,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_are_compared_whole() {
+    fn secrets_must_match_exactly() {
         for (shown, expected, same) in [
             (None, None, true),
             (Some("a"), Some("a"), true),

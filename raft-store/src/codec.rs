@@ -1,7 +1,7 @@
-//! Our own records for everything that is persisted or sent: a format version, a checksum, then postcard of own structs.
+//! Record codec for everything that is persisted or sent: a format version, a checksum and a postcard body.
 //!
-//! Owns the translation between the consensus library's types and these records, so that a change of the library is not a
-//! change of the disk format. Refuses unknown versions by number and anything whose checksum does not match; never panics.
+//! Openraft's types are converted to this crate's own structs, so that upgrading openraft cannot change the disk
+//! format. Decoding rejects unknown versions and checksum mismatches, and never panics.
 
 use bytes::Bytes;
 use openraft::EntryPayload;
@@ -13,24 +13,24 @@ use crate::types::{
     Command, LeaderId, LogId, Membership, Payload, RaftEntry, StoredMembership, Vote, log_id,
 };
 
-/// The version of every record written today.
+/// Format version of newly written records.
 pub(crate) const FORMAT: u8 = 1;
 
-/// Why bytes are not a record.
+/// Error from decoding a record.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CodecError {
-    #[error("record is cut short")]
+    #[error("record is truncated")]
     Short,
     #[error("unknown format version {0}")]
     Version(u8),
     #[error("checksum does not match")]
     Checksum,
-    #[error("record does not decode: {0}")]
+    #[error("failed to decode record: {0}")]
     Shape(String),
 }
 
-/// Version, then a checksum over version, place and body, then the body. The place (an index, a key's number) makes a record
-/// that ended up where another belongs visible as damage.
+/// Frames `body` as a record: the version, a checksum over version, `place` and body, then the body. `place` is a log
+/// index or a key, so a record stored in the wrong location fails its checksum.
 pub(crate) fn seal(place: u64, body: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(5 + body.len());
     out.push(FORMAT);
@@ -39,7 +39,7 @@ pub(crate) fn seal(place: u64, body: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The body of a sealed record.
+/// Verifies a record framed by `seal` and returns its body.
 pub(crate) fn unseal(place: u64, bytes: &[u8]) -> Result<&[u8], CodecError> {
     let (head, body) = bytes.split_at_checked(5).ok_or(CodecError::Short)?;
     if head[0] != FORMAT {
@@ -57,21 +57,21 @@ fn checksum(place: u64, body: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&prefix), body)
 }
 
-/// Encodes a struct of ours. These structs have no failing field, so encoding cannot fail.
+/// Encodes one of this crate's structs. They have no field whose encoding can fail.
 pub(crate) fn to_bytes<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("own records always encode")
+    postcard::to_allocvec(value).expect("encoding a record cannot fail")
 }
 
-/// Decodes a struct of ours; bytes left over are an error.
+/// Decodes one of this crate's structs. Trailing bytes are an error.
 pub(crate) fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     let (value, rest) = split(bytes)?;
     if !rest.is_empty() {
-        return Err(CodecError::Shape(format!("{} bytes left over", rest.len())));
+        return Err(CodecError::Shape(format!("{} trailing bytes", rest.len())));
     }
     Ok(value)
 }
 
-/// Decodes a struct of ours from the front and returns what follows it.
+/// Decodes a struct from the start of `bytes` and returns it with the remaining bytes.
 pub(crate) fn split<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), CodecError> {
     postcard::take_from_bytes(bytes).map_err(|e| CodecError::Shape(e.to_string()))
 }
@@ -114,14 +114,15 @@ impl From<VoteRecord> for Vote {
     }
 }
 
-/// A membership: one list of voters, or two while it is being changed, and who everybody is.
+/// A membership: one voter set (two during joint consensus) and the record of each member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MembershipRecord {
     voters: Vec<Vec<NodeId>>,
     nodes: Vec<(NodeId, Seat)>,
 }
 
-/// The same as it was written before members were bound to folders, and is written until they are: see [`seat`](crate::seat).
+/// Legacy membership format, without incarnations. It is still written until the members are bound to their data
+/// directories; see [`seat`](crate::seat).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct PlainMembershipRecord {
     voters: Vec<Vec<NodeId>>,
@@ -136,7 +137,7 @@ impl From<PlainMembershipRecord> for MembershipRecord {
 }
 
 impl MembershipRecord {
-    /// The same as earlier builds read it, if it says nothing that they do not know.
+    /// Returns the legacy form that older builds can read, unless that would lose information.
     fn plain(&self) -> Option<PlainMembershipRecord> {
         let plain = |(id, seat): &(NodeId, Seat)| seat.is_plain().then(|| (*id, seat.peer.clone()));
         let nodes = self.nodes.iter().map(plain).collect::<Option<_>>()?;
@@ -166,14 +167,14 @@ impl TryFrom<MembershipRecord> for Membership {
     }
 }
 
-/// A membership and the entry that brought it.
+/// A membership and the ID of the entry that introduced it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoredMembershipRecord {
     log_id: Option<LogIdRecord>,
     membership: MembershipRecord,
 }
 
-/// The same with a [`PlainMembershipRecord`].
+/// Legacy form of a stored membership, with a [`PlainMembershipRecord`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PlainStoredMembershipRecord {
     log_id: Option<LogIdRecord>,
@@ -187,7 +188,7 @@ impl From<PlainStoredMembershipRecord> for StoredMembershipRecord {
 }
 
 impl StoredMembershipRecord {
-    /// The same as earlier builds read it, if it says nothing that they do not know.
+    /// Returns the legacy form that older builds can read, unless that would lose information.
     pub(crate) fn plain(&self) -> Option<PlainStoredMembershipRecord> {
         Some(PlainStoredMembershipRecord { log_id: self.log_id, membership: self.membership.plain()? })
     }
@@ -227,7 +228,7 @@ struct EntryHead {
     kind: Kind,
 }
 
-/// One sealed log entry. Its place is its index.
+/// Encodes a log entry as a record whose checksum covers its index.
 pub(crate) fn encode_entry(entry: &RaftEntry) -> Vec<u8> {
     let id = LogIdRecord::from(entry.log_id);
     let head = |kind| to_bytes(&EntryHead { id, kind });
@@ -247,11 +248,11 @@ pub(crate) fn encode_entry(entry: &RaftEntry) -> Vec<u8> {
     seal(id.index, &body)
 }
 
-/// Reads back what [`encode_entry`] wrote for this index.
+/// Decodes the record that [`encode_entry`] wrote for `index`.
 pub(crate) fn decode_entry(index: u64, bytes: &[u8]) -> Result<RaftEntry, CodecError> {
     let (head, rest) = split::<EntryHead>(unseal(index, bytes)?)?;
     if head.id.index != index {
-        return Err(CodecError::Shape(format!("entry {} stands in the place of {index}", head.id.index)));
+        return Err(CodecError::Shape(format!("entry {} is stored at index {index}", head.id.index)));
     }
     let payload: Payload = match head.kind {
         Kind::Blank if rest.is_empty() => EntryPayload::Blank,
@@ -266,7 +267,7 @@ pub(crate) fn decode_entry(index: u64, bytes: &[u8]) -> Result<RaftEntry, CodecE
     Ok(RaftEntry { log_id: head.id.into(), payload })
 }
 
-/// How many bytes of memory an entry roughly occupies.
+/// Returns the approximate memory size of an entry in bytes.
 pub(crate) fn entry_weight(entry: &RaftEntry) -> usize {
     96 + match &entry.payload {
         EntryPayload::Blank => 0,
@@ -314,7 +315,7 @@ mod tests {
         let membership = PlainMembershipRecord { voters: vec![vec![3]], nodes: vec![(3, peer.clone())] };
         let id = LogIdRecord { term: 1, node: 3, index: 5 };
         let head = to_bytes(&EntryHead { id, kind: Kind::PlainMembership });
-        assert_eq!(head.last(), Some(&2), "the number under which it was written");
+        assert_eq!(head.last(), Some(&2), "the tag that the earlier version wrote");
         let body = [head, to_bytes(&membership)].concat();
         let entry = decode_entry(5, &seal(5, &body)).unwrap();
         let nodes = BTreeMap::from([(3, Seat::plain(peer))]);
@@ -323,7 +324,7 @@ mod tests {
         assert_eq!(
             encode_entry(&entry),
             seal(5, &body),
-            "and written so, as builds of that version take part"
+            "it is re-encoded in the legacy format, for older builds"
         );
         let stored = PlainStoredMembershipRecord { log_id: Some(id), membership };
         let stored = StoredMembership::try_from(StoredMembershipRecord::from(stored)).unwrap();
@@ -331,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_noticed() {
+    fn every_flipped_bit_is_detected() {
         for entry in entries() {
             let good = encode_entry(&entry);
             for byte in 0..good.len() {
@@ -339,7 +340,7 @@ mod tests {
                     let mut bad = good.clone();
                     bad[byte] ^= 1 << bit;
                     let got = decode_entry(entry.log_id.index, &bad);
-                    assert!(got.is_err(), "byte {byte} bit {bit} of {entry:?} went unnoticed");
+                    assert!(got.is_err(), "byte {byte} bit {bit} of {entry:?} was not detected");
                 }
             }
             for cut in 0..good.len() {
@@ -349,20 +350,20 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_in_the_wrong_place_is_refused() {
+    fn an_entry_at_the_wrong_index_is_rejected() {
         let entry = &entries()[2];
         assert_eq!(decode_entry(99, &encode_entry(entry)).unwrap_err(), CodecError::Checksum);
     }
 
     #[test]
-    fn an_unknown_version_is_named() {
+    fn an_unknown_version_is_reported() {
         let mut bytes = encode_entry(&entries()[0]);
         bytes[0] = 9;
         assert_eq!(decode_entry(10, &bytes).unwrap_err(), CodecError::Version(9));
     }
 
     #[test]
-    fn an_empty_membership_survives() {
+    fn an_empty_membership_round_trips() {
         let record = StoredMembershipRecord::from(&StoredMembership::default());
         assert_eq!(StoredMembership::try_from(record).unwrap(), StoredMembership::default());
     }

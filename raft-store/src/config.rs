@@ -1,6 +1,7 @@
-//! What one replica is told at start: who it is, where its files are, how it reaches its peers and how patient it is.
+//! Replica configuration: node ID, data directory, addresses, timeouts and limits.
 //!
-//! Owns the plain data of [`Config`] and the check that the timings make sense together. Reads no flags, no environment and no files.
+//! [`Config`] is plain data, validated when the store is opened. This module reads no flags, environment variables or
+//! files.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -10,10 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::OpenError;
 
-/// The number of a replica. Never reused: a voter that lost its disk comes back under a new one.
+/// Node ID of a replica. IDs are never reused: a voter that lost its disk rejoins with a new one.
 pub type NodeId = u64;
 
-/// Where a replica can be reached. `api_addr` is opaque to the store and travels with the membership.
+/// Addresses of a replica. `api_addr` is opaque to the store and is replicated with the membership.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Peer {
     /// `host:port` of the peer listener.
@@ -28,24 +29,24 @@ impl std::fmt::Display for Peer {
     }
 }
 
-/// More would be no patience but an outage.
+/// Upper limit of the election timeout. A longer failover would be an outage.
 const MAX_ELECTION_MS: u64 = 60_000;
 
-/// The timers of the election, all in milliseconds.
+/// Heartbeat and election timers, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// How often the leader tells its followers that it lives.
+    /// Interval between the leader's heartbeats.
     pub heartbeat_ms: u64,
-    /// The shortest time a follower waits before it asks for votes.
+    /// Minimum election timeout: how long a follower waits before it requests votes.
     pub election_min_ms: u64,
-    /// The longest such time; also how long a follower keeps refusing votes after it heard its leader.
+    /// Maximum election timeout. A follower also rejects vote requests for this long after hearing from its leader.
     pub election_max_ms: u64,
 }
 
 impl Timing {
-    /// For replicas near each other on disks that sync within milliseconds: another leads within half a second.
+    /// For nearby replicas with an fsync latency of milliseconds. Failover takes less than half a second.
     pub const LAN: Timing = Timing { heartbeat_ms: 30, election_min_ms: 100, election_max_ms: 150 };
-    /// For replicas far apart or on slow disks: another leads within two seconds.
+    /// For distant replicas or slow disks. Failover takes less than two seconds.
     pub const WAN: Timing = Timing { heartbeat_ms: 100, election_min_ms: 500, election_max_ms: 1000 };
 }
 
@@ -55,21 +56,22 @@ impl Default for Timing {
     }
 }
 
-/// How much a replica asks of its disk.
+/// Thresholds for a replica's free disk space and fsync latency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskLimits {
-    /// With less room than this the replica gives the leadership away and does not seek it; 0 switches all watching of room off.
+    /// Below this much free space, the replica transfers leadership and avoids campaigning. 0 disables all disk space
+    /// monitoring.
     pub low_bytes: u64,
-    /// With less room than this a leader takes no commands; with a quarter of it a follower takes no entries.
+    /// Below this much free space, a leader rejects commands. Below a quarter of it, a follower rejects entries.
     pub full_bytes: u64,
-    /// A second in which the slowest of a hundred syncs takes longer than this is a slow one; zero for never.
+    /// A second counts as slow if its p99 fsync latency exceeds this. Zero disables the check.
     pub slow_sync: Duration,
-    /// A leader gives the leadership away after so many slow seconds on end; whole seconds, at most 59.
+    /// A leader transfers leadership after this many consecutive slow seconds. Whole seconds, at most 59.
     pub slow_for: Duration,
 }
 
 impl DiskLimits {
-    /// For a disk of its own with gigabytes of room and syncs within milliseconds.
+    /// For a dedicated disk with gigabytes of free space and an fsync latency of milliseconds.
     pub const DEFAULT: DiskLimits = DiskLimits {
         low_bytes: 1 << 30,
         full_bytes: 256 << 20,
@@ -84,55 +86,59 @@ impl Default for DiskLimits {
     }
 }
 
-/// How a replica comes into a cluster that exists.
+/// Settings for joining an existing cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Join {
-    /// `host:port` of peer listeners of members, any of whom may be asked.
+    /// Peer addresses (`host:port`) of existing members. Any member will do.
     pub contacts: Vec<String>,
-    /// Whether it gets a vote as soon as it has the log; otherwise it follows until it is promoted.
+    /// Whether to become a voter after catching up. Otherwise the replica stays a learner until it is promoted.
     pub vote: bool,
 }
 
-/// Everything a replica is told at start.
+/// Configuration of a replica.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The number of this replica.
+    /// Node ID of this replica.
     pub node_id: NodeId,
-    /// Its own folder: log, guard, snapshots. Created if missing; one process at a time.
+    /// Data directory for the log, its guard file and the snapshots. Created if missing; only one process can use it at
+    /// a time.
     pub dir: PathBuf,
-    /// The address on which it listens for its peers. Port 0 takes a free one, see `RaftStore::peer_listen_addr`.
+    /// Bind address of the peer listener. Port 0 picks a free port; see `RaftStore::peer_listen_addr`.
     pub peer_listen: SocketAddr,
-    /// The address under which the others reach it.
+    /// Addresses that this replica advertises to the others.
     pub me: Peer,
-    /// A secret that every peer must show. `None` accepts peers without one only.
+    /// Shared secret that every peer must present. With `None`, only peers without a secret are accepted.
     pub secret: Option<String>,
-    /// What this build can do, as a number of the user's: the store only tells the others, see `Status::levels`.
+    /// Feature level of this build, defined by the application. The store only reports it to peers; see
+    /// `Status::levels`.
     pub level: u32,
-    /// The timers of the election.
+    /// Heartbeat and election timers.
     pub timing: Timing,
-    /// A leader that has not heard from a quorum for this long reports that it follows. Never below two election timeouts.
+    /// A leader that has not heard from a quorum for this long reports itself as a follower. Raised to two election
+    /// timeouts if it is shorter.
     pub leader_contact_timeout: Duration,
-    /// A snapshot is taken after this many applied entries …
+    /// Number of applied entries that triggers a snapshot.
     pub snapshot_every_entries: u64,
-    /// … or after this many bytes of applied commands, whichever comes first.
+    /// Bytes of applied commands that trigger a snapshot, if reached before `snapshot_every_entries`.
     pub snapshot_every_bytes: u64,
-    /// So many entries stay in the log behind a snapshot, so that a replica that was away catches up without one.
+    /// Number of entries kept in the log after a snapshot covers them, so that a lagging replica can catch up without a
+    /// snapshot transfer.
     pub keep_entries: u64,
-    /// … but not more than this many bytes of commands.
+    /// Limit on the entries retained by `keep_entries`, in bytes of commands.
     pub keep_bytes: u64,
-    /// What it asks of its disk.
+    /// Thresholds for free disk space and fsync latency.
     pub disk: DiskLimits,
-    /// A file that tells the disk to misbehave, for tests; `None` in earnest.
+    /// Control file for disk fault injection in tests. `None` in production.
     pub faults: Option<PathBuf>,
-    /// Longer commands are refused, in bytes.
+    /// Maximum size of a command in bytes.
     pub max_command_bytes: usize,
-    /// Comes into a cluster that exists, with the number that [`RaftStore::claim`](crate::RaftStore::claim) gave; once it has its
-    /// place this has no effect any more.
+    /// Joins an existing cluster with the node ID from [`RaftStore::claim`](crate::RaftStore::claim). Has no effect
+    /// once the replica has joined.
     pub join: Option<Join>,
 }
 
 impl Config {
-    /// A configuration with the house defaults for everything that has one.
+    /// Returns a configuration with defaults for all other fields.
     pub fn new(node_id: NodeId, dir: impl Into<PathBuf>, peer_listen: SocketAddr, me: Peer) -> Config {
         Config {
             node_id,
@@ -154,7 +160,7 @@ impl Config {
         }
     }
 
-    /// Refuses combinations under which elections could not work.
+    /// Rejects invalid values and timer combinations under which elections cannot work.
     pub(crate) fn check(&self) -> Result<(), OpenError> {
         let Timing { heartbeat_ms, election_min_ms, election_max_ms } = self.timing;
         let wrong = |reason: String| Err(OpenError::Config(reason));
@@ -163,7 +169,7 @@ impl Config {
                 "election_min_ms {election_min_ms} must exceed three heartbeats of {heartbeat_ms} ms"
             ));
         }
-        // Replicas that lose patience at the same moment split the votes.
+        // Replicas that time out at the same moment split the vote.
         if election_max_ms < election_min_ms.saturating_add(40) {
             return wrong(format!(
                 "election_max_ms {election_max_ms} must exceed election_min_ms {election_min_ms} by 40 ms or more"
@@ -188,20 +194,20 @@ impl Config {
         if let Some(secret) = &self.secret
             && (secret.is_empty() || !secret.bytes().all(|b| (0x21..=0x7e).contains(&b)))
         {
-            return wrong("the secret must be visible ASCII without spaces, and not empty".to_owned());
+            return wrong("the secret must be non-empty printable ASCII without spaces".to_owned());
         }
         if self.snapshot_every_entries == 0 || self.snapshot_every_bytes == 0 {
-            return wrong("snapshots need a distance of at least one entry and one byte".to_owned());
+            return wrong("the snapshot interval must be at least one entry and one byte".to_owned());
         }
         Ok(())
     }
 
-    /// Whoever answered within this time is there.
+    /// Returns how recently a peer must have responded to count as reachable.
     pub(crate) fn fresh(&self) -> Duration {
         Duration::from_millis(2 * self.timing.election_max_ms)
     }
 
-    /// The contact timeout with its floor of two election timeouts.
+    /// Returns the leader contact timeout, raised to at least two election timeouts.
     pub(crate) fn contact_timeout(&self) -> Duration {
         self.leader_contact_timeout.max(Duration::from_millis(2 * self.timing.election_max_ms))
     }
@@ -223,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn timers_that_cannot_work_are_refused() {
+    fn invalid_timers_are_rejected() {
         for (hb, min, max) in
             [(0, 100, 150), (50, 150, 300), (30, 100, 139), (30, 100, 60_001), (u64::MAX, 9, 99)]
         {
@@ -234,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_of_the_disk_that_make_no_sense_are_refused() {
+    fn invalid_disk_limits_are_rejected() {
         let with = |disk| Config { disk, ..config() }.check();
         let house = DiskLimits::default();
         assert!(with(DiskLimits { low_bytes: house.full_bytes - 1, ..house }).is_err());

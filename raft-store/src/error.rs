@@ -1,81 +1,81 @@
-//! Every error that leaves this package. Owns their types and texts; decides nothing.
+//! Public error types of this crate.
 
 use std::path::PathBuf;
 
 use crate::config::{NodeId, Peer};
 
-/// Why a replica could not start. Each of them needs a person: nothing here goes away by trying again.
+/// Error from opening a replica. It needs operator action, unless an exiting process still holds the directory or port.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// The configuration contradicts itself.
-    #[error("configuration refused: {0}")]
+    /// The configuration is invalid.
+    #[error("invalid configuration: {0}")]
     Config(String),
-    /// A file is damaged, or acknowledged entries are missing from it.
-    #[error("{} is damaged: {reason}", file.display())]
+    /// A file is corrupt, or acknowledged entries are missing from it.
+    #[error("{} is corrupt: {reason}", file.display())]
     Damaged {
-        /// The file or folder.
+        /// The affected file or directory.
         file: PathBuf,
-        /// What is wrong with it.
+        /// Description of the corruption.
         reason: String,
     },
     /// The files belong to another replica or need another version of this program.
     #[error("{} cannot be used: {reason}", file.display())]
     Foreign {
-        /// The file or folder.
+        /// The affected file or directory.
         file: PathBuf,
-        /// What is wrong with it.
+        /// Why it cannot be used.
         reason: String,
     },
-    /// Another process has the folder open.
+    /// Another process has the data directory open.
     #[error("{} is in use by another process", dir.display())]
     InUse {
-        /// The folder of the replica.
+        /// The data directory.
         dir: PathBuf,
     },
-    /// The operating system refused something.
+    /// A system call failed.
     #[error("{what}: {source}")]
     Io {
-        /// What it was refused for.
+        /// The path or resource involved.
         what: String,
-        /// What the system said.
+        /// The underlying error.
         source: std::io::Error,
     },
     /// The peer listener could not be bound.
     #[error("cannot listen for peers on {addr}: {source}")]
     Listen {
-        /// The address.
+        /// The bind address.
         addr: std::net::SocketAddr,
-        /// What the system said.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// The state machine refused its own snapshot.
-    #[error("{} does not install: {reason}", file.display())]
+    /// The state machine failed to install a snapshot.
+    #[error("failed to install {}: {reason}", file.display())]
     Install {
-        /// The file or folder.
+        /// The snapshot file.
         file: PathBuf,
-        /// What is wrong with it.
+        /// Why the installation failed.
         reason: String,
     },
-    /// The consensus layer did not start.
-    #[error("raft did not start: {0}")]
+    /// Raft failed to start.
+    #[error("failed to start Raft: {0}")]
     Raft(String),
 }
 
-/// Why a read cannot be proven to miss nothing.
+/// Error from a linearizable read.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// Nobody is known to lead, or this replica leads and cannot prove it.
-    #[error("nobody is known to lead")]
+    /// No leader is known, or this replica is the leader but cannot confirm that with a quorum.
+    #[error("no leader is known")]
     NoLeader,
-    /// The leading replica did not answer the question.
-    #[error("the leader could not be asked: {0}")]
+    /// The read index request to the leader failed.
+    #[error("failed to get the read index from the leader: {0}")]
     Leader(String),
-    /// The proof, or what has to be applied here, took too long.
-    #[error("not proven within {} ms", within.as_millis())]
+    /// Getting the read index, or applying the log up to it, timed out.
+    #[error("linearizable read timed out after {} ms", within.as_millis())]
     TooLate {
-        /// How long was waited.
+        /// The timeout.
         within: std::time::Duration,
     },
     /// The store is shutting down.
@@ -83,7 +83,7 @@ pub enum ReadError {
     Closed,
 }
 
-/// Why a cluster was not created.
+/// Error from bootstrapping a cluster.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BootstrapError {
@@ -93,144 +93,145 @@ pub enum BootstrapError {
         /// The cluster it belongs to.
         cluster_id: String,
     },
-    /// Another one of the list belongs to a cluster: this replica must have lost its folder.
-    #[error("replica {id} at {addr} belongs to cluster {cluster_id} already")]
+    /// Another listed member already belongs to a cluster, so this replica must have lost its data directory.
+    #[error("replica {id} at {addr} already belongs to cluster {cluster_id}")]
     OtherCluster {
-        /// That replica.
+        /// Node ID of that member.
         id: NodeId,
-        /// Where it was reached.
+        /// Its peer address.
         addr: String,
         /// The cluster it belongs to.
         cluster_id: String,
     },
-    /// The list of members cannot be right.
-    #[error("members refused: {0}")]
+    /// The member list is invalid.
+    #[error("invalid member list: {0}")]
     Members(String),
     /// The store failed or is shutting down.
     #[error("bootstrap failed: {0}")]
     Failed(String),
 }
 
-/// What became of a command that was not answered.
+/// Error from proposing a command.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProposeError {
-    /// This replica does not lead, or no longer under that leadership. The command is surely not committed and never will be.
-    #[error("not leading{}", leader_text(leader))]
+    /// This replica is not the leader, or the given leadership has ended. The command is not committed and never will
+    /// be.
+    #[error("not the leader{}", leader_text(leader))]
     NotLeading {
-        /// The one that leads, if known.
+        /// The current leader, if known.
         leader: Option<(NodeId, Peer)>,
     },
-    /// The command may or may not be committed; only the log can tell.
+    /// The command may or may not be committed. Only the log shows which.
     #[error("outcome unknown: {0}")]
     Unknown(String),
-    /// The disk of this replica has too little room; the command was not proposed. Reads go on.
+    /// This replica has too little disk space; the command was not proposed. Reads still work.
     #[error("the disk of the leading master is full: {free_bytes} bytes are free; nothing was written")]
     DiskFull {
-        /// What is left, in bytes.
+        /// Free disk space in bytes.
         free_bytes: u64,
     },
-    /// Too much is in flight already; the command was not proposed.
+    /// Too many proposals are in flight; the command was not proposed.
     #[error("too many proposals in flight")]
     Busy,
     /// The command is longer than `max_command_bytes`; it was not proposed.
     #[error("command of {bytes} bytes exceeds the limit of {limit}")]
     TooLarge {
-        /// Its length.
+        /// Size of the command.
         bytes: usize,
-        /// `max_command_bytes`.
+        /// The configured `max_command_bytes`.
         limit: usize,
     },
 }
 
-/// Why the leadership was not handed over.
+/// Error from a leadership transfer.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum HandOverError {
-    /// Only a leader can hand over.
-    #[error("not leading{}", leader_text(leader))]
+    /// Only the leader can transfer leadership.
+    #[error("not the leader{}", leader_text(leader))]
     NotLeading {
-        /// The one that leads, if known.
+        /// The current leader, if known.
         leader: Option<(NodeId, Peer)>,
     },
-    /// No other voter is there to take over.
-    #[error("no other voter is in contact")]
+    /// No other voter is reachable.
+    #[error("no other voter is reachable")]
     NoCandidate,
-    /// The one that was named cannot take over: the text says why.
+    /// The requested replica cannot take over.
     #[error("replica {to} cannot take over: {reason}")]
     Unfit {
-        /// The replica that was named.
+        /// The requested replica.
         to: NodeId,
-        /// Why not.
+        /// Why it cannot take over.
         reason: String,
     },
-    /// Nobody took over in time; this replica may still lead.
+    /// No replica took over in time. This replica may still be the leader.
     #[error("replica {to} did not take over within {within_ms} ms")]
     TimedOut {
-        /// The replica that was to take over.
+        /// The intended successor.
         to: NodeId,
-        /// How long was waited, in milliseconds.
+        /// The timeout in milliseconds.
         within_ms: u128,
     },
     /// The store failed or is shutting down.
-    #[error("hand-over failed: {0}")]
+    #[error("leadership transfer failed: {0}")]
     Failed(String),
 }
 
-/// Why the masters' membership was not changed.
+/// Error from a membership change.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MembershipError {
-    /// Only a leader can change it.
-    #[error("not leading{}", leader_text(leader))]
+    /// Only the leader can change the membership.
+    #[error("not the leader{}", leader_text(leader))]
     NotLeading {
-        /// The one that leads, if known.
+        /// The current leader, if known.
         leader: Option<(NodeId, Peer)>,
     },
-    /// The change makes no sense: the text says why.
-    #[error("change refused: {0}")]
+    /// The change is invalid, for the given reason.
+    #[error("membership change rejected: {0}")]
     Refused(String),
-    /// Not now: nothing was changed, and trying again soon may help.
-    #[error("not now: {0}")]
+    /// The change is not possible right now. Nothing was changed, and a retry may succeed.
+    #[error("try again later: {0}")]
     Busy(String),
     /// The change may or may not take effect.
     #[error("outcome unknown: {0}")]
     Unknown(String),
 }
 
-/// Why a replica got no number.
+/// Error from requesting a node ID from a cluster.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinError {
-    /// Asking again does not help.
-    #[error("the cluster does not let this replica in: {0}")]
+    /// The request was rejected. Retrying does not help.
+    #[error("failed to join the cluster: {0}")]
     Refused(String),
-    /// Nobody who could decide was found.
-    #[error("no leader of the cluster answered within {within_s} s; the last answer: {last}")]
+    /// No leader responded in time.
+    #[error("no leader of the cluster responded within {within_s} s; last attempt: {last}")]
     NoAnswer {
-        /// How long was waited, in seconds.
+        /// The timeout in seconds.
         within_s: u64,
-        /// What came of the last attempt.
+        /// Result of the last attempt.
         last: String,
     },
-    /// The folder cannot be used.
+    /// The data directory cannot be used.
     #[error(transparent)]
     Folder(#[from] OpenError),
 }
 
-/// Why no snapshot was taken.
+/// Error from taking a snapshot.
 #[derive(Debug, thiserror::Error)]
-#[error("no snapshot: {0}")]
+#[error("failed to take a snapshot: {0}")]
 pub struct SnapshotError(pub String);
 
 fn leader_text(leader: &Option<(NodeId, Peer)>) -> String {
     match leader {
-        Some((id, peer)) => format!("; replica {id} at {peer} does"),
+        Some((id, peer)) => format!("; the leader is replica {id} at {peer}"),
         None => "; no leader is known".to_owned(),
     }
 }
 
-/// Why another replica did not answer a question.
+/// Error from querying another replica's state machine.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("ask another replica: {0}")]
+#[error("failed to query another replica: {0}")]
 pub struct AskError(pub String);

@@ -1,14 +1,14 @@
-//! The one place where the end is announced: a fault after which this process must not go on.
+//! Fatal error channel: reports an error after which the replica must not continue.
 //!
-//! Owns the first reason and keeps it; later ones are logged only. Once the store is being shut down, errors are expected and
-//! are not faults. Decides nothing about how the process ends.
+//! The first error is kept; later ones are only logged. Errors during shutdown are expected and are not fatal. The
+//! application decides how the process exits.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::watch;
 
-/// A cheap handle to report the end with.
+/// Cheaply cloneable handle for reporting a fatal error.
 #[derive(Clone, Debug)]
 pub(crate) struct Fatal {
     sender: watch::Sender<Option<String>>,
@@ -20,14 +20,14 @@ impl Fatal {
         Fatal { sender: watch::Sender::new(None), closing: Arc::new(AtomicBool::new(false)) }
     }
 
-    /// Announces a fault. The first text wins.
+    /// Reports a fatal error. Only the first one is kept.
     pub(crate) fn report(&self, reason: impl Into<String>) {
         let reason = reason.into();
         if self.closing.load(Ordering::Acquire) {
-            tracing::debug!(%reason, "error while closing");
+            tracing::debug!(%reason, "error during shutdown");
             return;
         }
-        tracing::error!(%reason, "the replicated store cannot go on");
+        tracing::error!(%reason, "fatal error in the Raft store");
         self.sender.send_if_modified(|current| {
             let first = current.is_none();
             if first {
@@ -37,7 +37,7 @@ impl Fatal {
         });
     }
 
-    /// From now on errors are part of closing.
+    /// Marks the start of shutdown. Later errors are not fatal.
     pub(crate) fn closing(&self) {
         self.closing.store(true, Ordering::Release);
     }
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_while_closing_are_no_faults() {
+    fn errors_during_shutdown_are_not_fatal() {
         let fatal = Fatal::new();
         fatal.closing();
         fatal.report("channel closed");

@@ -1,6 +1,7 @@
-//! Handing the leadership to another replica on purpose: a matter of milliseconds, where an election is one of hundreds.
+//! Leadership transfer: chooses a successor and waits for it to take over.
 //!
-//! Owns the choice of the successor and the wait for it. Moves no data: the successor is one that has the log already.
+//! A transfer takes milliseconds, while an election takes hundreds. It copies no data: the successor is a voter that
+//! already has the log.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,9 +16,9 @@ use crate::leadership::Gate;
 use crate::membership::answering;
 use crate::types::{Metrics, Raft};
 
-/// So many entries are sent and synced well within the time of a hand-over.
+/// Maximum lag of a successor. This many entries can be sent and synced well within the transfer timeout.
 const IN_STEP: u64 = 1_000;
-/// In the time within which an answer counts as recent, which is two elections: so long the successor may take before the others elect.
+/// Time the successor gets before the others hold an election, in multiples of `fresh` (two election timeouts).
 const OFFICE: u32 = 2;
 
 /// See [`RaftStore::hand_over`](crate::RaftStore::hand_over).
@@ -46,23 +47,23 @@ pub(crate) async fn hand_over(
         let successor = fit.or_else(|| choose(&metrics, me, fresh, &BTreeSet::new()));
         (successor.ok_or(HandOverError::NoCandidate)?, metrics.current_term)
     };
-    // From here on no command gets in, so nobody should be told that this replica leads.
+    // Raft accepts no commands from here on, so stop reporting this replica as the leader.
     let _closed = Closed::new(gate);
-    tracing::info!(to = successor, "handing over the leadership");
+    tracing::info!(to = successor, "transferring leadership");
     raft.trigger().transfer_leader(successor).await.map_err(|e| HandOverError::Failed(e.to_string()))?;
     let office = within.min(OFFICE * fresh);
     if let Ok(led) = tokio::time::timeout(office, other_leads(raft, me, term)).await {
         return led;
     }
-    // Raft does not take it back: in this term it refuses every command, while its heartbeats would keep the others quiet. They elect now,
-    // however long the caller would wait.
+    // Openraft cannot cancel a transfer: it rejects every command in this term, while its heartbeats suppress
+    // elections. Stop the heartbeats now, however long the caller's timeout is.
     gate.abdicate(term);
     let late = tokio::time::timeout(within.saturating_sub(office), other_leads(raft, me, term)).await;
     late.unwrap_or(Err(HandOverError::TimedOut { to: successor, within_ms: within.as_millis() }))
 }
 
-/// Waits until another one leads, or this one again in a later term: the others may have preferred it. A change that this replica finished
-/// for a leader who died may also have removed it: then nobody tells it who leads.
+/// Waits until another replica is the leader. Fails if this replica is re-elected in a later term, or if it has been
+/// removed (by a change that it completed for a dead leader), because a removed replica never learns the new leader.
 async fn other_leads(raft: &Raft, me: NodeId, term: u64) -> Result<NodeId, HandOverError> {
     let mut metrics = raft.metrics();
     loop {
@@ -74,10 +75,10 @@ async fn other_leads(raft: &Raft, me: NodeId, term: u64) -> Result<NodeId, HandO
         match leader {
             Some(leader) if leader != me => return Ok(leader),
             Some(_) if now > term => {
-                return Err(HandOverError::Failed("the others elected this replica again".to_owned()));
+                return Err(HandOverError::Failed("this replica was re-elected".to_owned()));
             }
             _ if !is_voter => {
-                return Err(HandOverError::Failed("this replica was removed meanwhile".to_owned()));
+                return Err(HandOverError::Failed("this replica was removed during the transfer".to_owned()));
             }
             _ => {}
         }
@@ -85,7 +86,8 @@ async fn other_leads(raft: &Raft, me: NodeId, term: u64) -> Result<NodeId, HandO
     }
 }
 
-/// A leader that has just been elected has not heard from everybody yet: waits `fresh` at most until this one answers.
+/// Waits up to `fresh` for a heartbeat response from `named`. A newly elected leader has not heard from every voter
+/// yet.
 async fn await_answer(raft: &Raft, me: NodeId, named: NodeId, fresh: Duration) {
     let mut metrics = raft.metrics();
     let heard = async {
@@ -103,12 +105,12 @@ async fn await_answer(raft: &Raft, me: NodeId, named: NodeId, fresh: Duration) {
             }
         }
     };
-    // Whatever came of it is judged by the caller.
+    // The caller checks the outcome.
     drop(tokio::time::timeout(fresh, heard).await);
 }
 
-/// Whether there is somebody whose disk is better than this replica's and who could take over at once. One that lacks much of the log
-/// could not, and nobody serves until it has the rest.
+/// Returns whether a voter with a healthy disk could take over immediately. A lagging voter does not qualify: the
+/// cluster would be unavailable until it caught up.
 pub(crate) fn has_fit_successor(raft: &Raft, gate: &Gate, me: NodeId, fresh: Duration) -> bool {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
@@ -121,7 +123,7 @@ pub(crate) fn has_fit_successor(raft: &Raft, gate: &Gate, me: NodeId, fresh: Dur
     })
 }
 
-/// Whether the one that was named could take over.
+/// Checks that the requested replica can take over.
 fn check(
     metrics: &Metrics,
     me: NodeId,
@@ -131,16 +133,16 @@ fn check(
 ) -> Result<NodeId, HandOverError> {
     let unfit = |reason: &str| Err(HandOverError::Unfit { to: named, reason: reason.to_owned() });
     if named == me {
-        return unfit("it leads already");
+        return unfit("it is already the leader");
     }
     if metrics.membership_config.membership().get_node(&named).is_none() {
-        return unfit("it is no member");
+        return unfit("it is not a member");
     }
     if !metrics.membership_config.voter_ids().any(|voter| voter == named) {
         return unfit("it has no vote");
     }
     if !answering(metrics, me, fresh).contains(&named) {
-        return unfit("it does not answer");
+        return unfit("it does not respond");
     }
     if not.contains(&named) {
         return unfit("its disk is slow or nearly full");
@@ -148,7 +150,7 @@ fn check(
     Ok(named)
 }
 
-/// The voter with the longest log among those that answered a heartbeat lately.
+/// Returns the voter with the longest log among those that responded to a recent heartbeat.
 fn choose(metrics: &Metrics, me: NodeId, fresh: Duration, not: &BTreeSet<NodeId>) -> Option<NodeId> {
     let answering = answering(metrics, me, fresh);
     let replication = metrics.replication.as_ref()?;
@@ -160,7 +162,7 @@ fn choose(metrics: &Metrics, me: NodeId, fresh: Duration, not: &BTreeSet<NodeId>
         .max_by_key(|id| (replication.get(id).copied().flatten(), std::cmp::Reverse(*id)))
 }
 
-/// Keeps the gate closed while it lives.
+/// Guard that keeps this replica from being reported as the leader until it is dropped.
 struct Closed {
     gate: Arc<Gate>,
 }

@@ -1,6 +1,6 @@
-//! How this replica's disk fares, for whoever must act on it or shows it: written by the caretaker, read everywhere.
+//! Disk health of this replica: written by the storage monitor and read by the rest of the crate.
 //!
-//! Owns a few numbers and the rule by which commands and entries are refused for want of room. Measures nothing itself.
+//! Also holds the rule that rejects commands when disk space is low. The measurements are made elsewhere.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
@@ -11,16 +11,16 @@ use crate::config::NodeId;
 use crate::error::ProposeError;
 use crate::space::DiskLevel;
 
-/// See the module head.
+/// Latest disk health values, shared between tasks.
 #[derive(Debug, Default)]
 pub(crate) struct Health {
     level: AtomicU8,
     free: AtomicU64,
     slow: AtomicBool,
     stall_ms: AtomicU64,
-    /// Other replicas that say they should not lead.
+    /// Peers that reported a slow or nearly full disk.
     unfit_peers: Mutex<BTreeSet<NodeId>>,
-    /// The newest lead under which a command was let in.
+    /// Serial of the latest leadership that has had its first command on a full disk.
     opened: AtomicU64,
 }
 
@@ -59,12 +59,12 @@ impl Health {
         Duration::from_millis(self.stall_ms.load(Ordering::Acquire))
     }
 
-    /// Whether another replica should lead rather than this one.
+    /// Returns whether the disk is slow or nearly full, so that another replica should lead.
     pub(crate) fn unfit(&self) -> bool {
         self.slow() || self.level() >= DiskLevel::Low
     }
 
-    /// Another replica answered, and said whether it should not lead.
+    /// Records whether a peer reported a slow or nearly full disk in its response.
     pub(crate) fn note_peer(&self, peer: NodeId, unfit: bool) {
         let mut peers = self.peers();
         if unfit {
@@ -74,7 +74,7 @@ impl Health {
         };
     }
 
-    /// The others that should not lead, as they said last.
+    /// Returns the peers whose latest response reported a slow or nearly full disk.
     pub(crate) fn unfit_peers(&self) -> BTreeSet<NodeId> {
         self.peers().clone()
     }
@@ -83,8 +83,8 @@ impl Health {
         self.unfit_peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Refuses a command for want of room. The first command of each lead passes: it is the one with which a leader begins, and
-    /// without it nobody could read.
+    /// Rejects a command if the disk is full. The first command of each leadership is exempt unless the disk is
+    /// exhausted: a new leader starts with that command and cannot serve reads without it.
     pub(crate) fn admit(&self, lead_serial: u64) -> Result<(), ProposeError> {
         let level = self.level();
         if level < DiskLevel::Full {
@@ -103,13 +103,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_disk_refuses_all_but_the_first_command_of_a_lead() {
+    fn a_full_disk_rejects_all_but_the_first_command_of_a_leadership() {
         let health = Health::default();
         assert!(health.admit(1).is_ok() && health.admit(1).is_ok());
         health.note_space(5, DiskLevel::Low);
         assert!(health.admit(1).is_ok() && health.unfit());
         health.note_space(5, DiskLevel::Full);
-        assert!(health.admit(1).is_ok(), "the first since it was looked at");
+        assert!(health.admit(1).is_ok(), "the first command since the disk became full");
         assert!(matches!(health.admit(1), Err(ProposeError::DiskFull { free_bytes: 5 })));
         assert!(health.admit(2).is_ok());
         assert!(health.admit(2).is_err());

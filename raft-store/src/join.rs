@@ -1,7 +1,8 @@
-//! Coming into a cluster: a replica with an empty folder asks for a number, follows the log, and then for its vote.
+//! Join protocol, client and handler: a replica with an empty data directory requests a node ID, catches up as a
+//! learner, then requests promotion to voter.
 //!
-//! Owns both ends of that conversation. It can break off at any point and be begun again: the folder is known by what was drawn
-//! for it, so that asking twice gives one place. Whether somebody is let in is decided in `membership.rs`.
+//! Requests are idempotent, so a join can be interrupted and restarted at any point: the leader recognizes the replica
+//! by its incarnation. `membership.rs` decides whether it is admitted.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,13 +18,13 @@ use crate::membership::Changes;
 use crate::network::joining::{JoinAsk, JoinReply, Stranger};
 use crate::roster::Roster;
 
-/// How long a leader works on one request before the asker is told to come again.
+/// Time the leader spends on one request before it asks the client to retry.
 const ANSWER_WITHIN: Duration = Duration::from_secs(4);
-/// How long an answer is waited for.
+/// Client timeout of one join request.
 const WAIT: Duration = Duration::from_secs(8);
 const PAUSE: Duration = Duration::from_millis(300);
 
-/// The leader's end.
+/// Handler of join requests on the leader.
 #[derive(Clone)]
 pub(crate) struct Desk {
     pub(crate) cluster: Cluster,
@@ -47,17 +48,17 @@ impl Desk {
 
     async fn serve(&self, ask: JoinAsk) -> Result<JoinReply, MembershipError> {
         let Some(cluster_id) = self.cluster.id() else {
-            return Ok(JoinReply::Later("there is no cluster yet".to_owned()));
+            return Ok(JoinReply::Later("the cluster is not bootstrapped yet".to_owned()));
         };
         if let Some(id) = ask.node_id.filter(|id| self.roster.is_removed(*id)) {
             return Err(MembershipError::Refused(format!("replica {id} was removed from the cluster")));
         }
-        // A number was given before the folder was first opened, so it has a place already, or had one.
+        // A node ID is assigned before the store is first opened, so a replica that sends one is or was a member.
         let node_id = self.changes.seat(ask.node_id, ask.peer, Some(ask.incarnation), ANSWER_WITHIN).await?;
         let voter = |id| self.roster.watch().borrow().list.get(&id).is_some_and(|member| member.voter);
         if ask.vote && !voter(node_id) {
             match self.changes.promote(node_id, ANSWER_WITHIN).await {
-                // It may have got its vote meanwhile; the next answer tells.
+                // It may have been promoted meanwhile; the next response will report that.
                 Ok(()) | Err(MembershipError::Busy(_)) => {}
                 Err(MembershipError::Refused(text)) => return Ok(JoinReply::Later(text)),
                 Err(error) => return Err(error),
@@ -68,7 +69,7 @@ impl Desk {
     }
 }
 
-/// Gets the number of the replica in this folder: from the folder, or else from the cluster.
+/// Returns the node ID stored in `dir`, or requests a new one from the cluster.
 pub(crate) async fn claim(
     dir: &Path,
     me: Peer,
@@ -84,13 +85,13 @@ pub(crate) async fn claim(
     }
     let stranger = Stranger::new(secret).map_err(|e| JoinError::Refused(e.to_string()))?;
     let ask = JoinAsk { peer: me, incarnation: card.incarnation, node_id: None, vote: false };
-    let mut last = "nobody was asked".to_owned();
-    tracing::info!(?contacts, within_s = within.as_secs(), "asking for a number in the cluster");
+    let mut last = "no member was contacted".to_owned();
+    tracing::info!(?contacts, within_s = within.as_secs(), "requesting a node ID");
     let asking = async {
         loop {
             match round(&stranger, contacts, &ask).await {
                 Ok(JoinReply::Member { node_id, cluster_id, .. }) => {
-                    tracing::info!(node_id, cluster_id, "got a number in the cluster");
+                    tracing::info!(node_id, cluster_id, "received a node ID");
                     return Ok(node_id);
                 }
                 Ok(JoinReply::Refused(text)) => return Err(JoinError::Refused(text)),
@@ -104,7 +105,7 @@ pub(crate) async fn claim(
     outcome.unwrap_or_else(|_| Err(JoinError::NoAnswer { within_s: within.as_secs(), last: last.clone() }))
 }
 
-/// Asks until this replica has the place that it was started for.
+/// Repeats the join request until this replica has its configured role, learner or voter.
 pub(crate) async fn settle(
     join: Join,
     me: (NodeId, Peer),
@@ -123,30 +124,30 @@ pub(crate) async fn settle(
             let members = members.borrow();
             let settled = |voter: bool| voter || !join.vote;
             if members.list.get(&node_id).is_some_and(|member| settled(member.voter)) {
-                tracing::info!(node_id, vote = join.vote, "this replica has its place in the cluster");
+                tracing::info!(node_id, vote = join.vote, "this replica is a member of the cluster");
                 return;
             }
             contacts.extend(members.list.values().map(|member| member.peer.peer_addr.clone()));
         }
         let text = match round(&stranger, &contacts, &ask).await {
             Ok(JoinReply::Refused(text)) => {
-                fatal.report(format!("replica {node_id} is not let into the cluster: {text}"));
+                fatal.report(format!("replica {node_id} failed to join the cluster: {text}"));
                 return;
             }
             Ok(reply) => told(&reply),
             Err(text) => text,
         };
         if text != said {
-            tracing::info!(node_id, %text, "waiting for a place in the cluster");
+            tracing::info!(node_id, %text, "waiting to join the cluster");
             said = text;
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-/// Asks one after the other, and the leader if one is named.
+/// Tries each contact in turn, following a redirect to the leader.
 async fn round(stranger: &Stranger, contacts: &[String], ask: &JoinAsk) -> Result<JoinReply, String> {
-    let mut last = Err("nobody was asked".to_owned());
+    let mut last = Err("no member was contacted".to_owned());
     for contact in contacts {
         let mut reply = stranger.join(contact, ask, WAIT).await;
         if let Ok(JoinReply::NotLeading { leader: Some(leader) }) = &reply {
@@ -163,10 +164,10 @@ async fn round(stranger: &Stranger, contacts: &[String], ask: &JoinAsk) -> Resul
 
 fn told(reply: &JoinReply) -> String {
     match reply {
-        JoinReply::Member { voter: true, .. } => "it has a vote".to_owned(),
+        JoinReply::Member { voter: true, .. } => "it is a voter".to_owned(),
         JoinReply::Member { behind: u64::MAX, .. } => "the leader has not reached it yet".to_owned(),
-        JoinReply::Member { .. } => "the log is being copied".to_owned(),
-        JoinReply::NotLeading { .. } => "no replica leads".to_owned(),
+        JoinReply::Member { .. } => "it is catching up with the log".to_owned(),
+        JoinReply::NotLeading { .. } => "no leader is known".to_owned(),
         JoinReply::Later(text) | JoinReply::Refused(text) => text.clone(),
     }
 }

@@ -1,7 +1,8 @@
-//! What keeps the membership in order without anybody asking: on the leader changes that were left half done are finished and
-//! members bound to their folders; a replica that hears from no leader asks whether it still belongs to the cluster.
+//! Membership reconciler: a background task on every replica.
 //!
-//! Owns only the rhythm. The changes are made in `membership.rs`, what the answers mean is decided in `roster.rs`.
+//! On the leader it completes interrupted membership changes and binds members to their data directories. On a replica
+//! that hears from no leader it asks the peers whether the replica is still a member. `membership.rs` makes the changes
+//! and `roster.rs` interprets the responses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,9 +19,10 @@ use crate::status::Leadership;
 use crate::types::Raft;
 
 const TICK: Duration = Duration::from_secs(1);
-/// A change of the keeper's own that takes longer is given up and tried again.
+/// Timeout of a change made by the reconciler. The change is retried later.
 const WITHIN: Duration = Duration::from_secs(5);
-/// After so long without a leader's message a replica asks the others about itself, each so often.
+/// After this long without a message from a leader, a replica checks its membership with its peers. Also the interval
+/// between those checks.
 const LONELY: Duration = Duration::from_secs(3);
 const ANSWER: Duration = Duration::from_secs(1);
 
@@ -40,7 +42,7 @@ impl Keeper {
             let leads = matches!(*leadership.borrow_and_update(), Leadership::Leading(_));
             if leads {
                 if let Err(error) = self.changes.tidy(WITHIN).await {
-                    tracing::debug!(%error, "the membership was not put in order");
+                    tracing::debug!(%error, "failed to reconcile the membership");
                 }
             } else if self.gate.unheard_for() > LONELY {
                 self.ask_about_me().await;

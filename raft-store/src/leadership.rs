@@ -1,9 +1,9 @@
-//! Who leads, as far as a user may rely on it: more careful than raft itself.
+//! Leadership tracking: derives [`Leadership`] from openraft's metrics, with stricter rules than openraft's own.
 //!
-//! Owns the judgement that turns raft's metrics into [`Leadership`]. This replica is reported to lead only once an entry of
-//! its own term has been applied here, so that the state is complete, and only as long as a quorum answered recently and this
-//! process was not asleep. Raft does not demote a leader that lost its quorum; this does. Every interruption ends one
-//! [`Lead`] and begins another with a higher serial.
+//! This replica is reported as the leader only once it has applied an entry of its own term, so that its state is
+//! complete, and only while a quorum has responded recently and the process has not been paused. Openraft does not
+//! demote a leader that lost its quorum; this module does. Every interruption ends the current [`Lead`], and the next
+//! one has a higher serial.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,27 +25,27 @@ use crate::standing::Standing;
 use crate::status::{Lead, Leadership};
 use crate::types::{Metrics, Raft};
 
-/// What raft says, reduced to what matters here.
+/// The part of openraft's metrics that leadership depends on.
 #[derive(Clone, Debug)]
 struct Sight {
-    /// The term in which this replica leads, with an entry of it applied here.
+    /// The term in which this replica is the leader, once it has applied an entry of that term.
     leads: Option<u64>,
-    /// Whether raft takes this replica for the leader, whatever was applied.
+    /// Whether openraft considers this replica the leader, regardless of what has been applied.
     in_office: bool,
-    /// When the newest message that a quorum answered was sent.
+    /// Send time of the latest message that a quorum acknowledged.
     acknowledged: Option<Instant>,
     leader: Option<(NodeId, Peer)>,
-    /// When a leader's message was last taken here.
+    /// When a leader's message was last accepted.
     heard: Option<Instant>,
 }
 
-/// Decides. Knows no clock and no raft: both are told.
+/// Pure state machine that decides the reported leadership. The time and the metrics are passed in.
 struct Judge {
     node_id: NodeId,
     timeout: Duration,
     serial: u64,
     last_look: Instant,
-    /// Contact counts only if it is newer than this.
+    /// Quorum contact counts only if it is later than this.
     distrust_until: Option<Instant>,
     current: Leadership,
 }
@@ -56,12 +56,13 @@ impl Judge {
         Judge { node_id, timeout, serial: 0, last_look: now, distrust_until: None, current }
     }
 
-    /// `refused` says that raft refused something under the present lead, so that this lead is over.
+    /// Updates and returns the leadership. `refused` means that openraft rejected a proposal under the current
+    /// leadership, which ends it.
     fn judge(&mut self, now: Instant, sight: Sight, refused: bool, handing_over: bool) -> &Leadership {
         let asleep = now.saturating_duration_since(self.last_look);
         self.last_look = now;
         if asleep > self.timeout || refused {
-            // Whatever was true before may not be any more.
+            // Earlier quorum contact may be stale.
             self.distrust_until = Some(now);
         }
         let contact = mutants::on(Mutant::LeadAlone)
@@ -80,7 +81,7 @@ impl Judge {
             }
             Some(_) => Leadership::Following { leader: None },
             None => {
-                // Raft remembers a leader until there is another one. One that is silent leads nobody.
+                // Openraft remembers a leader until it learns of another. Do not report one that has gone silent.
                 let lives = sight.heard.is_some_and(|at| now.saturating_duration_since(at) < self.timeout);
                 Leadership::Following { leader: sight.leader.filter(|(id, _)| lives && *id != self.node_id) }
             }
@@ -90,24 +91,24 @@ impl Judge {
     }
 }
 
-/// What proposals and the judge know in common.
+/// Leadership state shared by the leadership watcher, the proposer and the peer network.
 pub(crate) struct Gate {
     sender: watch::Sender<Leadership>,
     timeout: Duration,
     begun: Instant,
     last_look_ms: AtomicU64,
-    /// When a leader was last heard, plus one; zero for never.
+    /// When a leader was last heard from, in milliseconds since `begun` plus one; zero for never.
     heard_ms: AtomicU64,
-    /// When a vote was last refused because this replica's log reaches further, plus one; zero for never.
+    /// When a vote was last denied because this replica's log is more up to date; encoded like `heard_ms`.
     ahead_ms: AtomicU64,
     refused: AtomicU64,
     handing_over: AtomicBool,
-    /// The newest term in which this replica gave up its office.
+    /// Latest term in which this replica stepped down.
     abdicated: AtomicU64,
     silent: AtomicBool,
     health: Health,
     bell: Notify,
-    /// Rings with every change of what is reported.
+    /// Notified whenever the reported leadership changes.
     changed: Notify,
 }
 
@@ -134,14 +135,15 @@ impl Gate {
         self.sender.subscribe()
     }
 
-    /// Whether this lead still holds. Also false right after this process was asleep, before anybody noticed.
+    /// Returns whether `lead` is still current. Also false right after a process pause that the watcher has not yet
+    /// detected.
     pub(crate) fn holds(&self, lead: &Lead) -> bool {
         let asleep = self.now_ms().saturating_sub(self.last_look_ms.load(Ordering::Acquire));
         u128::from(asleep) <= self.timeout.as_millis()
             && matches!(&*self.sender.borrow(), Leadership::Leading(current) if current == lead)
     }
 
-    /// The leader other than this replica, if known.
+    /// Returns the leader, if it is known and is another replica.
     pub(crate) fn other_leader(&self) -> Option<(NodeId, Peer)> {
         match &*self.sender.borrow() {
             Leadership::Following { leader } => leader.clone(),
@@ -149,10 +151,11 @@ impl Gate {
         }
     }
 
-    /// Resolves when this lead is over.
+    /// Resolves when `lead` has ended.
     pub(crate) async fn ended(&self, lead: &Lead) {
         loop {
-            // Made before looking: a change from here on is not missed. Not the watch itself, which wakes in an order of its own.
+            // Register before checking, so that no change is missed. The watch channel is not used because its wake
+            // order is not deterministic.
             let change = self.changed.notified();
             if !matches!(&*self.sender.borrow(), Leadership::Leading(current) if current == lead) {
                 return;
@@ -161,57 +164,58 @@ impl Gate {
         }
     }
 
-    /// Raft refused something under this lead: it is over.
+    /// Ends `lead` because openraft rejected a proposal under it.
     pub(crate) fn refused(&self, lead: &Lead) {
         self.refused.fetch_max(lead.serial, Ordering::AcqRel);
         self.bell.notify_one();
     }
 
-    /// While set, this replica is not reported to lead.
+    /// Marks a leadership transfer as in progress. While set, this replica is not reported as the leader.
     pub(crate) fn hand_over(&self, on: bool) {
         self.handing_over.store(on, Ordering::Release);
         self.bell.notify_one();
     }
 
-    /// Gives up the office of this term for good: raft has been told that somebody else leads, so it takes no commands any more. The
-    /// heartbeats end, so that the others elect.
+    /// Steps down for the rest of `term` after a failed transfer, which leaves openraft rejecting all commands.
+    /// Heartbeats stop, so that the other replicas hold an election.
     pub(crate) fn abdicate(&self, term: u64) {
         self.abdicated.fetch_max(term, Ordering::AcqRel);
         self.bell.notify_one();
     }
 
-    /// Whether the office of this term was given up.
+    /// Returns whether this replica stepped down in `term`.
     pub(crate) fn abdicated(&self, term: u64) -> bool {
         self.abdicated.load(Ordering::Acquire) >= term
     }
 
-    /// Whether this replica must not send what only a leader sends: nobody would answer, and others might obey.
+    /// Returns whether append requests are suppressed: no quorum responds to this leader, but its heartbeats could
+    /// still prevent an election.
     pub(crate) fn is_silent(&self) -> bool {
         self.silent.load(Ordering::Acquire)
     }
 
-    /// How the disk fares.
+    /// Returns the disk health.
     pub(crate) fn health(&self) -> &Health {
         &self.health
     }
 
-    /// A leader's message was taken.
+    /// Records that a leader's message was accepted.
     pub(crate) fn heard(&self) {
         self.heard_ms.store(self.now_ms().saturating_add(1), Ordering::Release);
     }
 
-    /// How long no leader's message came; at least since the start.
+    /// Returns the time since the last message from a leader, or since startup if there was none.
     pub(crate) fn unheard_for(&self) -> Duration {
         self.last_heard().unwrap_or(self.begun).elapsed()
     }
 
-    /// A vote was refused because this replica's log reaches further than that of whoever asked.
+    /// Records that a vote was denied because this replica's log is more up to date than the candidate's.
     pub(crate) fn is_ahead(&self) {
         self.ahead_ms.store(self.now_ms().saturating_add(1), Ordering::Release);
         self.bell.notify_one();
     }
 
-    /// Resolves when something else is reported than now.
+    /// Resolves when the reported leadership changes.
     pub(crate) async fn changes(&self) {
         self.changed.notified().await;
     }
@@ -233,7 +237,7 @@ impl Gate {
         let changed = self.sender.send_if_modified(|current| {
             let changed = current != next;
             if changed {
-                tracing::info!(?next, "leadership");
+                tracing::info!(?next, "leadership changed");
                 *current = next.clone();
             }
             changed
@@ -244,7 +248,7 @@ impl Gate {
     }
 }
 
-/// Keeps the gate up to date until cancelled; reports the end of raft as a fault.
+/// Keeps the `Gate` up to date until canceled. Reports a fatal error if openraft stops.
 pub(crate) async fn watch_raft(
     node_id: NodeId,
     raft: Raft,
@@ -268,7 +272,7 @@ pub(crate) async fn watch_raft(
             _ = clock.tick() => {}
             () = gate.bell.notified() => {}
             changed = metrics.changed() => if changed.is_err() {
-                fatal.report("raft ended");
+                fatal.report("Raft stopped");
                 break;
             }
         }
@@ -279,14 +283,12 @@ pub(crate) async fn watch_raft(
             (look(node_id, &metrics, now, gate.last_heard()), metrics.running_state.clone().err())
         };
         if let Some(end) = end {
-            fatal.report(format!("raft ended: {end}"));
+            fatal.report(format!("Raft stopped: {end}"));
             break;
         }
         let silent = silence.look(now, sight.in_office, sight.acknowledged);
         if gate.silent.swap(silent, Ordering::AcqRel) != silent && silent {
-            tracing::warn!(
-                "no quorum answers this leader: it is silent for a while, so that others may elect"
-            );
+            tracing::warn!("no quorum responds to this leader; pausing heartbeats to allow an election");
         }
         let (heard, ahead) = (gate.last_heard(), gate.noted(&gate.ahead_ms));
         if let Some(stands) = standing.look(now, gate.health.unfit(), sight.in_office, heard, ahead) {
@@ -321,7 +323,7 @@ fn look(node_id: NodeId, metrics: &Metrics, now: Instant, heard: Option<Instant>
     }
 }
 
-/// How long ago the newest message that a quorum answered was sent, on the leader.
+/// On the leader, returns the time since it sent the latest message that a quorum acknowledged.
 pub(crate) fn quorum_contact(metrics: &Metrics) -> Option<Duration> {
     use openraft::Instant as _;
     metrics.last_quorum_acked.map(|at| at.elapsed())
@@ -348,7 +350,8 @@ mod tests {
             self.begun + Duration::from_millis(ms)
         }
 
-        /// The serial of the lead reported at `now`, when raft says that it leads `term` and a quorum answered at `acked`.
+        /// Returns the serial of the leadership reported at `now`, given that openraft leads `term` and a quorum
+        /// acknowledged at `acked`.
         fn look(&mut self, now: u64, term: Option<u64>, acked: Option<u64>) -> Option<u64> {
             self.look_refused(now, term, acked, false)
         }
@@ -371,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_leader_is_not_named() {
+    fn a_silent_leader_is_not_reported() {
         let mut play = Play::new();
         let peer = Peer { peer_addr: "p".to_owned(), api_addr: "a".to_owned() };
         for (now, heard, named) in [
@@ -396,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn leads_once_a_quorum_answered() {
+    fn leadership_starts_once_a_quorum_has_responded() {
         let mut play = Play::new();
         assert_eq!(play.look(10, Some(3), None), None);
         assert_eq!(play.look(20, Some(3), Some(15)), Some(1));
@@ -404,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_quorum_ends_the_lead_and_its_return_begins_another() {
+    fn losing_the_quorum_ends_the_leadership_and_regaining_it_starts_a_new_one() {
         let mut play = Play::new();
         assert_eq!(play.look(500, Some(3), Some(490)), Some(1));
         assert_eq!(play.look(1400, Some(3), Some(490)), Some(1));
@@ -413,16 +416,16 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_ends_the_lead_even_if_contact_looks_fresh() {
+    fn a_pause_ends_the_leadership_even_if_contact_looks_fresh() {
         let mut play = Play::new();
         assert_eq!(play.look(500, Some(3), Some(490)), Some(1));
         assert_eq!(play.look(1501, Some(3), Some(1500)), None);
-        assert_eq!(play.look(1510, Some(3), Some(1500)), None, "acknowledged before the pause was noticed");
+        assert_eq!(play.look(1510, Some(3), Some(1500)), None, "acknowledged before the pause was detected");
         assert_eq!(play.look(1520, Some(3), Some(1512)), Some(2));
     }
 
     #[test]
-    fn a_refusal_ends_the_lead() {
+    fn a_rejected_proposal_ends_the_leadership() {
         let mut play = Play::new();
         assert_eq!(play.look(100, Some(3), Some(90)), Some(1));
         assert_eq!(play.look_refused(110, Some(3), Some(105), true), None);
@@ -430,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn another_term_is_another_lead() {
+    fn a_new_term_starts_a_new_leadership() {
         let mut play = Play::new();
         assert_eq!(play.look(100, Some(3), Some(90)), Some(1));
         assert_eq!(play.look(110, Some(4), Some(105)), Some(2));

@@ -1,13 +1,14 @@
-//! What each replica's build can do, as a number that means nothing here: passed on with every message and every answer.
+//! Feature levels of the replicas' builds, as last reported by each.
 //!
-//! Owns what was last heard of each. A leader hears of all its followers within a heartbeat. Decides nothing.
+//! A level is a number that is opaque to this crate and is sent with every peer request and response. The leader
+//! therefore learns the levels of all followers within one heartbeat.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::config::NodeId;
 
-/// See the module head. All clones are the same.
+/// Table of feature levels by node ID. Clones share state.
 #[derive(Clone, Debug)]
 pub(crate) struct Levels {
     own: u32,
@@ -19,17 +20,17 @@ impl Levels {
         Levels { own, heard: Arc::new(Mutex::new(BTreeMap::from([(node_id, own)]))) }
     }
 
-    /// Of this replica.
+    /// Returns this replica's level.
     pub(crate) fn own(&self) -> u32 {
         self.own
     }
 
-    /// A replica told its level; one that tells none is of the first builds, which is level 0.
+    /// Records a peer's level. The earliest builds report none and count as level 0.
     pub(crate) fn heard(&self, from: NodeId, level: Option<u32>) {
         self.heard.lock().unwrap_or_else(PoisonError::into_inner).insert(from, level.unwrap_or(0));
     }
 
-    /// What is known, this replica included.
+    /// Returns all known levels, including this replica's.
     pub(crate) fn all(&self) -> BTreeMap<NodeId, u32> {
         self.heard.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

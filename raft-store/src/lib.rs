@@ -1,8 +1,8 @@
-//! Replication that knows nothing of Mesos: opaque commands in, applied commands out.
+//! Raft-replicated state machine library, independent of Mesos. Commands are opaque bytes.
 //!
-//! Owns consensus, the log on disk, snapshots, the peer network and the question who leads. Its users see [`RaftStore`] and
-//! implement [`StateMachine`]; no type of the consensus library leaves this package, and no meaning of a command enters it.
-//! README.md beside this source says what may be relied on, and shows a whole program.
+//! The crate provides consensus, the on-disk log, snapshots, the peer network and leadership tracking. Applications use
+//! [`RaftStore`] and implement [`StateMachine`]. No openraft type is part of the public API. The crate's README.md
+//! lists the guarantees and shows a complete example.
 
 #![warn(missing_docs)]
 

@@ -1,6 +1,7 @@
-//! The seam to whoever owns the state: commands in log order in, answers out, frozen copies for snapshots.
+//! State machine trait that applications implement: applies commands in log order and provides frozen copies for
+//! snapshots.
 //!
-//! Owns the trait and its type-erased form, so that everything else here is free of type parameters. Knows no raft types.
+//! A type-erased form of the trait keeps the rest of the crate free of type parameters. Neither uses openraft types.
 
 use std::io::{Read, Write};
 
@@ -9,39 +10,42 @@ use bytes::Bytes;
 /// One committed command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Its place in the log; strictly rising from one call of `apply` to the next, with gaps (the log also holds entries of its own).
+    /// Log index. Strictly increasing across calls of `apply`, with gaps because the log also holds internal entries.
     pub index: u64,
     /// The command as it was proposed.
     pub command: Bytes,
 }
 
-/// The replicated state. The same entries in the same order must give the same state and the same answers everywhere.
+/// The replicated state machine. It must be deterministic: the same entries in the same order must produce the same
+/// state and the same responses on every replica.
 pub trait StateMachine: Send + 'static {
-    /// A constant-time frozen copy, for snapshots and reads.
+    /// An immutable copy of the state, made in constant time, for snapshots and reads.
     type Frozen: Send + Sync + 'static;
 
-    /// Applies committed commands in log order; returns exactly one answer for each. Called on every replica, on the raft
-    /// runtime: it should not block for long. After a restart it is called again for everything behind the last snapshot.
+    /// Applies committed commands in log order and returns exactly one response for each. Called on every replica, on
+    /// the Raft runtime, so it should not block for long. After a restart, all entries after the last snapshot are
+    /// applied again.
     fn apply(&mut self, entries: Vec<Entry>) -> Vec<Bytes>;
 
-    /// A frozen copy of the present state, in constant time.
+    /// Returns a frozen copy of the current state. Must take constant time.
     fn freeze(&self) -> Self::Frozen;
 
-    /// Serialises a frozen copy. Runs on a blocking thread while `apply` goes on.
+    /// Serializes a frozen copy. Runs on a blocking thread, concurrently with `apply`.
     fn write_snapshot(frozen: &Self::Frozen, out: &mut dyn Write) -> std::io::Result<()>;
 
-    /// Answers a question that another replica asked with [`RaftStore::ask`](crate::RaftStore::ask). Called between batches of
-    /// `apply`, which waits: it should be quick. At most 1 MiB; without an implementation, nothing.
+    /// Handles a query that another replica sent with [`RaftStore::ask`](crate::RaftStore::ask). Runs between batches
+    /// of `apply` and blocks them, so it should be fast. The response is limited to 1 MiB; the default implementation
+    /// returns an empty one.
     fn answer(&self, _question: &[u8]) -> Bytes {
         Bytes::new()
     }
 
-    /// Replaces the state by a snapshot that contains everything up to and including `last_index`. The bytes are verified
-    /// before this is called. An error takes the replica out of service with its text.
+    /// Replaces the state with a snapshot that covers the log up to and including `last_index`. The bytes are verified
+    /// before the call. An error is fatal to the replica and is reported with its text.
     fn install(&mut self, input: &mut dyn Read, last_index: u64) -> Result<(), anyhow::Error>;
 }
 
-/// Writes one frozen copy.
+/// Serializes one frozen copy.
 pub(crate) type Frozen = Box<dyn FnOnce(&mut dyn Write) -> std::io::Result<()> + Send>;
 
 /// [`StateMachine`] without its associated type.

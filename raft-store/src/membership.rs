@@ -1,8 +1,8 @@
-//! Changing who belongs to the cluster, one change at a time, on the leader.
+//! Membership changes, made on the leader one at a time.
 //!
-//! Owns the order of steps: a new replica gets a number that was never given, learns the log without a vote, and votes once it lacks
-//! little. Every change names the membership that it was decided on and is refused if that is not the last one. Refuses changes
-//! after which those who answer would be no majority. What a leader left half done is finished by `keeper.rs`.
+//! A new replica gets a never-used node ID, catches up as a learner, and is promoted to voter once its lag is small.
+//! Every change is conditional on the membership that it was planned against. A change is rejected if the reachable
+//! voters would not form a majority afterwards. `keeper.rs` completes changes that an earlier leader left unfinished.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,17 +19,17 @@ use crate::roster::Roster;
 use crate::seat::{self, Incarnation, Seat};
 use crate::types::{LogId, Membership, Metrics, Raft, TypeConfig};
 
-/// More voters make every commit slower and help nobody.
+/// More voters slow down every commit without a practical gain.
 const MAX_VOTERS: usize = 9;
 
-/// Checks the list that a cluster is to be created with.
+/// Validates the initial member list of a cluster.
 pub(crate) fn check_first(me: NodeId, members: &BTreeMap<NodeId, Peer>) -> Result<(), BootstrapError> {
     let wrong = |text: String| Err(BootstrapError::Members(text));
     if !members.contains_key(&me) {
         return wrong(format!("this replica, {me}, is not among them"));
     }
     if members.len() > MAX_VOTERS {
-        return wrong(format!("{} are more than {MAX_VOTERS}", members.len()));
+        return wrong(format!("{} members exceed the limit of {MAX_VOTERS}", members.len()));
     }
     let mut seen = BTreeSet::new();
     for (id, peer) in members {
@@ -37,24 +37,24 @@ pub(crate) fn check_first(me: NodeId, members: &BTreeMap<NodeId, Peer>) -> Resul
             return wrong(format!("replica {id} has no address"));
         }
         if !seen.insert(&peer.peer_addr) {
-            return wrong(format!("{} is there twice", peer.peer_addr));
+            return wrong(format!("{} is listed twice", peer.peer_addr));
         }
     }
     Ok(())
 }
 
-/// A replica may vote when it lacks no more entries than this.
+/// Maximum lag, in entries, at which a learner can be promoted.
 const SMALL_LAG: u64 = 256;
-/// How long a change waits for another one, which is usually a matter of milliseconds.
+/// How long a change waits for the one in progress, which usually takes milliseconds.
 const TURN: Duration = Duration::from_secs(2);
-/// How often the lag of a replica is looked at while it is waited for, should raft not tell.
+/// Poll interval for a learner's lag, in case the metrics do not change.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// The membership as it is in the log, and where.
+/// The latest membership in the log, and its log ID.
 struct Seen {
     membership: Membership,
     log_id: Option<LogId>,
-    /// Who answered lately, this replica included.
+    /// Members that responded recently, including this replica.
     answering: BTreeSet<NodeId>,
 }
 
@@ -67,7 +67,7 @@ impl Seen {
         self.membership.nodes().map(|(id, seat)| (*id, seat.clone())).collect()
     }
 
-    /// Refuses a set of voters of whom no majority answers.
+    /// Rejects a voter set unless a majority of it is reachable.
     fn check_majority(&self, voters: &BTreeSet<NodeId>) -> Result<(), MembershipError> {
         let answering = voters.intersection(&self.answering).count();
         if 2 * answering > voters.len() {
@@ -75,20 +75,20 @@ impl Seen {
         }
         let silent: Vec<String> = voters.difference(&self.answering).map(ToString::to_string).collect();
         refused(format!(
-            "of the {} voters that there would be only {answering} answer, which is no majority; silent: {}",
+            "no majority would remain: of {} voters only {answering} respond; unreachable: {}",
             voters.len(),
             silent.join(", ")
         ))
     }
 }
 
-/// Where changes are made. All clones are the same.
+/// Executes membership changes. Clones share state.
 #[derive(Clone)]
 pub(crate) struct Changes {
     raft: Raft,
     roster: Roster,
     me: NodeId,
-    /// Whoever answered within this time is there.
+    /// How recently a member must have responded to count as reachable.
     fresh: Duration,
     one_at_a_time: Arc<tokio::sync::Mutex<()>>,
 }
@@ -98,7 +98,8 @@ impl Changes {
         Changes { raft, roster, me, fresh, one_at_a_time: Arc::default() }
     }
 
-    /// Gives a place without a vote, and a number if none is asked for. The same folder gets the same place again.
+    /// Adds a learner and returns its node ID, assigning one if `wanted` is `None`. Idempotent for the same
+    /// incarnation.
     pub(crate) async fn seat(
         &self,
         wanted: Option<NodeId>,
@@ -119,27 +120,27 @@ impl Changes {
             None => newest + 1,
             Some(id) if id > newest => id,
             Some(id) if seats.contains_key(&id) => {
-                return refused(format!("number {id} belongs to another replica"));
+                return refused(format!("node ID {id} belongs to another replica"));
             }
             Some(id) => {
-                return refused(format!(
-                    "number {id} was given before, and none is given twice; the next is {}",
-                    newest + 1
-                ));
+                return refused(format!("node ID {id} cannot be reused; the next free ID is {}", newest + 1));
             }
         };
         check_address(&seats, None, &peer)?;
         if seat::all_plain(seats.values()) {
             let untold: Vec<String> = self.roster.untold(seats.keys()).map(ToString::to_string).collect();
             return Err(MembershipError::Busy(match untold.as_slice() {
-                [] => "the members are being bound to their folders".to_owned(),
+                [] => "the members are being bound to their data directories".to_owned(),
                 some => {
-                    format!("no member comes while others are of an older build or away: {}", some.join(", "))
+                    format!(
+                        "cannot add a member while others run an older build or are down: {}",
+                        some.join(", ")
+                    )
                 }
             }));
         }
         if seats.len() >= 2 * MAX_VOTERS {
-            return refused(format!("there are {} members already", seats.len()));
+            return refused(format!("the limit of {} members is reached", seats.len()));
         }
         seats.insert(id, Seat { peer, incarnation, newest: id });
         for seat in seats.values_mut() {
@@ -149,7 +150,7 @@ impl Changes {
         Ok(id)
     }
 
-    /// How many entries a member lacks; `None` if it did not answer yet.
+    /// Returns a member's lag in entries, or `None` if it has not responded yet.
     pub(crate) fn behind(&self, id: NodeId) -> Result<Option<u64>, MembershipError> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -159,19 +160,19 @@ impl Changes {
         Ok(matched.map(|matched| last.saturating_sub(matched.index + 1)))
     }
 
-    /// Gives a member its vote, as soon as it has the log.
+    /// Promotes a learner to voter once it has caught up.
     pub(crate) async fn promote(&self, id: NodeId, within: Duration) -> Result<(), MembershipError> {
         let seen = self.look()?;
         if seen.voters().contains(&id) {
-            return refused(format!("replica {id} votes already"));
+            return refused(format!("replica {id} is already a voter"));
         }
         if seen.membership.get_node(&id).is_none() {
-            return refused(format!("replica {id} is no member"));
+            return refused(format!("replica {id} is not a member"));
         }
         let mut metrics = self.raft.metrics();
         let caught_up = async {
             while self.behind(id)?.is_none_or(|behind| behind > SMALL_LAG) {
-                // Either way it is time to look again; a store that stopped leads no more.
+                // Check again in either case; a stopped store is no longer the leader.
                 drop(tokio::time::timeout(LOOK, metrics.changed()).await);
             }
             Ok(())
@@ -179,7 +180,7 @@ impl Changes {
         let begun = tokio::time::Instant::now();
         tokio::time::timeout(within, caught_up).await.unwrap_or_else(|_| {
             let behind = self.behind(id)?;
-            let lag = behind.map_or("does not answer".to_owned(), |n| format!("still lacks {n} entries"));
+            let lag = behind.map_or("does not respond".to_owned(), |n| format!("is {n} entries behind"));
             Err(MembershipError::Busy(format!("replica {id} {lag}; it has no vote yet")))
         })?;
         let _turn = self.turn().await?;
@@ -187,21 +188,21 @@ impl Changes {
         let mut voters = seen.voters();
         voters.insert(id);
         if voters.len() > MAX_VOTERS {
-            return refused(format!("there are {MAX_VOTERS} voters already"));
+            return refused(format!("the limit of {MAX_VOTERS} voters is reached"));
         }
         seen.check_majority(&voters)?;
         let left = within.saturating_sub(begun.elapsed()).max(TURN);
         self.change(&seen, ChangeMembers::AddVoterIds(BTreeSet::from([id])), left).await
     }
 
-    /// Takes vote and membership away. A leader cannot remove itself: it hands over first.
+    /// Removes a voter or learner. The leader cannot remove itself and must transfer leadership first.
     pub(crate) async fn remove(&self, id: NodeId, within: Duration) -> Result<(), MembershipError> {
         let _turn = self.turn().await?;
         let seen = self.look()?;
         if seen.membership.get_node(&id).is_none() {
             let known = id <= seat::newest(&seen.membership);
             let past = if known { " any more" } else { "" };
-            return refused(format!("replica {id} is no member{past}"));
+            return refused(format!("replica {id} is not a member{past}"));
         }
         let mut voters = seen.voters();
         if !voters.remove(&id) {
@@ -211,13 +212,13 @@ impl Changes {
             return refused(format!("replica {id} is the only voter"));
         }
         if id == self.me {
-            return refused(format!("replica {id} leads: it hands over before it is removed"));
+            return refused(format!("replica {id} is the leader; transfer leadership before removing it"));
         }
         seen.check_majority(&voters)?;
         self.change(&seen, ChangeMembers::RemoveVoters(BTreeSet::from([id])), within).await
     }
 
-    /// Tells all where a member is from now on.
+    /// Changes the addresses of a member.
     pub(crate) async fn relocate(
         &self,
         id: NodeId,
@@ -229,7 +230,7 @@ impl Changes {
         let mut seats = seen.seats();
         check_address(&seats, Some(id), &peer)?;
         let Some(mut seat) = seats.remove(&id) else {
-            return refused(format!("replica {id} is no member"));
+            return refused(format!("replica {id} is not a member"));
         };
         if seat.peer == peer {
             return Ok(());
@@ -238,13 +239,13 @@ impl Changes {
         self.change(&seen, ChangeMembers::SetNodes(BTreeMap::from([(id, seat)])), within).await
     }
 
-    /// Finishes a change that was left half done, and binds members to the folders that they were heard with. Does one thing at
-    /// most, and nothing while another change is being made.
+    /// Completes an unfinished joint consensus change, or binds members to the incarnations that they reported. Does at
+    /// most one of these, and nothing while another change is in progress.
     pub(crate) async fn tidy(&self, within: Duration) -> Result<(), MembershipError> {
         let Ok(_turn) = self.one_at_a_time.try_lock() else { return Ok(()) };
         let seen = self.look()?;
         if seen.membership.get_joint_config().len() > 1 {
-            tracing::info!(membership = %seen.membership, "finishing a change of members that was left half done");
+            tracing::info!(membership = %seen.membership, "completing an interrupted membership change");
             return self.change(&seen, ChangeMembers::AddVoterIds(BTreeSet::new()), within).await;
         }
         let bind = self.roster.to_bind(&seen.membership);
@@ -262,7 +263,7 @@ impl Changes {
 
     async fn turn(&self) -> Result<tokio::sync::MutexGuard<'_, ()>, MembershipError> {
         let turn = tokio::time::timeout(TURN, self.one_at_a_time.lock()).await;
-        turn.map_err(|_| MembershipError::Busy("another change is being made".to_owned()))
+        turn.map_err(|_| MembershipError::Busy("another membership change is in progress".to_owned()))
     }
 
     fn look(&self) -> Result<Seen, MembershipError> {
@@ -282,7 +283,7 @@ impl Changes {
         })
     }
 
-    /// Makes the change if the membership is still the one that it was decided on, and checks that no half of it is left.
+    /// Commits a change if the membership still matches `seen`, and checks that joint consensus has ended.
     async fn change(
         &self,
         seen: &Seen,
@@ -297,7 +298,7 @@ impl Changes {
             .map_err(failed)?;
         match &changed.membership {
             Some(now) if now.get_joint_config().len() > 1 => Err(MembershipError::Unknown(
-                "only half of the change was made; it is being finished".to_owned(),
+                "the change is still in joint consensus and will be completed automatically".to_owned(),
             )),
             _ => Ok(()),
         }
@@ -316,21 +317,21 @@ fn check_address(
     peer: &Peer,
 ) -> Result<(), MembershipError> {
     if peer.peer_addr.is_empty() {
-        return refused("it has no address".to_owned());
+        return refused("the peer address is empty".to_owned());
     }
     let taken = |(id, seat): (&NodeId, &Seat)| {
         (Some(*id) != of && seat.peer.peer_addr == peer.peer_addr).then_some(*id)
     };
     match seats.iter().find_map(taken) {
         Some(other) => refused(format!(
-            "{} is the address of replica {other}; if that one is gone for good, remove it first",
+            "{} is the address of replica {other}; if that replica is permanently lost, remove it first",
             peer.peer_addr
         )),
         None => Ok(()),
     }
 }
 
-/// Who answered the leader lately.
+/// Returns the members that responded to the leader within `fresh`, including the leader.
 pub(crate) fn answering(metrics: &Metrics, me: NodeId, fresh: Duration) -> BTreeSet<NodeId> {
     use openraft::Instant as _;
     let heartbeats = metrics.heartbeat.iter().flatten();
@@ -338,14 +339,14 @@ pub(crate) fn answering(metrics: &Metrics, me: NodeId, fresh: Duration) -> BTree
     lately.map(|(id, _)| *id).chain([me]).collect()
 }
 
-/// How long ago each other member last answered the leader, as far as it did.
+/// Returns the time since each other member last responded to the leader, omitting those that never did.
 pub(crate) fn heard(metrics: &Metrics, me: NodeId) -> BTreeMap<NodeId, Duration> {
     use openraft::Instant as _;
     let heartbeats = metrics.heartbeat.iter().flatten().filter(|(id, _)| **id != me);
     heartbeats.filter_map(|(id, at)| Some((*id, at.as_ref()?.elapsed()))).collect()
 }
 
-/// Members that did not; nobody as long as this replica does not lead.
+/// Returns the members that did not respond within `fresh`. Empty unless this replica is the leader.
 pub(crate) fn silent(metrics: &Metrics, me: NodeId, fresh: Duration) -> Vec<NodeId> {
     if metrics.heartbeat.is_none() {
         return Vec::new();
@@ -368,10 +369,10 @@ fn failed(e: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> MembershipE
         }
         ClientWriteError::LogEntryDiscarded(_) => MembershipError::Unknown(e.to_string()),
         ClientWriteError::PreconditionFailed(_) => {
-            MembershipError::Busy("the members changed meanwhile".to_owned())
+            MembershipError::Busy("the membership changed concurrently".to_owned())
         }
         ClientWriteError::ChangeMembershipError(InProgress(_) | UncommittedLeaderLog(_)) => {
-            MembershipError::Busy("another change is being made".to_owned())
+            MembershipError::Busy("another membership change is in progress".to_owned())
         }
         ClientWriteError::ChangeMembershipError(e) => MembershipError::Refused(e.to_string()),
     }
@@ -386,14 +387,14 @@ mod tests {
     }
 
     #[test]
-    fn a_list_that_cannot_be_right_is_refused() {
+    fn an_invalid_member_list_is_rejected() {
         let list = |addrs: &[&str]| -> BTreeMap<NodeId, Peer> {
             addrs.iter().zip(1..).map(|(addr, id)| (id, peer(addr))).collect()
         };
         assert!(check_first(1, &list(&["a:1", "b:1", "c:1"])).is_ok());
-        assert!(check_first(4, &list(&["a:1", "b:1", "c:1"])).is_err(), "not me");
-        assert!(check_first(1, &list(&["a:1", "a:1"])).is_err(), "twice");
+        assert!(check_first(4, &list(&["a:1", "b:1", "c:1"])).is_err(), "this replica is not listed");
+        assert!(check_first(1, &list(&["a:1", "a:1"])).is_err(), "duplicate address");
         assert!(check_first(1, &list(&["a:1", ""])).is_err(), "no address");
-        assert!(check_first(1, &BTreeMap::new()).is_err(), "nobody");
+        assert!(check_first(1, &BTreeMap::new()).is_err(), "empty list");
     }
 }

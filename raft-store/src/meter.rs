@@ -1,7 +1,8 @@
-//! When the next snapshot is due, after so many entries or bytes since the last one, and how much of the log is behind it.
+//! Snapshot policy: counts the entries and bytes applied since the last snapshot and signals when the next one is due.
+//! Also tracks the log size for purging.
 //!
-//! Owns the counters and a bell. A snapshot of a large state is due less often: what is written for it never exceeds what was
-//! written since the last one by much. Takes no snapshot and purges nothing itself.
+//! A large state is snapshotted less often, so that the bytes written for a snapshot never greatly exceed the bytes
+//! logged since the previous one. Other modules take the snapshot and purge the log.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,34 +10,34 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 
-/// States smaller than this do not make snapshots rarer, in bytes.
+/// Snapshots smaller than this many bytes do not lengthen the snapshot interval.
 const SMALL: u64 = 16 << 20;
-/// Where the log is marked, in bytes of commands.
+/// Distance between marks, in bytes of commands.
 const STEP: u64 = 1 << 20;
-/// So many marks at most; further apart when there would be more.
+/// Maximum number of marks. Beyond it, every second mark is dropped.
 const MARKS: usize = 4096;
 
-/// See the module head.
+/// Counters that trigger snapshots and log purges.
 #[derive(Debug)]
 pub(crate) struct Meter {
     every_entries: u64,
     every_bytes: u64,
     entries: AtomicU64,
     bytes: AtomicU64,
-    /// How large the last snapshot was.
+    /// Size of the last snapshot in bytes.
     size: AtomicU64,
     marks: Mutex<Marks>,
     due: Notify,
 }
 
-/// What was counted since the last snapshot.
+/// Entries and bytes applied since the last snapshot.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Counted {
     entries: u64,
     bytes: u64,
 }
 
-/// How many bytes of commands lay in front of some entries of the log.
+/// Sparse index from log index to the cumulative bytes of commands up to that entry.
 #[derive(Debug, Default)]
 struct Marks {
     total: u64,
@@ -56,7 +57,7 @@ impl Meter {
         }
     }
 
-    /// Counts applied entries, the last of which has this index, and their bytes; rings when a limit is reached.
+    /// Counts applied entries up to `last_index` and their bytes. Signals `due` when a limit is reached.
     pub(crate) fn applied(&self, last_index: u64, entries: usize, bytes: usize) {
         self.marks().count(last_index, bytes as u64);
         let entries = self.entries.fetch_add(entries as u64, Ordering::Relaxed) + entries as u64;
@@ -67,7 +68,7 @@ impl Meter {
         }
     }
 
-    /// A snapshot of all that was counted is being taken. Returns what that was.
+    /// Resets the counters when a snapshot starts, and returns their previous values.
     pub(crate) fn reset(&self) -> Counted {
         Counted {
             entries: self.entries.swap(0, Ordering::Relaxed),
@@ -75,13 +76,14 @@ impl Meter {
         }
     }
 
-    /// There was no room for a snapshot of what was counted: it stays due, which every entry that is applied says again.
+    /// Restores the counters after a snapshot failed for lack of space. The snapshot stays due, and each applied entry
+    /// signals that again.
     pub(crate) fn did_not_fit(&self, counted: Counted) {
         self.entries.fetch_add(counted.entries, Ordering::Relaxed);
         self.bytes.fetch_add(counted.bytes, Ordering::Relaxed);
     }
 
-    /// A snapshot of so many bytes was written or installed.
+    /// Records the size of a snapshot that was written or installed.
     pub(crate) fn took(&self, size: u64) {
         self.size.store(size, Ordering::Relaxed);
     }
@@ -91,7 +93,8 @@ impl Meter {
         self.due.notified().await;
     }
 
-    /// The last entry behind which the log still holds at least `keep` bytes, as far as this process applied it.
+    /// Returns the last entry that can be purged while keeping at least `keep` bytes, counting only entries that this
+    /// process applied.
     pub(crate) fn excess(&self, keep: u64) -> Option<u64> {
         let marks = self.marks();
         let end = marks.total.checked_sub(keep)?;
@@ -99,7 +102,7 @@ impl Meter {
         marks.list.get(behind.checked_sub(1)?).map(|(index, _)| *index)
     }
 
-    /// The log begins behind this entry now.
+    /// Records that the log was purged through `upto`.
     pub(crate) fn purged(&self, upto: u64) {
         let mut marks = self.marks();
         while marks.list.front().is_some_and(|(index, _)| *index <= upto) {
@@ -135,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn either_limit_rings() {
+    fn either_limit_makes_a_snapshot_due() {
         for (entries, bytes, rings) in [(9, 99, false), (10, 0, true), (1, 100, true)] {
             let meter = Meter::new(10, 100);
             meter.applied(0, entries, bytes);
@@ -165,14 +168,14 @@ mod tests {
     }
 
     #[test]
-    fn the_excess_leaves_what_is_to_be_kept() {
+    fn purging_keeps_the_requested_bytes() {
         let meter = Meter::new(u64::MAX, u64::MAX);
         assert_eq!(meter.excess(0), None, "nothing was applied");
         for index in 0..100 {
             meter.applied(index, 1, 1 << 20);
         }
         assert_eq!(meter.excess(200 << 20), None);
-        // Behind entry 59 there are forty of a mebibyte each.
+        // Forty entries of 1 MiB each follow entry 59.
         assert_eq!(meter.excess(40 << 20), Some(59));
         meter.purged(59);
         assert_eq!(meter.excess(40 << 20), None);

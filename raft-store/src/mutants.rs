@@ -1,39 +1,40 @@
-//! Bugs that can be brought back one at a time, to see that the simulation notices them.
+//! Mutation testing: bugs that can be injected one at a time, to verify that the simulation detects them.
 //!
-//! Owns their names and whether one is on. In a program none ever is: what asks is compiled to `false` there.
+//! In production builds every check compiles to `false`.
 
-/// One bug.
+/// An injectable bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[cfg_attr(
     not(any(test, feature = "simulation")),
-    expect(dead_code, unreachable_pub, reason = "without a simulation nobody names them")
+    expect(dead_code, unreachable_pub, reason = "only the simulation selects mutants")
 )]
 pub enum Mutant {
-    /// Entries and votes are confirmed before they are durable.
+    /// Entries and votes are acknowledged before they are durable.
     TellBeforeSync,
     /// A vote is kept in memory only.
     VoteInMemory,
     /// Entries that another leader replaced stay on the disk.
     ForgetTruncate,
-    /// A replica goes on to report that it leads when no quorum answers.
+    /// A replica keeps reporting itself as the leader when no quorum responds.
     LeadAlone,
-    /// A read is answered without asking a quorum.
+    /// A read is served without confirming leadership with a quorum.
     ReadAlone,
-    /// A command whose entry was replaced counts as refused, although it may be committed elsewhere. It shows only if a new leader's first message
-    /// replaces it: any earlier word of that leader ends the lead, and whoever waits then is told that nobody knows.
+    /// A command whose entry was replaced is reported as rejected, although it may be committed elsewhere. This shows
+    /// only if the new leader's first message replaces the entry: an earlier message ends the old leadership, and
+    /// pending proposals then get an unknown outcome.
     RefuseReplaced,
-    /// A snapshot that a peer sent is kept but not given to the state machine.
+    /// A snapshot from a peer is stored but not installed in the state machine.
     SkipInstall,
-    /// After a start, the place of the snapshot in the log is forgotten, so that it is installed a second time.
+    /// The snapshot's log position is forgotten at startup, so that the snapshot is installed twice.
     ForgetPlace,
-    /// A command takes effect in another term than the one it was proposed under.
+    /// A command takes effect in a term other than the one it was proposed in.
     IgnoreTerm,
 }
 
 #[cfg(any(test, feature = "simulation"))]
 impl Mutant {
-    /// All of them, each with its name on the command line.
+    /// All mutants with their command-line names.
     pub const ALL: &[(Mutant, &str)] = &[
         (Mutant::TellBeforeSync, "tell-before-sync"),
         (Mutant::VoteInMemory, "vote-in-memory"),
@@ -47,13 +48,13 @@ impl Mutant {
     ];
 }
 
-/// Whether this bug is on in the run of this thread.
+/// Returns whether `mutant` is enabled in this thread's simulation.
 #[cfg(any(test, feature = "simulation"))]
 pub(crate) fn on(mutant: Mutant) -> bool {
     crate::simulation::mutant() == Some(mutant)
 }
 
-/// Whether this bug is on: never.
+/// Always returns false: mutants exist only in the simulation.
 #[cfg(not(any(test, feature = "simulation")))]
 pub(crate) const fn on(_mutant: Mutant) -> bool {
     false

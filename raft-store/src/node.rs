@@ -1,7 +1,7 @@
-//! One running replica: everything below the handle, put together in order and taken apart in order.
+//! Replica lifecycle: starts the components behind `RaftStore` in order, and shuts them down in order.
 //!
-//! Owns the runtime that raft, the peer network and the leadership watch run on, so that load elsewhere in the process cannot
-//! delay a heartbeat, and all tasks on it. Decides nothing itself.
+//! Raft, the peer network and the leadership watcher run as tasks on a dedicated runtime, so that load elsewhere in the
+//! process cannot delay a heartbeat.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -42,12 +42,12 @@ use crate::surroundings::{Real, Serve, Surroundings};
 use crate::types::{LogId, Raft};
 
 const THREADS: usize = 2;
-/// How long closing waits for tasks that should have ended by themselves.
+/// How long shutdown waits for tasks to finish.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// How long a snapshot for which there was no room is not tried again.
+/// Delay before retrying a snapshot that failed for lack of disk space.
 const AFTER_REFUSAL: Duration = Duration::from_secs(10);
 
-/// See the module head. Dropping it stops everything at once, as if the process had died.
+/// A running replica. Dropping it stops everything immediately, like a crash.
 pub(crate) struct Node {
     pub(crate) config: Config,
     pub(crate) raft: Raft,
@@ -97,14 +97,14 @@ impl Node {
                 Ok(node)
             }
             Err(e) => {
-                // A runtime must not be dropped where async code runs.
+                // A runtime must not be dropped in an async context.
                 runtime.shutdown_background();
                 Err(e)
             }
         }
     }
 
-    /// Opens a replica on the runtime of the caller, in other surroundings than the real ones.
+    /// Opens a replica on the caller's runtime, with an injected disk and network.
     #[cfg(any(test, feature = "simulation"))]
     pub(crate) async fn open_in(
         surroundings: &dyn Surroundings,
@@ -115,7 +115,7 @@ impl Node {
         start(config, machine, surroundings).await
     }
 
-    /// Runs something on the runtime of this replica. `None` if it was closed meanwhile.
+    /// Runs `work` on this replica's runtime. Returns `None` if the replica was closed meanwhile.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -141,18 +141,18 @@ impl Node {
         }
     }
 
-    /// Stops everything in order. Afterwards the folder can be opened again.
+    /// Shuts down gracefully. The data directory can be reopened afterwards.
     pub(crate) async fn close(&self) {
         self.fatal.closing();
         self.cancel.cancel();
         let raft = self.raft.clone();
-        // Raft answers when its core has ended; an error means that it had ended before.
+        // Returns when openraft's core has stopped. An error means that it had already stopped.
         let _ = self.run(async move { drop(raft.shutdown().await) }).await;
         self.tasks.close();
         if tokio::time::timeout(PATIENCE, self.tasks.wait()).await.is_err() {
-            tracing::warn!(tasks = self.tasks.len(), "tasks of the replicated store did not end in time");
+            tracing::warn!(tasks = self.tasks.len(), "tasks of the Raft store did not stop in time");
         }
-        // They are written on threads of their own, which raft does not wait for.
+        // Snapshots are written on separate threads, which openraft does not wait for.
         self.snapshots.close().await;
         self.log.close().await;
         self.stop_runtime();
@@ -174,7 +174,7 @@ impl Drop for Node {
     }
 }
 
-/// Opens everything, on the runtime it will run on.
+/// Starts the replica. Must be called on the runtime that it will run on.
 async fn start(
     config: Config,
     machine: Box<dyn Machine>,
@@ -185,7 +185,7 @@ async fn start(
     let roster = Roster::new(config.node_id, incarnation, fatal.clone());
     let started = start_on(config, machine, log.clone(), roster, fatal, surroundings).await;
     if started.is_err() {
-        // So that the folder can be opened again at once.
+        // Release the data directory, so that it can be reopened immediately.
         log.close().await;
     }
     started
@@ -311,7 +311,7 @@ async fn start_on(
     })
 }
 
-/// Log and snapshots must fit: nothing between them may be missing.
+/// Checks that the log and the latest snapshot belong to the same cluster and leave no gap.
 pub(crate) fn check_together(
     dir: &Path,
     log: &LogStore,
@@ -322,7 +322,7 @@ pub(crate) fn check_together(
     if let (Some(file), Some(here)) = (&current, cluster.id())
         && file.header.cluster_id != here
     {
-        let reason = format!("it is of cluster {}, the log is of cluster {here}", file.header.cluster_id);
+        let reason = format!("it is from cluster {}, but the log is from {here}", file.header.cluster_id);
         return Err(OpenError::Foreign { file: file.path.clone(), reason });
     }
     let covered = current.and_then(|file| file.header.last).map(LogId::from);
@@ -341,7 +341,7 @@ pub(crate) fn check_together(
 
 async fn serve(server: Server, serving: Serve, fatal: Fatal) {
     if let Err(e) = serving(server.router()).await {
-        fatal.report(format!("the peer listener ended: {e}"));
+        fatal.report(format!("the peer listener failed: {e}"));
     }
 }
 
@@ -354,11 +354,11 @@ async fn take_snapshots(
     loop {
         meter.due().await;
         if gate.health().level() >= DiskLevel::Full {
-            // It would not fit. It stays due, and every entry that is applied says so again.
+            // The snapshot would not fit. It stays due, and each applied entry signals that again.
             continue;
         }
         if refused.has_changed().unwrap_or(false) {
-            // Writing until the disk is full does others no good.
+            // Back off: repeatedly filling the disk would harm other writers.
             refused.mark_unchanged();
             tokio::time::sleep(AFTER_REFUSAL).await;
         }
@@ -380,7 +380,7 @@ fn raft_config(config: &Config) -> Result<openraft::Config, OpenError> {
         max_payload_entries: 2048,
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: config.keep_entries,
-        // A replica further behind than this is sent a snapshot; it must be more than what the log keeps.
+        // A replica that lags more than this gets a snapshot. Must exceed the number of entries that the log keeps.
         replication_lag_threshold: config.keep_entries.saturating_mul(4).max(1000),
         purge_batch_size: (config.keep_entries / 16).clamp(1, 1024),
         ..openraft::Config::default()

@@ -1,27 +1,30 @@
-//! Which threads of a replica go first when the processor is scarce: those that keep heartbeats in time before everything else, those
-//! that move snapshots after everything else. Owns two numbers; a system that does not allow the first runs as before.
+//! Thread priorities under CPU contention: heartbeat and log threads get a lower nice value, and snapshot threads a
+//! higher one.
+//!
+//! If the process may not raise priorities, the threads keep the default.
 
 use std::{io, thread};
 
 use rustix::process::setpriority_process;
 use tokio::sync::oneshot;
 
-/// A little before the rest of the machine: these threads sleep nearly always and must wake in time.
+/// Nice value of the Raft threads. They sleep almost always and must wake on time.
 const RAISED: i32 = -5;
-/// Behind everything that somebody waits for.
+/// Nice value of background work, which yields to latency-sensitive threads.
 const LOWERED: i32 = 10;
 
-/// Raises the calling thread. Needs a privilege that a master may lack; then nothing changes.
+/// Raises the priority of the calling thread. Has no effect if the process lacks the privilege.
 pub(crate) fn raise() {
     if let Err(error) = setpriority_process(None, RAISED) {
-        tracing::debug!(%error, "a thread of raft was not raised");
+        tracing::debug!(%error, "failed to raise the priority of a Raft thread");
     }
 }
 
-/// Does long work on a lowered thread of its own, where it neither delays a heartbeat nor takes a place that shorter work waits for.
+/// Runs long work on a dedicated low-priority thread, where it neither delays heartbeats nor occupies the blocking
+/// pool.
 ///
 /// # Errors
-/// When there is no thread to be had, or the work panics.
+/// Fails if the thread cannot be spawned, or if the work fails or panics.
 pub(crate) async fn in_background<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -33,12 +36,12 @@ pub(crate) async fn in_background<T: Send + 'static>(
     let (sender, result) = oneshot::channel();
     thread::Builder::new().name(name.to_owned()).spawn(move || {
         if let Err(error) = setpriority_process(None, LOWERED) {
-            tracing::debug!(%error, "a thread for snapshots was not lowered");
+            tracing::debug!(%error, "failed to lower the priority of a snapshot thread");
         }
-        // Whoever asked may be gone.
+        // The caller may have stopped waiting.
         drop(sender.send(work()));
     })?;
-    result.await.unwrap_or_else(|_| Err(io::Error::other("the work panicked")))
+    result.await.unwrap_or_else(|_| Err(io::Error::other("the background thread panicked")))
 }
 
 #[cfg(test)]
@@ -46,14 +49,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn work_in_the_background_is_lowered_and_its_panic_an_error() {
+    async fn background_work_has_low_priority_and_its_panic_is_an_error() {
         let niceness = || rustix::process::getpriority_process(None);
         let lowered = in_background("test", move || Ok(niceness()?)).await.unwrap();
         assert_eq!(lowered, LOWERED);
         assert_ne!(niceness().unwrap(), LOWERED, "only that thread");
         let hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(|_| {}));
-        let failed = in_background("test", || -> io::Result<()> { panic!("as told") }).await;
+        let failed = in_background("test", || -> io::Result<()> { panic!("injected panic") }).await;
         std::panic::set_hook(hook);
         assert!(failed.unwrap_err().to_string().contains("panicked"));
     }

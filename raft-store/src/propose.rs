@@ -1,9 +1,9 @@
-//! The way of a command into the log: in the order in which it was asked for, under one lead, many at a time.
+//! Proposal queue: passes commands to openraft in batches, in submission order and under one leadership.
 //!
-//! Owns the queue in front of raft. A command takes its place when it is submitted. Batches are handed to raft whole, as one
-//! message that raft takes or refuses as one, and only when it is known which the next one follows. A batch that raft refused
-//! because its lease had lapsed for a moment is tried again as long as the lead holds; any other refusal ends the lead. So
-//! nothing overtakes anything. Every command names its term and has no effect in another one, however it got there.
+//! A command's position is fixed when it is submitted. Each batch is one message that openraft accepts or rejects as a
+//! whole, and the next batch is sent only once that result is known. A batch rejected because the leader lease briefly
+//! expired is retried while the leadership lasts; any other rejection ends the leadership. Commands are therefore never
+//! reordered. Every command also carries its term, and has no effect if it is appended in another one.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,27 +25,27 @@ use crate::mutants::{self, Mutant};
 use crate::status::{Applied, Lead};
 use crate::types::{Answer, Command, Raft, TypeConfig};
 
-/// So many bytes may be submitted and unanswered; every command counts a little more than its length.
+/// Limit on the bytes of pending proposals. Each command counts as its length plus a fixed overhead.
 const IN_FLIGHT_BYTES: usize = 64 << 20;
 const COMMAND_OVERHEAD: usize = 256;
-/// At most so many commands go to raft at once …
+/// Maximum number of commands in a batch.
 const BATCH: usize = 1024;
-/// … or so many bytes, the last command beyond them included.
+/// Size in bytes at which a batch is closed. The last command may exceed it.
 const BATCH_BYTES: usize = 4 << 20;
-/// How often a lapsed lease is looked at, should raft not tell.
+/// Poll interval for an expired lease, in case the metrics do not change.
 const LEASE_POLL: Duration = Duration::from_millis(20);
 
 type Outcome = Result<Applied, ProposeError>;
 type RaftOutcome = Result<WriteResult<TypeConfig>, Fatal<TypeConfig>>;
 
-/// A command on its way.
+/// A queued proposal.
 struct Submitted {
     lead: Lead,
     command: Bytes,
     outcome: oneshot::Sender<Outcome>,
 }
 
-/// Where commands are submitted. All clones feed the same queue.
+/// Handle for submitting commands. Clones share one queue.
 #[derive(Clone)]
 pub(crate) struct Proposer {
     queue: mpsc::UnboundedSender<Submitted>,
@@ -55,7 +55,7 @@ pub(crate) struct Proposer {
 }
 
 impl Proposer {
-    /// The proposer, and the task that serves it.
+    /// Returns the proposer and the task that drains its queue.
     pub(crate) fn new(
         node_id: NodeId,
         raft: Raft,
@@ -63,14 +63,14 @@ impl Proposer {
         lease: Duration,
         limit: usize,
     ) -> (Proposer, impl Future<Output = ()> + Send) {
-        // Bounded by the permits, which every entry of the queue holds.
+        // Bounded by the semaphore: every queued proposal holds permits.
         let (queue, submitted) = mpsc::unbounded_channel();
         let feeder = Feeder { node_id, raft, gate: Arc::clone(&gate), lease, answering: JoinSet::new() };
         let in_flight = Arc::new(Semaphore::new(IN_FLIGHT_BYTES));
         (Proposer { queue, gate, in_flight, limit }, feeder.run(submitted))
     }
 
-    /// Submits at once; the future resolves with the outcome.
+    /// Submits the command immediately and returns a future for its outcome.
     pub(crate) fn propose(
         &self,
         lead: &Lead,
@@ -116,13 +116,13 @@ fn not_leading(gate: &Gate) -> ProposeError {
     ProposeError::NotLeading { leader: gate.other_leader() }
 }
 
-/// Hands batches to raft.
+/// Task that passes batches to openraft.
 struct Feeder {
     node_id: NodeId,
     raft: Raft,
     gate: Arc<Gate>,
     lease: Duration,
-    /// One task for each batch that raft took and has not answered yet.
+    /// One task for each accepted batch whose outcomes are pending.
     answering: JoinSet<()>,
 }
 
@@ -135,14 +135,14 @@ impl Feeder {
             while !open.is_empty() {
                 while self.answering.try_join_next().is_some() {}
                 if self.feed(&mut open).await.is_none() {
-                    // Raft stopped: the outcomes that are dropped with the queue tell so.
+                    // Raft has stopped. Dropping the queue notifies the waiters.
                     return;
                 }
             }
         }
     }
 
-    /// Hands the front of the queue to raft. What must be tried again stays there.
+    /// Passes a batch from the front of the queue to openraft. A batch that must be retried stays in the queue.
     async fn feed(&mut self, open: &mut VecDeque<Submitted>) -> Option<()> {
         let lead = open.front()?.lead.clone();
         self.await_lease(&lead).await;
@@ -160,7 +160,7 @@ impl Feeder {
         let count = open.iter().take_while(fits).count();
         let commands = open.iter().take(count).map(|s| Command { term: lead.term, bytes: s.command.clone() });
         let mut outcomes = self.raft.client_write_many(commands.collect::<Vec<_>>()).await.ok()?;
-        // Raft works its messages off in order: after this answer all of the batch is in the log, or all of it is refused.
+        // Openraft handles messages in order, so after this call the whole batch is either appended or rejected.
         self.raft.with_raft_state(|_| ()).await.ok()?;
         let first = tokio::task::unconstrained(outcomes.next()).now_or_never().flatten();
         if let Some(Ok(Err(ClientWriteError::ForwardToLeader(forward)))) = &first {
@@ -178,19 +178,19 @@ impl Feeder {
 
     fn refuse(&self, refused: impl Iterator<Item = Submitted>) {
         for submitted in refused {
-            // Nobody may be waiting any more.
+            // The caller may have stopped waiting.
             drop(submitted.outcome.send(Err(not_leading(&self.gate))));
         }
     }
 
-    /// Waits until raft would take a command, or the lead is over.
+    /// Waits until the leader lease is valid or the leadership has ended.
     async fn await_lease(&self, lead: &Lead) {
         let mut metrics = self.raft.metrics();
         while self.gate.holds(lead) {
             let valid = {
                 let metrics = metrics.borrow_watched();
                 let alone = metrics.membership_config.membership().voter_ids().eq([self.node_id]);
-                // A margin, because raft looks at it a moment later.
+                // Leave a margin, because openraft checks the lease slightly later.
                 alone || quorum_contact(&metrics).is_some_and(|age| age < self.lease * 3 / 4)
             };
             if valid {
@@ -206,7 +206,7 @@ impl Feeder {
     }
 }
 
-/// Passes the outcomes of a batch on, each as soon as it is known.
+/// Forwards each outcome of a batch to its waiter as soon as it is known.
 async fn answer(
     mut outcomes: BoxStream<'static, RaftOutcome>,
     waiting: Vec<oneshot::Sender<Outcome>>,
@@ -214,7 +214,7 @@ async fn answer(
     gate: Arc<Gate>,
 ) {
     for waiter in waiting {
-        // No outcome: raft stopped, and the waiters that are dropped learn it.
+        // No outcome means that Raft has stopped. Dropping the waiters notifies them.
         let Some(Ok(outcome)) = outcomes.next().await else { return };
         let outcome = match outcome {
             Ok(response) => match response.response {
@@ -222,14 +222,14 @@ async fn answer(
                 Answer::Stale => Err(not_leading(&gate)),
             },
             Err(ClientWriteError::ForwardToLeader(_)) => Err(not_leading(&gate)),
-            // The entry was in the log and another leader replaced it here: it may have been committed elsewhere.
+            // Another leader replaced the entry in this log, but it may have been committed elsewhere.
             Err(_) if mutants::on(Mutant::RefuseReplaced) => Err(not_leading(&gate)),
             Err(e) => Err(ProposeError::Unknown(e.to_string())),
         };
         if matches!(outcome, Err(ProposeError::NotLeading { .. })) {
             gate.refused(&lead);
         }
-        // Nobody may be waiting any more.
+        // The caller may have stopped waiting.
         drop(waiter.send(outcome));
     }
 }
@@ -240,9 +240,9 @@ mod tests {
 
     use super::*;
 
-    /// Another replica that has the entry may still lead and commit it.
+    /// Another replica that has the entry may still become the leader and commit it.
     #[tokio::test]
-    async fn a_command_whose_entry_was_replaced_is_not_refused() {
+    async fn a_command_whose_entry_was_replaced_has_an_unknown_outcome() {
         let replaced: RaftOutcome = Ok(Err(ClientWriteError::LogEntryDiscarded(ForwardToLeader::empty())));
         let (waiter, outcome) = oneshot::channel();
         let lead = Lead { term: 1, node_id: 1, serial: 1 };

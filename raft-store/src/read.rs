@@ -1,7 +1,6 @@
-//! Reads that miss nothing: how far a replica must have applied the log before it may answer one, and how current it is otherwise.
+//! Linearizable reads with ReadIndex (Ongaro's dissertation, section 6.4), and staleness tracking for other reads.
 //!
-//! Owns the question to the leader (how far had the log been committed when I asked?) and the wait for that place in the log (Raft, "ReadIndex";
-//! Ongaro's dissertation, 6.4). Holds no state of the machine.
+//! A replica gets the commit index from the leader, then waits until it has applied the log up to that index.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -41,23 +40,23 @@ pub(crate) async fn settle(raft: &Raft, network: &Network, within: Duration) -> 
     tokio::time::timeout(within, work).await.unwrap_or(Err(ReadError::TooLate { within }))
 }
 
-/// On the leader: how far the log is committed, proven by a quorum that still follows. `None` if that cannot be proven.
+/// On the leader, returns the read index after confirming leadership with a quorum. Returns `None` if that fails.
 pub(crate) async fn committed(raft: &Raft, within: Duration) -> Option<u64> {
     let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(within);
     let linearizer = raft.get_read_linearizer(option).await.ok()?;
     Some(linearizer.read_log_id().index())
 }
 
-/// When a follower last knew that it had everything.
+/// Staleness tracker: when a follower was last known to be up to date.
 pub(crate) struct Freshness {
     seen: Mutex<Seen>,
 }
 
 #[derive(Default)]
 struct Seen {
-    /// What the leader said earliest of all that is not applied yet: when, and how far the log was committed.
+    /// The earliest commit index from the leader that is not applied yet, and when it was received.
     awaited: Option<(Instant, u64)>,
-    /// When the leader said the latest of what is applied.
+    /// When the latest fully applied commit index was received.
     current: Option<Instant>,
 }
 
@@ -74,7 +73,7 @@ impl Freshness {
         Freshness { seen: Mutex::default() }
     }
 
-    /// The leader said at `now` that the log is committed through `committed`; this replica has applied it through `applied`.
+    /// Records that the leader's commit index was `committed` at `now`, while this replica had applied up to `applied`.
     pub(crate) fn heard(&self, now: Instant, committed: u64, applied: u64) {
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         seen.look(applied);
@@ -85,7 +84,7 @@ impl Freshness {
         }
     }
 
-    /// How long ago this replica surely had everything; `None` if it never had.
+    /// Returns the time since this replica was last known to be up to date, or `None` if it never was.
     pub(crate) fn age(&self, now: Instant, applied: u64) -> Option<Duration> {
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         seen.look(applied);
@@ -98,20 +97,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replica_is_as_old_as_the_last_word_that_it_has_applied() {
+    fn staleness_counts_from_the_last_fully_applied_commit_index() {
         let (freshness, begun) = (Freshness::new(), Instant::now());
         let at = |ms| begun + Duration::from_millis(ms);
         let age = |now, applied| freshness.age(at(now), applied).map(|age| age.as_millis());
         assert_eq!(age(0, 0), None);
         freshness.heard(at(10), 5, 3);
-        assert_eq!(age(20, 4), None, "not there yet");
-        assert_eq!(age(30, 5), Some(20), "as of the word that it waited for");
+        assert_eq!(age(20, 4), None, "not caught up yet");
+        assert_eq!(age(30, 5), Some(20), "as of the awaited commit index");
         freshness.heard(at(40), 5, 5);
         assert_eq!(age(45, 5), Some(5));
         freshness.heard(at(50), 9, 6);
         freshness.heard(at(60), 12, 7);
-        assert_eq!(age(70, 8), Some(30), "still as of the last word that it had all of");
-        assert_eq!(age(80, 9), Some(30), "as of the earliest word that it lacked a part of");
-        assert_eq!(age(90, 12), Some(40), "nobody said since that there is no more");
+        assert_eq!(age(70, 8), Some(30), "still as of the last fully applied commit index");
+        assert_eq!(age(80, 9), Some(30), "as of the earliest commit index that was pending");
+        assert_eq!(age(90, 12), Some(40), "no later message confirmed that it is up to date");
     }
 }

@@ -1,8 +1,8 @@
-//! Work on the folder of a replica that does not run: reading the state of a survivor, and founding a new cluster from a state.
+//! Offline disaster recovery: reads the state of a stopped replica, and bootstraps a new cluster from a state.
 //!
-//! Owns the order of those steps. A new cluster begins with a snapshot under an id of its own and with one voter, so that no
-//! replica of the former one can speak to it. Nothing of what is read is changed; what is founded appears whole or not at all.
-//! What the state means, and what becomes of it in between, is the caller's.
+//! The new cluster starts from a snapshot, with a new cluster ID and a single voter, so that it rejects replicas of the
+//! old cluster. Reading does not change the stored state, and the new directory is created atomically. The caller
+//! interprets the state and may transform it in between.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -26,47 +26,49 @@ use crate::seat::Seat;
 use crate::snapshot::{Header, Snapshots};
 use crate::types::{LogId, Membership, RaftEntry, StoredMembership, Vote, log_id};
 
-/// So many entries are applied in one call at most.
+/// Maximum number of entries in one call of `apply`.
 const APPLY_AT_ONCE: usize = 1024;
 
-/// How far the state in a folder reaches.
+/// Summary of a stopped replica's data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Survivor {
-    /// The replica whose folder it is.
+    /// Node ID of the replica.
     pub node_id: NodeId,
     /// The cluster it belongs to, if any.
     pub cluster_id: Option<String>,
-    /// The last entry that it has, committed or not: of several folders the one with the greatest is the best.
+    /// Its last entry, committed or not. Among several directories, recover from the one with the greatest value.
     pub last: Option<Position>,
-    /// The last entry that it knew to be committed. What lies behind it may have been acknowledged all the same.
+    /// The last entry that it knew to be committed. Later entries may also have been acknowledged.
     pub committed: Option<Position>,
     /// The last entry of its newest snapshot.
     pub snapshot: Option<Position>,
     /// The highest term that it has voted in.
     pub term: u64,
-    /// Who belonged to its cluster, and whether they voted.
+    /// Members of its cluster, each with a flag that is true for voters.
     pub members: BTreeMap<NodeId, (Peer, bool)>,
 }
 
-/// A cluster to be founded.
+/// Parameters of a cluster that is bootstrapped from an existing state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Founding {
-    /// Its id, which no cluster had before.
+    /// Cluster ID. Must not have been used before.
     pub cluster_id: String,
-    /// Its first and only voter …
+    /// Node ID of the first and only voter.
     pub node_id: NodeId,
-    /// … and where that one is reached.
+    /// Addresses of that voter.
     pub me: Peer,
-    /// The last entry whose effect the state contains; the new cluster's log begins behind it.
+    /// Last entry included in the state. The new cluster's log starts after it.
     pub after: Option<Position>,
-    /// The highest term that was ever voted in, as far as known.
+    /// Highest term that any replica is known to have voted in.
     pub term: u64,
 }
 
-/// Reads the folder of a replica that does not run into an empty state machine: its newest snapshot, and every entry behind it.
+/// Loads the data directory of a stopped replica into an empty state machine: the latest snapshot and every entry after
+/// it.
 ///
 /// # Errors
-/// When the folder is in use, holds no replica, or anything in it is damaged or of an unknown format version.
+/// Fails if the directory is in use, holds no replica, or contains a file that is corrupt or has an unknown format
+/// version.
 pub async fn survive<S: StateMachine>(dir: &Path, machine: S) -> Result<(Survivor, S), OpenError> {
     let folder = dir.to_owned();
     let log = blocking(move || log::open_existing(&folder, Fatal::new())).await?;
@@ -83,7 +85,7 @@ async fn read_from<S: StateMachine>(
     let io_error = |source| OpenError::Io { what: dir.display().to_string(), source };
     let identity = log.identity().ok_or_else(|| OpenError::Foreign {
         file: dir.to_owned(),
-        reason: "it does not say whose it is".to_owned(),
+        reason: "it contains no node ID".to_owned(),
     })?;
     let snapshot_dir = dir.join("snapshots");
     let folder = snapshot_dir.clone();
@@ -114,7 +116,7 @@ async fn read_from<S: StateMachine>(
         let piece = log.limited_get_log_entries(next, u64::MAX).await.map_err(io_error)?;
         let Some(newest) = piece.last().map(|entry| entry.log_id) else { break };
         if Some(newest) < last {
-            // The snapshot has replaced them, and a crash came before they were gone.
+            // The snapshot supersedes these entries, but a crash prevented their removal.
             break;
         }
         for entry in &piece {
@@ -141,7 +143,7 @@ async fn read_from<S: StateMachine>(
     Ok((survivor, machine))
 }
 
-/// The commands among these entries, by the rule that replicas in service follow: one of another term has no effect.
+/// Applies the commands among `entries`. Like a running replica, skips commands proposed in another term.
 fn apply<S: StateMachine>(machine: &mut S, entries: Vec<RaftEntry>) {
     let mut commands = Vec::with_capacity(APPLY_AT_ONCE);
     for entry in entries {
@@ -158,11 +160,11 @@ fn apply<S: StateMachine>(machine: &mut S, entries: Vec<RaftEntry>) {
     }
 }
 
-/// Founds a cluster in a folder that does not exist yet: a snapshot that `write` fills, a log that begins behind it, one voter.
-/// A replica that is opened there with that number leads at once.
+/// Bootstraps a cluster in a new or empty directory: a snapshot that `write` fills, a log that starts after it, and one
+/// voter. A replica opened there with that node ID becomes the leader immediately.
 ///
 /// # Errors
-/// When the folder exists and is not empty, or a file cannot be written; nothing is left in its place then.
+/// Fails if the directory is not empty or a file cannot be written. No partial directory is left at `dir`.
 pub async fn found(
     dir: &Path,
     founding: Founding,
@@ -172,14 +174,14 @@ pub async fn found(
     let draft = draft_of(dir);
     refuse_data(dir)?;
     if draft.exists() {
-        // Of an attempt that did not come to its end: nothing in it was ever used.
+        // Left by an interrupted attempt; its contents were never used.
         fs::remove_dir_all(&draft).map_err(io_error)?;
     }
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&draft).map_err(io_error)?;
     let laid = lay(&draft, founding, write).await;
     let moved = laid.and_then(|()| {
         if dir.exists() {
-            // Empty, as was made sure of; taking away anything else fails.
+            // Checked to be empty above. `remove_dir` fails if it no longer is.
             fs::remove_dir(dir).map_err(io_error)?;
         }
         fs::rename(&draft, dir).map_err(io_error)?;
@@ -187,13 +189,13 @@ pub async fn found(
         File::open(parent.unwrap_or(Path::new("."))).and_then(|parent| parent.sync_all()).map_err(io_error)
     });
     if moved.is_err() {
-        // It stays behind at worst, and is taken away by the next attempt.
+        // If this fails, the next attempt removes it.
         drop(fs::remove_dir_all(&draft));
     }
     moved
 }
 
-/// Beside the folder, in the same file system.
+/// Returns the temporary path next to `dir`, on the same file system.
 fn draft_of(dir: &Path) -> PathBuf {
     let mut name = dir.file_name().unwrap_or_default().to_owned();
     name.push(".new");
@@ -204,7 +206,7 @@ fn refuse_data(dir: &Path) -> Result<(), OpenError> {
     match fs::read_dir(dir).map(|mut entries| entries.next()) {
         Ok(None) => Ok(()),
         Ok(Some(_)) => {
-            let reason = "it is not empty: a cluster is founded where nothing is".to_owned();
+            let reason = "it is not empty; a new cluster needs an empty directory".to_owned();
             Err(OpenError::Foreign { file: dir.to_owned(), reason })
         }
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -212,14 +214,14 @@ fn refuse_data(dir: &Path) -> Result<(), OpenError> {
     }
 }
 
-/// Snapshot first, then the log that relies on it.
+/// Writes the snapshot, then the log that depends on it.
 async fn lay(
     dir: &Path,
     founding: Founding,
     write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
 ) -> Result<(), OpenError> {
     let Founding { cluster_id, node_id, me, after, term } = founding;
-    // Above everything that the former cluster voted for, so that its entries can never win against the new one's.
+    // Exceed every term of the old cluster, so that its entries can never override the new cluster's.
     let term = term.max(after.map_or(0, |after| after.term)).saturating_add(1);
     let first = log_id(term, node_id, after.map_or(0, |after| after.index.saturating_add(1)));
     let alone = vec![std::collections::BTreeSet::from([node_id])];
@@ -234,7 +236,7 @@ async fn lay(
         let io_error = |source| OpenError::Io { what: folder.display().to_string(), source };
         let snapshots = Snapshots::open(&folder.join("snapshots"))?;
         snapshots.write(&header, Box::new(write)).map_err(io_error)?;
-        // A replica that came in by joining takes its number from there; without one it would ask a cluster that is no more.
+        // A replica configured to join reads its node ID from this file. Without it, it would contact the old cluster.
         Card::complete(&folder, node_id)?;
         log::open(&folder, node_id, log::faults::Faults::default(), Fatal::new())
     })
@@ -244,7 +246,7 @@ async fn lay(
         log.save_identity(identity).await?;
         log.purge(first).await?;
         let leader_id = first.leader_id;
-        // Saved last: it waits until all of this is durable.
+        // Saved last, because this call waits until all of the above is durable.
         log.save_vote(&Vote { leader_id, committed: false }).await
     }
     .await;
@@ -267,7 +269,7 @@ mod tests {
     use crate::types::Command;
 
     #[tokio::test]
-    async fn a_survivor_has_nothing_of_what_its_snapshot_replaced() {
+    async fn an_offline_read_skips_entries_that_the_snapshot_replaced() {
         let folder = tempfile::tempdir().unwrap();
         let dir = folder.path();
         let mut log = log::open(dir, 1, log::faults::Faults::default(), Fatal::new()).unwrap();

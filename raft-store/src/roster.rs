@@ -1,8 +1,9 @@
-//! Who belongs to the cluster, as far as this replica knows, and who therefore may speak to it.
+//! Membership view of this replica, used to address peers and to decide whose requests to accept.
 //!
-//! Owns two lists: what committed entries say, which the outside may watch, and what the log says, committed or not, which counts
-//! for addresses and for the folders that members are bound to. Refuses whoever was removed, and a folder other than the one that
-//! the cluster knows under a number. A replica that learns that it is the one so refused ends: nothing it does counts any more.
+//! It holds two member lists: the committed one, which applications can watch, and the latest one in the log, committed
+//! or not, which determines addresses and incarnations. A peer is rejected if it was removed, or if its incarnation
+//! differs from the one bound to its node ID. A replica that learns that it is rejected for either reason stops with a
+//! fatal error.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,36 +18,36 @@ use crate::types::{Membership, StoredMembership};
 /// One member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Where it is reached.
+    /// Addresses of the member.
     pub peer: Peer,
-    /// Whether it votes; one that does not only follows the log.
+    /// True for a voter, false for a learner.
     pub voter: bool,
 }
 
-/// Who belongs to the cluster, as of a committed entry of the log.
+/// Cluster membership as of a committed log entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
-    /// Place of the entry in the log that brought this list; `None` as long as nothing is known.
+    /// Index of the entry that introduced this membership; `None` until one is known.
     pub index: Option<u64>,
-    /// Every member by its number.
+    /// Members by node ID.
     pub list: BTreeMap<NodeId, Member>,
-    /// The highest number that a member ever had; none up to it is given again.
+    /// Highest node ID ever assigned. IDs up to this one are never assigned again.
     pub newest: NodeId,
-    /// Whether the log names the folder of every member, so that no other one is taken for it.
+    /// Whether the log records every member's data directory, so that no other directory can use its node ID.
     pub bound: bool,
 }
 
-/// Why a replica has no place in its cluster any more.
+/// Reason why a replica is no longer a member of its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Expelled {
     /// It was removed from the cluster.
     Removed,
-    /// The cluster knows another folder under its number: its disk was lost, emptied or exchanged.
+    /// Its node ID is bound to another data directory: its disk was lost, wiped or replaced.
     OtherFolder,
 }
 
-/// See the module head. All clones are the same.
+/// Membership view of this replica. Clones share state.
 #[derive(Clone)]
 pub(crate) struct Roster {
     shared: Arc<Shared>,
@@ -58,20 +59,20 @@ struct Shared {
     fatal: Fatal,
     members: watch::Sender<Members>,
     state: Mutex<State>,
-    /// Rung when somebody spoke whose folder the log does not name yet.
+    /// Notified when a peer reports an incarnation that the log does not record yet.
     unbound: Notify,
 }
 
 #[derive(Default)]
 struct State {
-    /// What the log says, committed or not.
+    /// Latest membership in the log, committed or not.
     effective: BTreeMap<NodeId, Seat>,
-    /// Who spoke, whatever the log says.
+    /// Incarnations that peers have reported, independent of the log.
     heard: BTreeMap<NodeId, Incarnation>,
     expelled: Option<Expelled>,
 }
 
-/// Numbers that are not in the log are remembered only up to this many.
+/// Maximum number of reported incarnations kept in addition to those in the log.
 const MAX_HEARD: usize = 64;
 
 impl Roster {
@@ -85,17 +86,17 @@ impl Roster {
         self.shared.members.subscribe()
     }
 
-    /// Which folder this replica works in.
+    /// Returns the incarnation of this replica's data directory.
     pub(crate) fn incarnation(&self) -> Incarnation {
         self.shared.incarnation
     }
 
-    /// Why this replica has no place in its cluster, once it learned so.
+    /// Returns why this replica is no longer a member, once it has learned that.
     pub(crate) fn expelled(&self) -> Option<Expelled> {
         self.state().expelled
     }
 
-    /// A membership was applied or came with a snapshot.
+    /// Records a membership that was applied or installed with a snapshot.
     pub(crate) fn applied(&self, stored: &StoredMembership) {
         let membership = stored.membership();
         let member = |id: NodeId, seat: &Seat| {
@@ -110,7 +111,7 @@ impl Roster {
         };
         let me = self.shared.node_id;
         if !next.list.is_empty() && !next.list.contains_key(&me) && me <= next.newest {
-            self.expel(Expelled::Removed, "as its own log says");
+            self.expel(Expelled::Removed, "according to its own log");
         }
         self.shared.members.send_if_modified(|current| {
             let changed = *current != next;
@@ -121,7 +122,7 @@ impl Roster {
         });
     }
 
-    /// The log says so, committed or not.
+    /// Records the latest membership in the log, committed or not.
     pub(crate) fn effective(&self, membership: &Membership) {
         let mut state = self.state();
         if membership.nodes().eq(state.effective.iter()) {
@@ -130,19 +131,20 @@ impl Roster {
         state.effective = membership.nodes().map(|(id, seat)| (*id, seat.clone())).collect();
     }
 
-    /// Where a member is now, if it is one.
+    /// Returns the current addresses of a member.
     pub(crate) fn address(&self, id: NodeId) -> Option<Peer> {
         self.state().effective.get(&id).map(|seat| seat.peer.clone())
     }
 
-    /// Which folder this number belongs to. `named` is what the membership says under which somebody is about to be spoken to.
+    /// Returns the incarnation bound to a node ID: from the log, else `named` (from the caller's member record), else
+    /// as reported by the peer.
     pub(crate) fn bound(&self, id: NodeId, named: Option<Incarnation>) -> Option<Incarnation> {
         let state = self.state();
         let logged = state.effective.get(&id).and_then(|seat| seat.incarnation);
         logged.or(named).or_else(|| state.heard.get(&id).copied())
     }
 
-    /// Somebody spoke, or answered. False if it is not the folder that is known under this number.
+    /// Records the incarnation in a peer's request or response. Returns false if the node ID is bound to another one.
     pub(crate) fn hear(&self, id: NodeId, incarnation: Incarnation) -> bool {
         let known = self.bound(id, None);
         if known.is_none() {
@@ -155,8 +157,9 @@ impl Roster {
         known.is_none_or(|known| known == incarnation)
     }
 
-    /// Members whose folder the log does not name yet, although it is known. Nobody while the log has nothing but addresses and one of
-    /// the members has not told its folder: it may be of a build that could not read more.
+    /// Returns the known incarnations that the log does not record yet. Empty while the membership is in the legacy
+    /// format and a member has not reported its incarnation, because that member may run a build that cannot read the
+    /// new format.
     pub(crate) fn to_bind(&self, membership: &Membership) -> BTreeMap<NodeId, Incarnation> {
         let plain = seat::all_plain(membership.nodes().map(|(_, seat)| seat));
         if plain && self.untold(membership.nodes().map(|(id, _)| id)).next().is_some() {
@@ -172,7 +175,8 @@ impl Roster {
             .collect()
     }
 
-    /// Those among them whose folder is not known, from the log or from themselves. Builds that know nothing of folders never tell.
+    /// Returns the given members whose incarnation is neither in the log nor reported. Builds without incarnations
+    /// never report one.
     pub(crate) fn untold<'a>(
         &self,
         members: impl Iterator<Item = &'a NodeId>,
@@ -180,31 +184,32 @@ impl Roster {
         members.filter(|id| **id != self.shared.node_id && self.bound(**id, None).is_none())
     }
 
-    /// A member answered without a word of its folder: an older build works in it now.
+    /// Forgets a member's reported incarnation after a response without one: it now runs an older build.
     pub(crate) fn tells_nothing(&self, id: NodeId) {
         self.state().heard.remove(&id);
     }
 
-    /// Resolves when somebody unknown spoke.
+    /// Resolves when a peer reports a previously unknown incarnation.
     pub(crate) async fn unbound(&self) {
         self.shared.unbound.notified().await;
     }
 
-    /// Whether this number was a member's and is not any more, as far as committed entries say.
+    /// Returns whether this node ID belonged to a member that the committed membership no longer includes.
     pub(crate) fn is_removed(&self, id: NodeId) -> bool {
         let members = self.shared.members.borrow();
         !members.list.is_empty() && !members.list.contains_key(&id) && id <= members.newest
     }
 
-    /// This replica learned that it has no place in its cluster any more. `told` says from whom.
+    /// Records that this replica is no longer a member and reports a fatal error. `told` names the source of that
+    /// information.
     pub(crate) fn expel(&self, why: Expelled, told: &str) {
         self.state().expelled = Some(why);
         let id = self.shared.node_id;
         self.shared.fatal.report(match why {
             Expelled::Removed => format!("replica {id} was removed from its cluster, {told}"),
             Expelled::OtherFolder => format!(
-                "the cluster knows replica {id} with another folder than this one, {told}: its disk was lost, emptied or exchanged, \
-                 and a replica that forgot what it promised must not vote"
+                "replica {id} is bound to another data directory, {told}: its disk was lost, wiped or \
+                 replaced, and a replica that lost its votes and log must not vote again"
             ),
         });
     }
@@ -229,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_was_there_can_have_been_removed() {
+    fn only_previously_assigned_node_ids_count_as_removed() {
         let roster = Roster::new(1, Incarnation::draw(), Fatal::new());
         assert!(!roster.is_removed(2), "nothing is known yet");
         roster.applied(&list(&[1, 3], 5));
@@ -238,18 +243,18 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_finds_itself_removed_ends() {
+    fn a_replica_that_applies_its_own_removal_stops() {
         let fatal = Fatal::new();
         let roster = Roster::new(4, Incarnation::draw(), fatal.clone());
         roster.applied(&list(&[1, 2, 3], 3));
-        assert_eq!((roster.expelled(), fatal.watch().borrow().is_some()), (None, false), "not there yet");
+        assert_eq!((roster.expelled(), fatal.watch().borrow().is_some()), (None, false), "not added yet");
         roster.applied(&list(&[1, 2, 3, 4], 4));
         roster.applied(&list(&[1, 2, 3], 4));
         assert_eq!((roster.expelled(), fatal.watch().borrow().is_some()), (Some(Expelled::Removed), true));
     }
 
     #[test]
-    fn the_folder_in_the_log_wins_over_what_was_heard_first() {
+    fn the_incarnation_in_the_log_overrides_the_reported_one() {
         let roster = Roster::new(1, Incarnation::draw(), Fatal::new());
         let (first, second) = (Incarnation::draw(), Incarnation::draw());
         assert!(roster.hear(2, first));
@@ -264,19 +269,19 @@ mod tests {
     }
 
     #[test]
-    fn members_of_an_older_build_keep_the_list_as_they_read_it() {
+    fn the_legacy_format_is_kept_while_a_member_runs_an_older_build() {
         let roster = Roster::new(1, Incarnation::draw(), Fatal::new());
         let addresses = list(&[1, 2, 3], 0);
         let bound =
             |roster: &Roster| -> Vec<NodeId> { roster.to_bind(addresses.membership()).into_keys().collect() };
         assert!(roster.hear(2, Incarnation::draw()));
-        assert_eq!(bound(&roster), [0; 0], "nobody knows of what build 3 is");
+        assert_eq!(bound(&roster), [0; 0], "the build of replica 3 is unknown");
         assert!(roster.hear(3, Incarnation::draw()));
         roster.tells_nothing(2);
         assert_eq!(bound(&roster), [0; 0], "2 went back to an older build");
         assert!(roster.hear(2, Incarnation::draw()));
         assert_eq!(bound(&roster), [1, 2, 3]);
-        // One that is bound already is proof enough.
+        // A list that is already in the new format proves that all members can read it.
         let roster = Roster::new(1, Incarnation::draw(), Fatal::new());
         assert_eq!(roster.to_bind(list(&[1, 2, 3], 3).membership()).into_keys().collect::<Vec<_>>(), [1]);
     }

@@ -1,7 +1,7 @@
-//! The runtime as the consensus library sees it: tokio's, with two things of our own.
+//! Openraft's `AsyncRuntime` for this crate: tokio, with a replaceable random source and a FIFO watch channel.
 //!
-//! Owns where the library's chance comes from, and in which order its watchers wake: the one that waited longest first, where tokio
-//! draws lots. Both make a simulated cluster repeatable; neither costs anything elsewhere. Spawns nothing itself.
+//! Tokio wakes watchers in random order; this channel wakes the longest waiter first. Both changes make the simulation
+//! deterministic and cost nothing in production.
 
 use std::future::Future;
 use std::io;
@@ -19,7 +19,7 @@ use crate::chance;
 
 type Seeded = DeterministicRng<TokioRuntime>;
 
-/// See the module head.
+/// The runtime type given to openraft.
 #[derive(Debug)]
 pub(crate) struct Runtime(TokioRuntime);
 
@@ -68,10 +68,11 @@ impl AsyncRuntime for Runtime {
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {
-        // Asked for a few times a second. The generator's type has no name here, so the library makes it from our number.
+        // Called a few times per second. The generator's type cannot be named here, so openraft builds it from our
+        // seed.
         let seed = chance::number();
         let seeded = Seeded::scope(seed, async { Seeded::thread_rng() }).now_or_never();
-        seeded.expect("a block without a wait is ready at once")
+        seeded.expect("an async block without an await is ready immediately")
     }
 
     fn new(threads: usize) -> Self {
@@ -91,10 +92,10 @@ impl AsyncRuntime for Runtime {
     }
 }
 
-/// A watched value whose watchers wake in the order in which they began to wait.
+/// A watch channel that wakes receivers in the order in which they started waiting.
 pub(crate) struct FairWatch;
 
-/// The side that sets the value. The value is closed before the bell of the last sender rings: fields go in this order.
+/// Sending half. Field order matters: the channel must close before dropping the last `Bell` wakes the receivers.
 pub(crate) struct Sender<T> {
     value: watch::Sender<T>,
     bell: Arc<Bell>,
@@ -106,7 +107,7 @@ impl<T> Clone for Sender<T> {
     }
 }
 
-/// The side that waits for changes.
+/// Receiving half.
 pub(crate) struct Receiver<T> {
     value: watch::Receiver<T>,
     ring: Arc<Notify>,
@@ -118,7 +119,7 @@ impl<T> Clone for Receiver<T> {
     }
 }
 
-/// Rings once more when the last sender is gone.
+/// Wakes all receivers when the last sender is dropped.
 struct Bell(Arc<Notify>);
 
 impl Drop for Bell {
@@ -168,7 +169,7 @@ impl<T: Send + Sync> WatchReceiver<FairWatch, T> for Receiver<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
         let notify = Arc::clone(&self.ring);
         loop {
-            // Made before looking: whatever rings from here on wakes it.
+            // Register before checking, so that no notification is missed.
             let ring = notify.notified();
             let closed = self.value.has_changed().is_err();
             if self.value.borrow().has_changed() {
@@ -196,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_a_runtime_that_the_library_can_use() {
+    fn the_openraft_runtime_suite_passes() {
         openraft::rt::testing::Suite::<Runtime>::test_all();
     }
 
@@ -220,7 +221,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_last_value_is_seen_before_the_end() {
+    async fn the_last_value_is_seen_before_the_channel_closes() {
         let (sender, mut receiver) = FairWatch::channel(0);
         let second = sender.clone();
         second.send(1).unwrap();
@@ -232,7 +233,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_end_wakes_who_waits() {
+    async fn closing_the_channel_wakes_waiters() {
         let (sender, mut receiver) = FairWatch::channel(0);
         let mut waiting = tokio::task::JoinSet::new();
         waiting.spawn(async move { receiver.changed().await.is_err() });

@@ -1,10 +1,11 @@
-//! A member as the log has it: where it is, which folder it is bound to, and which numbers were ever given.
+//! Member record in the Raft log: a member's addresses, the incarnation of its data directory, and the highest node ID
+//! ever assigned.
 //!
-//! Owns the record and what follows from a list of them. All of it travels with the membership, so that it takes effect where
-//! that does: as soon as it is in a replica's log.
+//! The record is part of the membership, so it takes effect as soon as it is in a replica's log.
 //!
-//! Builds before there were seats know members by their addresses only. So a list that was theirs stays as they read it until every
-//! member has told its folder, which they never do: then all are bound at once, and no new member comes before.
+//! Older builds store only addresses and never report an incarnation. A membership in their legacy format stays in that
+//! format until every member has reported its incarnation. Then all members are bound at once; no member can be added
+//! before that.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::{NodeId, Peer};
 use crate::types::Membership;
 
-/// Drawn when the folder of a replica is made: tells it from another folder under the same number.
+/// Random ID generated when a data directory is created. Distinguishes directories that claim the same node ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Incarnation(u128);
 
@@ -44,34 +45,34 @@ impl FromStr for Incarnation {
     }
 }
 
-/// See the module head.
+/// Record of one member in the membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Seat {
     pub(crate) peer: Peer,
-    /// The folder that alone may speak for this member; none until the cluster heard from it.
+    /// The only data directory that may use this node ID; `None` until the member has reported it.
     pub(crate) incarnation: Option<Incarnation>,
-    /// The highest number that was ever given when this list was written; the same in every seat of it.
+    /// Highest node ID assigned when this membership was written. The same in all of its records.
     pub(crate) newest: NodeId,
 }
 
 impl Seat {
-    /// A seat of a list that tells nothing but addresses.
+    /// Returns a legacy record, with addresses only.
     pub(crate) fn plain(peer: Peer) -> Seat {
         Seat { peer, ..Seat::default() }
     }
 
-    /// Whether it tells nothing but addresses.
+    /// Returns whether the record holds only addresses.
     pub(crate) fn is_plain(&self) -> bool {
         self.incarnation.is_none() && self.newest == 0
     }
 }
 
-/// Whether every build can read this list.
+/// Returns whether all records fit the legacy format, which every build can read.
 pub(crate) fn all_plain<'a>(mut seats: impl Iterator<Item = &'a Seat>) -> bool {
     seats.all(Seat::is_plain)
 }
 
-/// The highest number that any member ever had: none up to it is given again.
+/// Returns the highest node ID ever assigned. IDs up to it are never assigned again.
 pub(crate) fn newest(membership: &Membership) -> NodeId {
     membership.nodes().map(|(id, seat)| seat.newest.max(*id)).max().unwrap_or_default()
 }
@@ -83,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_incarnation_survives_its_text() {
+    fn an_incarnation_round_trips_through_text() {
         for incarnation in [Incarnation::draw(), Incarnation(0), Incarnation(u128::MAX)] {
             assert_eq!(incarnation.to_string().parse(), Ok(incarnation));
         }
@@ -92,14 +93,14 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_number_is_remembered_after_its_member_left() {
+    fn the_highest_node_id_is_remembered_after_its_member_left() {
         let seat = |newest| Seat { newest, ..Seat::default() };
         let list = |seats: &[(NodeId, NodeId)]| {
             let nodes: BTreeMap<_, _> = seats.iter().map(|(id, n)| (*id, seat(*n))).collect();
             Membership::new(vec![BTreeSet::from([1])], nodes).unwrap()
         };
         assert_eq!(newest(&Membership::default()), 0);
-        assert_eq!(newest(&list(&[(1, 0), (3, 0)])), 3, "an old list without the number");
+        assert_eq!(newest(&list(&[(1, 0), (3, 0)])), 3, "a legacy list without `newest`");
         assert_eq!(newest(&list(&[(1, 7), (3, 7)])), 7);
     }
 }

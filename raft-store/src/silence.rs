@@ -1,14 +1,16 @@
-//! When a leader should say nothing: if no quorum answers it, but it can still be heard, its heartbeats would keep the others from
-//! electing somebody who is answered. Pure: is told the time and what raft says. Decides nothing about who leads.
+//! Heartbeat suppression for a leader that gets no responses from a quorum.
+//!
+//! In an asymmetric partition, such a leader's heartbeats may still arrive and keep the followers from electing a
+//! working leader. This is a pure state machine: the time and the Raft state are passed in.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Falls silent after a timeout without answers, for as long again, and then tries anew.
+/// After one timeout without a quorum response, suppresses heartbeats for another timeout and then tries again.
 pub(crate) struct Silence {
     timeout: Duration,
-    /// Since when answers are waited for.
+    /// Start of the current wait for a quorum response.
     waiting_since: Option<Instant>,
     until: Option<Instant>,
 }
@@ -18,7 +20,8 @@ impl Silence {
         Silence { timeout, waiting_since: None, until: None }
     }
 
-    /// Tells whether this replica should be silent now. `acknowledged` is when the newest message that a quorum answered was sent.
+    /// Returns whether to suppress heartbeats now. `acknowledged` is the send time of the latest message that a quorum
+    /// acknowledged.
     pub(crate) fn look(&mut self, now: Instant, in_office: bool, acknowledged: Option<Instant>) -> bool {
         let answered = acknowledged.is_some_and(|at| now.saturating_duration_since(at) < self.timeout);
         if !in_office || answered {
@@ -30,7 +33,7 @@ impl Silence {
             if now < until {
                 return true;
             }
-            // Nobody else took over: perhaps nobody else is there yet.
+            // No other replica took over, perhaps because none is up yet.
             self.until = None;
             self.waiting_since = None;
         }
@@ -63,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_answered_or_does_not_lead_may_speak() {
+    fn a_follower_or_a_leader_with_a_quorum_is_never_suppressed() {
         let mut play = Play::new();
         for now in (0..10_000).step_by(100) {
             assert!(!play.look(now, true, Some(now.saturating_sub(500))), "{now}");
@@ -74,19 +77,19 @@ mod tests {
     }
 
     #[test]
-    fn silence_begins_when_the_last_answer_is_too_old() {
+    fn suppression_starts_when_the_last_response_is_too_old() {
         let mut play = Play::new();
         assert!(!play.look(500, true, Some(490)));
         assert!(!play.look(1_489, true, Some(490)));
         assert!(play.look(1_490, true, Some(490)));
         assert!(play.look(2_489, true, Some(490)));
-        assert!(!play.look(2_490, true, Some(490)), "tries anew");
+        assert!(!play.look(2_490, true, Some(490)), "tries again");
         assert!(!play.look(3_489, true, Some(490)));
         assert!(play.look(3_490, true, Some(490)));
     }
 
     #[test]
-    fn who_is_not_answered_falls_silent_and_tries_again() {
+    fn a_leader_without_responses_alternates_suppression_and_retry() {
         let mut play = Play::new();
         let silent: Vec<u64> = (0..6_000).step_by(100).filter(|now| play.look(*now, true, None)).collect();
         let expected: Vec<u64> =
@@ -95,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_ends_the_silence_and_so_does_the_end_of_the_office() {
+    fn a_response_or_the_loss_of_leadership_ends_the_suppression() {
         for ended in [true, false] {
             let mut play = Play::new();
             play.look(0, true, None);

@@ -1,7 +1,7 @@
-//! Room on the disk: how much is left, what that means, and a reserve for the time when it is nearly gone.
+//! Disk space monitoring: free space watermarks, a reserve file, and the free space that snapshots must leave.
 //!
-//! Owns the watermarks and one file of nothing, which is deleted when the disk fills up, so that votes and the entries of a new leader
-//! still find room, and what snapshots must leave. Decides nothing about leadership or commands; whoever asks for the level does.
+//! The reserve is a preallocated file that is deleted when the disk fills up, so that votes and a new leader's entries
+//! can still be written. Callers decide what each level means for leadership and commands.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,30 +13,30 @@ use crate::config::DiskLimits;
 use crate::log::faults::Faults;
 
 const RESERVE_FILE: &str = "reserve";
-/// The reserve is no larger than this, in bytes.
+/// Maximum size of the reserve file in bytes.
 const MAX_RESERVE: u64 = 64 << 20;
 
-/// How much room there is, from the best to the worst.
+/// Free disk space level, from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DiskLevel {
-    /// Enough for everything.
+    /// Enough space for normal operation.
     #[default]
     Enough,
-    /// This replica should not lead: others have more.
+    /// Space is low; another replica should lead.
     Low,
-    /// A leader takes no commands.
+    /// A leader rejects commands.
     Full,
-    /// Not even a follower takes entries.
+    /// A follower also rejects entries.
     Exhausted,
 }
 
-/// See the module head.
+/// Tracks the free space level and manages the reserve file.
 pub(crate) struct Space {
     dir: PathBuf,
     limits: DiskLimits,
     faults: Faults,
     level: DiskLevel,
-    /// The reserve could not be had, or not be given up, when this was last tried.
+    /// The last attempt to allocate or release the reserve failed.
     awry: bool,
 }
 
@@ -45,17 +45,18 @@ impl Space {
         Space { dir: dir.to_owned(), limits, faults, level: DiskLevel::Enough, awry: false }
     }
 
-    /// Whether anything is to be watched.
+    /// Returns whether disk space monitoring is enabled.
     pub(crate) fn watched(&self) -> bool {
         self.limits.low_bytes > 0
     }
 
-    /// Looks at the disk, and releases or restores the reserve. Returns the bytes that are free and what they mean. Blocks.
+    /// Measures free space and releases or restores the reserve. Returns the free bytes and the level. Blocks.
     pub(crate) fn look(&mut self) -> io::Result<(u64, DiskLevel)> {
         let free = free(&self.dir, &self.faults)?;
         let held = fs::metadata(self.path()).map_or(0, |meta| meta.len());
         let missing = reserve(&self.limits).saturating_sub(held);
-        // What was released is not there to be filled: else writing would go on into the reserve. Where none could be had, none was released.
+        // Do not count the released reserve as free, or normal writes would consume it. If it could not be allocated,
+        // nothing was released.
         let released = if self.awry { 0 } else { missing };
         let counted = if self.level >= DiskLevel::Full { free.saturating_sub(released) } else { free };
         self.level = judge(&self.limits, self.level, counted);
@@ -64,10 +65,11 @@ impl Space {
             DiskLevel::Full | DiskLevel::Exhausted if held > 0 => fs::remove_file(self.path()),
             _ => return Ok((free, self.level)),
         };
-        // Not every file system can reserve. The level is told all the same: else a leader would refuse commands for ever, or never.
+        // Not every file system supports `fallocate`. Report the level anyway, or a leader would reject commands
+        // forever, or never.
         let awry = kept.is_err();
         if let (Err(error), false) = (kept, std::mem::replace(&mut self.awry, awry)) {
-            tracing::warn!(%error, file = %self.path().display(), "no reserve for the time when the disk is full");
+            tracing::warn!(%error, file = %self.path().display(), "failed to allocate or release the disk space reserve");
         }
         Ok((free, self.level))
     }
@@ -83,7 +85,7 @@ impl Space {
     }
 }
 
-/// What snapshots leave to the log: where less is free, none is written and none is taken.
+/// Free space that snapshots must leave for the log. Below it, no snapshot is written or received.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Floor {
     dir: PathBuf,
@@ -92,22 +94,22 @@ pub(crate) struct Floor {
 }
 
 impl Floor {
-    /// For files in this folder. Nothing is checked where no room is watched.
+    /// Returns the limit for files in `dir`. It checks nothing if disk space monitoring is disabled.
     pub(crate) fn new(dir: &Path, limits: &DiskLimits, faults: Faults) -> Floor {
         let least = if limits.low_bytes > 0 { limits.full_bytes } else { 0 };
         Floor { dir: dir.to_owned(), least, faults }
     }
 
-    /// Blocks.
+    /// Checks that the required space is free. Blocks.
     ///
     /// # Errors
-    /// `StorageFull` where less is free than must be left; else what the disk says.
+    /// Returns `StorageFull` if it is not, or the I/O error from measuring it.
     pub(crate) fn check(&self) -> io::Result<()> {
         self.check_for(0)
     }
 
-    /// The same for so many bytes that are to come: one that cannot be whole is not begun, because its first part would take the room
-    /// below which others are told of a lack, again with each attempt. Blocks.
+    /// Checks that the required space is still free after writing `bytes`. A snapshot that cannot complete must not
+    /// start: each attempt would push free space down to the level at which other writes are rejected. Blocks.
     ///
     /// # Errors
     /// As [`Floor::check`].
@@ -120,12 +122,12 @@ impl Floor {
             return Ok(());
         }
         let text =
-            format!("{free} bytes are free, {bytes} are to come and {} are left to the log", self.least);
+            format!("{free} bytes are free, {bytes} are needed and {} are reserved for the log", self.least);
         Err(io::Error::new(io::ErrorKind::StorageFull, text))
     }
 }
 
-/// Whether an error says that there is no room, whoever ran out of it.
+/// Returns whether an error means that the disk is full or a quota is exceeded.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
@@ -142,7 +144,8 @@ fn reserve(limits: &DiskLimits) -> u64 {
     (limits.full_bytes / 4).min(MAX_RESERVE)
 }
 
-/// What so many free bytes mean after `before`. A level is left upwards only when there is a quarter more than it takes.
+/// Returns the level for `free` bytes, with hysteresis: leaving the level `before` for a better one takes 25% more than
+/// its threshold.
 fn judge(limits: &DiskLimits, before: DiskLevel, free: u64) -> DiskLevel {
     let levels = [
         (DiskLevel::Exhausted, limits.full_bytes / 4),
@@ -165,7 +168,7 @@ mod tests {
     const LIMITS: DiskLimits = DiskLimits { low_bytes: 1000, full_bytes: 400, ..DiskLimits::DEFAULT };
 
     #[test]
-    fn levels_are_left_with_a_margin() {
+    fn levels_recover_with_hysteresis() {
         let mut level = DiskLevel::Enough;
         for (free, expected) in [
             (1000, DiskLevel::Enough),
@@ -186,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reserve_is_given_up_when_the_disk_is_full_and_taken_back_after() {
+    fn the_reserve_is_released_when_the_disk_is_full_and_restored_later() {
         let dir = tempfile::tempdir().unwrap();
         let told = dir.path().join("faults");
         let limits = DiskLimits { low_bytes: 1 << 22, full_bytes: 1 << 20, ..DiskLimits::DEFAULT };
@@ -202,24 +205,24 @@ mod tests {
         assert!(reserve.exists());
         assert_eq!(look((1 << 20) - 1), DiskLevel::Full);
         assert!(!reserve.exists());
-        // What that freed must not count.
+        // The released reserve must not count as free space.
         assert_eq!(look((1 << 20) + (1 << 18)), DiskLevel::Full);
         assert_eq!(look(1 << 30), DiskLevel::Enough);
         assert!(reserve.exists());
     }
 
     #[test]
-    fn without_a_reserve_the_room_counts_all_the_same() {
+    fn levels_are_reported_without_a_reserve() {
         let dir = tempfile::tempdir().unwrap();
         let told = dir.path().join("faults");
-        // Neither to be written nor to be removed as a file.
+        // A directory at this path can be neither written nor removed as a file.
         fs::create_dir(dir.path().join(RESERVE_FILE)).unwrap();
         let limits = DiskLimits { low_bytes: 1 << 22, full_bytes: 1 << 20, ..DiskLimits::DEFAULT };
         let mut space = Space::new(dir.path(), limits, Faults::told_by(Some(&told)));
         for (free, level) in [
             (1 << 30, DiskLevel::Enough),
             ((1 << 20) - 1, DiskLevel::Full),
-            // A quarter of the limit, all of which may be filled.
+            // A quarter of the limit, all of it usable.
             (1 << 18, DiskLevel::Full),
             (0, DiskLevel::Exhausted),
             (1 << 30, DiskLevel::Enough),
@@ -230,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshots_leave_room_for_the_log() {
+    fn snapshots_leave_space_for_the_log() {
         let dir = tempfile::tempdir().unwrap();
         let told = dir.path().join("faults");
         let floor = |limits| Floor::new(dir.path(), &limits, Faults::told_by(Some(&told)));
@@ -239,11 +242,11 @@ mod tests {
         fs::write(&told, "free 399").unwrap();
         let refused = floor(LIMITS).check().unwrap_err();
         assert!(is_full(&refused) && refused.to_string().contains("399 bytes are free"), "{refused}");
-        assert!(floor(DiskLimits { low_bytes: 0, ..LIMITS }).check().is_ok(), "nothing is watched");
+        assert!(floor(DiskLimits { low_bytes: 0, ..LIMITS }).check().is_ok(), "monitoring is disabled");
     }
 
     #[test]
-    fn a_real_disk_answers() {
+    fn a_real_disk_reports_free_space() {
         let dir = tempfile::tempdir().unwrap();
         let mut space = Space::new(dir.path(), DiskLimits::DEFAULT, Faults::default());
         assert!(space.look().unwrap().0 > 0);

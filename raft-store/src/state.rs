@@ -1,7 +1,8 @@
-//! The state machine as raft sees it: applies committed entries, freezes copies for snapshots, installs received ones.
+//! Adapter from openraft's state machine trait to the application's [`StateMachine`](crate::StateMachine): applies
+//! committed entries, and builds and installs snapshots.
 //!
-//! Owns the last applied entry, the last applied membership, and when the next snapshot is due. The state itself belongs to
-//! the user's [`StateMachine`](crate::StateMachine). A panic in there is a fault of the replica, not of the process.
+//! It tracks the last applied entry and membership, and updates the snapshot policy. A panic in the application's state
+//! machine is caught and becomes a fatal error of the replica.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -24,10 +25,10 @@ use crate::roster::Roster;
 use crate::snapshot::{Header, SnapshotFile, Snapshots};
 use crate::types::{Answer, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 
-/// So many entries are applied in one call at most, so that answers go out while a long log is applied.
+/// Maximum number of entries in one call of `apply`, so that responses are sent while a long log is being applied.
 const APPLY_AT_ONCE: usize = 1024;
 
-/// See the module head.
+/// The state machine given to openraft.
 pub(crate) struct Replica {
     machine: Arc<Mutex<Box<dyn Machine>>>,
     last_applied: Option<LogId>,
@@ -70,12 +71,12 @@ impl Replica {
         Ok(replica)
     }
 
-    /// Where other replicas' questions are answered.
+    /// Returns the handler of peer queries.
     pub(crate) fn answerer(&self) -> Answerer {
         Answerer(Arc::clone(&self.machine))
     }
 
-    /// Hands a snapshot to the state machine, on a blocking thread.
+    /// Installs a snapshot in the state machine, on a blocking thread.
     async fn load(&self, file: SnapshotFile) -> io::Result<()> {
         let machine = Arc::clone(&self.machine);
         let work = move || {
@@ -126,7 +127,8 @@ impl Replica {
                 .map_err(|_| io::Error::other("the state machine panicked"))?;
         }
         if answers.len() != expected {
-            let text = format!("the state machine gave {} answers to {expected} commands", answers.len());
+            let text =
+                format!("the state machine returned {} responses for {expected} commands", answers.len());
             return Err(io::Error::other(text));
         }
         self.meter.applied(self.last_applied.map_or(0, |id| id.index), responders.len(), bytes);
@@ -157,7 +159,7 @@ impl Replica {
     }
 }
 
-/// What an entry is to the state machine.
+/// How an entry was handled.
 enum Fate {
     Answered,
     NoCommand,
@@ -182,7 +184,8 @@ impl RaftStateMachine<TypeConfig> for Replica {
     {
         let mut batches = entries.ready_chunks(APPLY_AT_ONCE);
         while let Some(batch) = batches.next().await {
-            // What woke up behind the last batch on this thread, raft itself perhaps, would otherwise wait for this one too.
+            // Yield, so that tasks woken on this thread by the last batch (possibly openraft's core) do not wait for
+            // this batch too.
             tokio::task::yield_now().await;
             let batch = batch.into_iter().collect::<Result<Vec<_>, _>>()?;
             let applied = self.apply_some(batch);
@@ -192,7 +195,7 @@ impl RaftStateMachine<TypeConfig> for Replica {
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
-        // Nothing applied: nothing to write. Only a log that was purged forces a snapshot, and then there is something.
+        // With nothing applied there is nothing to write. Only a purged log forces a snapshot, and then there is state.
         (force || self.last_applied.is_some()).then_some(())?;
         Some(self.get_snapshot_builder().await)
     }
@@ -221,7 +224,7 @@ impl RaftStateMachine<TypeConfig> for Replica {
         let snapshots = self.snapshots.clone();
         let kept = crate::blocking::run(move || snapshots.keep(snapshot)).await;
         self.fault(
-            "a received snapshot could not be kept",
+            "a received snapshot could not be stored",
             kept.unwrap_or_else(|e| Err(io::Error::other(e))),
         )?;
         self.last_applied = meta.last_log_id;
@@ -239,7 +242,7 @@ impl RaftStateMachine<TypeConfig> for Replica {
 
 /// Writes one frozen copy to disk.
 pub(crate) struct Builder {
-    /// What had been counted towards it.
+    /// Snapshot policy counters to restore if the snapshot does not fit.
     counted: Counted,
     frozen: Mutex<Option<Frozen>>,
     meta: SnapshotMeta,
@@ -254,7 +257,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let frozen = self.frozen.get_mut().unwrap_or_else(PoisonError::into_inner).take();
-        let frozen = frozen.ok_or_else(|| io::Error::other("this copy was written already"))?;
+        let frozen = frozen.ok_or_else(|| io::Error::other("this snapshot was already written"))?;
         let header = Header {
             cluster_id: self.cluster_id.clone(),
             last: self.meta.last_log_id.map(Into::into),
@@ -273,7 +276,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
                 self.meter.took(snapshot.size());
                 Ok(Snapshot { meta: self.meta.clone(), snapshot })
             }
-            // Raft takes an error for the end of this replica. One of nothing changes nothing.
+            // Openraft treats an error as fatal, whereas an empty snapshot has no effect.
             Err(none) => {
                 self.meter.did_not_fit(self.counted);
                 Ok(Snapshot { meta: SnapshotMeta::default(), snapshot: none })

@@ -1,4 +1,4 @@
-//! What a replica says about itself: who leads, under which leadership, how far the log is. Plain data, no decisions.
+//! Status types of a replica: leadership, log progress, membership and storage health. Plain data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,109 +8,111 @@ use bytes::Bytes;
 use crate::config::{NodeId, Peer};
 use crate::space::DiskLevel;
 
-/// Whether this replica leads, as far as its user may rely on it.
+/// Leadership state of this replica, as the application may rely on it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Leadership {
-    /// Another one leads, or nobody known, or this one lost contact with its quorum.
+    /// Another replica is the leader, no leader is known, or this replica lost contact with its quorum.
     Following {
-        /// The one that leads, if it was heard lately.
+        /// The leader, if it was heard from recently.
         leader: Option<(NodeId, Peer)>,
     },
-    /// This replica leads and has applied everything that earlier leaders committed.
+    /// This replica is the leader and has applied everything that earlier leaders committed.
     Leading(Lead),
 }
 
-/// One leadership: from the moment it is reported until it is not. Proposals are conditional on it.
+/// One uninterrupted period of reported leadership. Proposals are conditional on it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lead {
-    /// The raft term.
+    /// The Raft term.
     pub term: u64,
-    /// The leading replica, which is always this one.
+    /// Node ID of the leader, which is always this replica.
     pub node_id: NodeId,
-    /// Rises with every leadership reported by this process, also when the term stayed the same.
+    /// Increases with every leadership that this process reports, even within one term.
     pub serial: u64,
 }
 
-/// A command that has been applied here.
+/// Result of a command that has been applied locally.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
-    /// Its place in the log.
+    /// Log index of the command.
     pub index: u64,
-    /// What the state machine answered.
+    /// The state machine's response.
     pub answer: Bytes,
 }
 
 /// A snapshot on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotTaken {
-    /// The last entry whose effect it holds.
+    /// Index of the last entry that it includes.
     pub index: u64,
-    /// Its size on disk.
+    /// File size in bytes.
     pub bytes: u64,
 }
 
-/// A snapshot of everything worth showing to an operator.
+/// Point-in-time status of a replica, for operators.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Status {
-    /// The replica.
+    /// Node ID of this replica.
     pub node_id: NodeId,
     /// The cluster it belongs to, if any.
     pub cluster_id: Option<String>,
     /// `leader`, `follower`, `candidate`, `learner` or `stopped`.
     pub role: String,
-    /// The raft term.
+    /// The Raft term.
     pub term: u64,
-    /// Who leads, as far as raft knows; it may be gone.
+    /// The last leader known to Raft, which may be down.
     pub leader: Option<NodeId>,
-    /// Where that one is reached.
+    /// Addresses of that leader.
     pub leader_peer: Option<Peer>,
-    /// The last entry of the log here.
+    /// Index of the last entry in the local log.
     pub last_log_index: Option<u64>,
-    /// The last entry that is known here to be committed.
+    /// Last index that this replica knows to be committed.
     pub committed_index: Option<u64>,
-    /// The last entry that was applied here.
+    /// Last index applied locally.
     pub applied_index: Option<u64>,
-    /// The last entry in the newest snapshot here.
+    /// Last index in the latest local snapshot.
     pub snapshot_index: Option<u64>,
-    /// Every member, and whether it votes.
+    /// All members, each with a flag that is true for voters.
     pub members: BTreeMap<NodeId, (Peer, bool)>,
-    /// Whether a change of voters is half done: both the old and the new majority are needed until it is finished.
+    /// Whether a membership change is in progress. During joint consensus, majorities of both the old and the new
+    /// voters are needed.
     pub changing: bool,
-    /// On the leader: members that did not answer lately.
+    /// On the leader: members that have not responded recently.
     pub silent: Vec<NodeId>,
-    /// On the leader: how long ago each other member last answered; a member that never did in this leadership is not in it.
+    /// On the leader: time since each other member last responded. Omits members that have not responded during this
+    /// leadership.
     pub heard: BTreeMap<NodeId, Duration>,
-    /// On the leader: how far each member's log is known to agree.
+    /// On the leader: match index of each member.
     pub replication: BTreeMap<NodeId, Option<u64>>,
-    /// What the builds of this replica and of those that it heard of can do; a leader hears of every follower that lives.
+    /// Feature levels of this replica and of the peers that it has heard from. A leader hears from every live follower.
     pub levels: BTreeMap<NodeId, u32>,
     /// On the leader: how long ago a quorum last acknowledged it, in milliseconds.
     pub last_quorum_contact_ms: Option<u64>,
 }
 
-/// How a replica's disk fares, for operators.
+/// Disk health and usage of a replica, for operators.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Storage {
-    /// Commits of the log so far in this process.
+    /// Number of log commits since this process started.
     pub syncs: u64,
-    /// Median and 99th percentile of their times within the last ten seconds; absent without commits.
+    /// Median commit latency over the last ten seconds; `None` without commits.
     pub sync_p50: Option<Duration>,
-    /// See `sync_p50`.
+    /// 99th percentile of commit latency over the last ten seconds; `None` without commits.
     pub sync_p99: Option<Duration>,
-    /// Whether the disk counts as slow, so that this replica does not lead if another one can.
+    /// Whether the disk counts as slow, so that this replica leads only if no other can.
     pub slow: bool,
-    /// For how long no entry was committed although some wait for it.
+    /// How long the commit index has not advanced while entries are waiting.
     pub commit_stall: Duration,
-    /// Bytes of the log's files.
+    /// Size of the log files in bytes.
     pub log_bytes: u64,
-    /// Age and bytes of the newest snapshot.
+    /// Age of the latest snapshot.
     pub snapshot_age: Option<Duration>,
-    /// See `snapshot_age`.
+    /// Size of the latest snapshot in bytes.
     pub snapshot_bytes: Option<u64>,
-    /// Bytes that are free on the disk, as of the last look; absent where nothing is watched.
+    /// Free disk space in bytes at the last check; `None` if monitoring is disabled.
     pub free_bytes: Option<u64>,
-    /// What that means.
+    /// Free disk space level.
     pub level: DiskLevel,
-    /// On the leader: members that should not be made the leader, because of their disks.
+    /// On the leader: members that should not lead because their disk is slow or nearly full.
     pub unfit_members: BTreeSet<NodeId>,
 }

@@ -1,4 +1,4 @@
-//! The handle that users hold. Owns the public surface of a replica; the work is done by the modules below it.
+//! `RaftStore`, the public handle to a replica. Its methods delegate to the other modules.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -32,30 +32,31 @@ use crate::status::{Applied, Lead, Leadership, SnapshotTaken, Status, Storage};
 use crate::types::Metrics;
 use crate::{handover, join, membership, read};
 
-/// How long a snapshot may take before waiting for it is given up.
+/// Timeout for a triggered snapshot.
 const SNAPSHOT_WITHIN: Duration = Duration::from_secs(120);
-/// How long others may take to say whether they belong to a cluster.
+/// Timeout for asking a peer whether it already belongs to a cluster.
 const HELLO_WITHIN: Duration = Duration::from_secs(1);
 
-/// One replica. Cheap to clone; all clones are the same replica. Dropping the last one stops it at once, like a crash;
-/// [`shutdown`](Self::shutdown) stops it in order.
+/// Handle to one replica. Clones are cheap and share the replica. Dropping the last one stops the replica immediately,
+/// like a crash; [`shutdown`](Self::shutdown) stops it gracefully.
 #[derive(Clone)]
 pub struct RaftStore {
     node: Arc<Node>,
 }
 
 impl RaftStore {
-    /// Opens or creates the replica in `config.dir`, recovers its state and starts to listen for peers. A fresh replica
-    /// waits, until it is bootstrapped or a member of a cluster reaches it. It works on a runtime of its own.
+    /// Opens or creates the replica in `config.dir`, recovers its state and starts the peer listener. A new replica
+    /// waits until it is bootstrapped or contacted by a cluster member. The replica runs on its own runtime.
     ///
     /// # Errors
-    /// When a file is damaged, foreign or in use, or the listener cannot be bound. Nothing is ever repaired.
+    /// Fails if a file is corrupt, belongs to another replica or is in use, or if the listener cannot be bound. Files
+    /// are never repaired.
     pub async fn open<S: StateMachine>(config: Config, state_machine: S) -> Result<RaftStore, OpenError> {
         let node = Node::open(config, Box::new(state_machine)).await?;
         Ok(RaftStore { node: Arc::new(node) })
     }
 
-    /// Opens a replica on the runtime of the caller, in simulated surroundings.
+    /// Opens a replica on the caller's runtime, with a simulated disk and network.
     #[cfg(any(test, feature = "simulation"))]
     pub(crate) async fn open_in<S: StateMachine>(
         surroundings: &dyn crate::surroundings::Surroundings,
@@ -66,17 +67,18 @@ impl RaftStore {
         Ok(RaftStore { node: Arc::new(node) })
     }
 
-    /// For faults that strike behind the proposer.
+    /// Returns the openraft handle, for injecting faults that bypass the proposer.
     #[cfg(any(test, feature = "simulation"))]
     pub(crate) fn raft(&self) -> crate::types::Raft {
         self.node.raft.clone()
     }
 
-    /// Creates the cluster: exactly once, on exactly one replica. Draws and returns the cluster id. Returns before a leader
-    /// is elected. If a crash came in between, the same call finishes what was begun.
+    /// Bootstraps the cluster and returns its newly generated ID. Call it exactly once, on exactly one replica. Returns
+    /// before a leader is elected. If a crash interrupts it, calling it again completes the bootstrap.
     ///
     /// # Errors
-    /// [`BootstrapError::AlreadyBootstrapped`] if this replica belongs to a cluster; the members are not looked at then.
+    /// [`BootstrapError::AlreadyBootstrapped`] if this replica already belongs to a cluster; `members` is ignored in
+    /// that case.
     pub async fn bootstrap(&self, members: BTreeMap<NodeId, Peer>) -> Result<String, BootstrapError> {
         if let Some(cluster_id) = self.node.cluster.joined() {
             return Err(BootstrapError::AlreadyBootstrapped { cluster_id });
@@ -87,7 +89,7 @@ impl RaftStore {
         let stranger = Stranger::new(self.node.config.secret.clone());
         let stranger = stranger.map_err(|e| BootstrapError::Failed(e.to_string()))?;
         let work = async move {
-            // Strangers are asked over sockets of their own, which a simulated replica has none of.
+            // Hello requests use real sockets, which a simulated replica does not have.
             if !crate::chance::is_simulated() {
                 ask_the_others(&stranger, me, cluster.id(), &members).await?;
             }
@@ -108,36 +110,38 @@ impl RaftStore {
         self.node.run(work).await.unwrap_or_else(|| Err(BootstrapError::Failed(closed())))
     }
 
-    /// The cluster this replica belongs to, if any.
+    /// Returns the ID of the cluster that this replica belongs to, if any.
     pub fn cluster_id(&self) -> Option<String> {
         self.node.cluster.id()
     }
 
-    /// The address on which the peer listener really is bound.
+    /// Returns the address that the peer listener is bound to.
     pub fn peer_listen_addr(&self) -> SocketAddr {
         self.node.listen
     }
 
-    /// Who leads, as it changes. `Leading` is reported once everything that earlier leaders committed is applied here, and
-    /// taken back when the quorum is out of reach for `leader_contact_timeout`. Clone what is borrowed from it before anything
-    /// else of this store is called: a borrow is a read lock, and a second one behind a waiting change never ends.
+    /// Watches the leadership. `Leading` is reported once everything that earlier leaders committed is applied locally,
+    /// and withdrawn when no quorum has responded for `leader_contact_timeout`.
+    ///
+    /// Clone a borrowed value before calling any other method of this store. A borrow is a read lock, and a second one
+    /// deadlocks if an update is waiting in between.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.node.gate.watch()
     }
 
-    /// Who belongs to the cluster, as it changes: what committed entries say, as far as they are applied here. Empty until
-    /// the first such entry was applied after the start, or came with a snapshot.
+    /// Watches the committed membership, as far as it is applied locally. It is empty after startup until a membership
+    /// entry is applied or a snapshot is installed.
     pub fn members(&self) -> watch::Receiver<Members> {
         self.node.roster.watch()
     }
 
-    /// Proposes a command; resolves when it has been applied here. The command takes its place in the order of proposals
-    /// when `propose` is called, not when the future is first polled: many may be in flight, and from one task the order of
-    /// the calls is the order in the log. Dropping the future does not take the command back.
+    /// Proposes a command and resolves once it has been applied locally. The command is queued when `propose` is
+    /// called, not when the future is first polled. Many proposals can be in flight, and those from one task enter the
+    /// log in call order. Dropping the future does not cancel the proposal.
     ///
     /// # Errors
-    /// See [`ProposeError`]: only `Unknown` leaves open whether the command will be applied. It is returned at the latest
-    /// when the lead ends.
+    /// See [`ProposeError`]. Only `Unknown` leaves open whether the command will be applied; it is returned no later
+    /// than the end of the leadership.
     pub fn propose(
         &self,
         lead: &Lead,
@@ -146,7 +150,7 @@ impl RaftStore {
         self.node.proposer.propose(lead, command)
     }
 
-    /// What there is to show to an operator.
+    /// Returns the status of this replica.
     pub fn status(&self) -> Status {
         let metrics = self.node.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -156,25 +160,25 @@ impl RaftStore {
         Status { levels, silent, heard, ..status(&metrics, self.cluster_id()) }
     }
 
-    /// How the disk of this replica fares.
+    /// Returns the disk health and usage of this replica.
     pub fn storage(&self) -> Storage {
         self.node.storage()
     }
 
-    /// Hands the leadership to the most caught-up other voter and waits until somebody else leads. From the call on, this
-    /// replica reports that it follows; what is in flight is still decided.
+    /// Transfers leadership to the most up-to-date other voter and waits until another replica is the leader. This
+    /// replica reports itself as a follower during the call; proposals already in flight still get an outcome.
     ///
     /// # Errors
-    /// See [`HandOverError`]; after an error this replica may still lead.
+    /// See [`HandOverError`]. After an error this replica may still be the leader.
     pub async fn hand_over(&self, within: Duration) -> Result<NodeId, HandOverError> {
         self.hand(None, within).await
     }
 
-    /// The same to a voter of the caller's choice. If that one does not take over within a few elections the others elect: who leads then is
-    /// returned.
+    /// Transfers leadership to the voter `to`. If it does not take over within a few election timeouts, the others hold
+    /// an election. Returns the new leader.
     ///
     /// # Errors
-    /// See [`HandOverError`]; `Unfit` if it could not take over.
+    /// See [`HandOverError`]; `Unfit` if `to` cannot take over.
     pub async fn hand_over_to(&self, to: NodeId, within: Duration) -> Result<NodeId, HandOverError> {
         self.hand(Some(to), within).await
     }
@@ -187,10 +191,10 @@ impl RaftStore {
         node.run(work).await.unwrap_or_else(|| Err(HandOverError::Failed(closed())))
     }
 
-    /// Takes a snapshot now and waits until it is on disk. Returns which entry it ends with and how large it is.
+    /// Takes a snapshot and waits until it is on disk. Returns its last index and its size.
     ///
     /// # Errors
-    /// When nothing was applied yet, or the snapshot could not be written, for want of room for example.
+    /// Fails if nothing has been applied yet or the snapshot cannot be written, for example for lack of disk space.
     pub async fn trigger_snapshot(&self) -> Result<SnapshotTaken, SnapshotError> {
         let (raft, snapshots) = (self.node.raft.clone(), self.node.snapshots.clone());
         let work = async move {
@@ -206,7 +210,8 @@ impl RaftStore {
                     let bytes = file.bytes().map_err(|e| SnapshotError(e.to_string()))?;
                     return Ok(SnapshotTaken { index: file.header.last_index().unwrap_or_default(), bytes });
                 }
-                // Again after every change: raft ignores it while an older snapshot is being written.
+                // Trigger again after every change: openraft ignores the trigger while an earlier snapshot is being
+                // written.
                 raft.trigger().snapshot().await.map_err(|e| SnapshotError(e.to_string()))?;
                 tokio::select! {
                     biased;
@@ -225,11 +230,11 @@ impl RaftStore {
         }
     }
 
-    /// A copy of the present state, verified and on disk, for keeping elsewhere. Any replica can give one, at no cost to the
-    /// leader; that of a follower may lack the newest entries.
+    /// Returns a verified on-disk backup of the current state. Any replica can produce one without involving the
+    /// leader, but a follower's backup may lack the latest entries.
     ///
     /// # Errors
-    /// When nothing was applied yet or the snapshot could not be written.
+    /// Fails if nothing has been applied yet or the snapshot cannot be written.
     pub async fn backup(&self) -> Result<Backup, SnapshotError> {
         self.trigger_snapshot().await?;
         let raft = self.node.raft.clone();
@@ -242,11 +247,11 @@ impl RaftStore {
         }
     }
 
-    /// A barrier for linearizable reads: after it, the local state contains every write that was acknowledged before the
-    /// call. Returns the applied index.
+    /// Barrier for linearizable reads on the leader: afterwards, the local state contains every write that was
+    /// acknowledged before the call. Returns the applied index.
     ///
     /// # Errors
-    /// `NotLeading` if this replica cannot prove that it still leads.
+    /// `NotLeading` if this replica cannot confirm that it is still the leader.
     pub async fn read_barrier(&self, lead: &Lead) -> Result<u64, ProposeError> {
         let not_leading = || ProposeError::NotLeading { leader: self.node.gate.other_leader() };
         if !self.node.gate.holds(lead) {
@@ -268,10 +273,11 @@ impl RaftStore {
         }
     }
 
-    /// The same on any replica: asks the leader how far the log is committed and waits until that much is applied here. Returns the applied index.
+    /// Barrier for linearizable reads on any replica: gets the read index from the leader and waits until it is applied
+    /// locally. Returns the applied index.
     ///
     /// # Errors
-    /// See [`ReadError`]: nobody leads, the leader does not answer, or it takes longer than `leader_contact_timeout`.
+    /// See [`ReadError`]: there is no leader, the leader does not respond, or `leader_contact_timeout` expires.
     pub async fn settle(&self) -> Result<u64, ReadError> {
         let node = &self.node;
         let (raft, network, within) =
@@ -280,8 +286,9 @@ impl RaftStore {
         node.run(work).await.unwrap_or(Err(ReadError::Closed))
     }
 
-    /// How long ago this replica surely had applied everything that was committed: on the leader since its quorum last followed, elsewhere since
-    /// the leader's latest word that is applied. `None` if there is no such moment.
+    /// Returns the staleness of the local state: the time since it was last known to contain every committed entry, or
+    /// `None` if it never was. On the leader this counts from the last quorum contact, and on a follower from the
+    /// leader's latest commit index that it has applied.
     pub fn age(&self) -> Option<Duration> {
         let metrics = self.node.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -293,10 +300,10 @@ impl RaftStore {
         self.node.freshness.age(Instant::now(), applied)
     }
 
-    /// Asks the state machine of another replica, whatever that understands: bytes there and back, at most 1 MiB each.
+    /// Sends an opaque query to another replica's state machine. Query and response are limited to 1 MiB each.
     ///
     /// # Errors
-    /// When it cannot be reached, refuses, or does not answer in time.
+    /// Fails if the replica is unreachable, rejects the query or does not respond in time.
     pub async fn ask(
         &self,
         target: NodeId,
@@ -309,10 +316,9 @@ impl RaftStore {
         self.node.run(work).await.unwrap_or_else(|| Err(AskError(closed())))
     }
 
-    /// Gets the number of the replica in this folder: the one that it has, or else a new one from the cluster, which from then
-    /// on counts it as a member without a vote. Asking again gives the same number. `me` must be where it will be reached;
-    /// `contacts` are `host:port` of peer listeners of members. The replica is then opened with that number and
-    /// [`Config::join`].
+    /// Returns the node ID stored in `dir`, or requests a new one from the cluster, which adds the replica as a
+    /// learner. Idempotent. `me` is the address that the replica will advertise, and `contacts` are peer addresses
+    /// (`host:port`) of existing members. Afterwards, open the replica with that ID and [`Config::join`].
     ///
     /// # Errors
     /// See [`JoinError`].
@@ -326,12 +332,12 @@ impl RaftStore {
         join::claim(dir, me, contacts, secret, within).await
     }
 
-    /// Adds a voter under a number of the caller's choice, which no member may ever have had. Its log is brought up to date
-    /// before it gets its vote. On the leader.
+    /// Adds a voter with the given node ID, which must never have been used. The replica catches up as a learner before
+    /// it is promoted. Leader only.
     ///
     /// # Errors
-    /// See [`MembershipError`]. After `Unknown` and `Busy`, `status` tells whether it is a member, and
-    /// [`promote_member`](Self::promote_member) goes on.
+    /// See [`MembershipError`]. After `Unknown` or `Busy`, `status` shows whether the replica is a member, and
+    /// [`promote_member`](Self::promote_member) completes the addition.
     pub async fn add_member(&self, id: NodeId, peer: Peer, within: Duration) -> Result<(), MembershipError> {
         self.change(async move |changes| {
             let begun = tokio::time::Instant::now();
@@ -341,15 +347,15 @@ impl RaftStore {
         .await
     }
 
-    /// Gives a member without a vote its vote, once it lacks but little of the log. On the leader.
+    /// Promotes a learner to voter once it has nearly caught up. Leader only.
     ///
     /// # Errors
-    /// See [`MembershipError`]; `Busy` tells how much it lacks.
+    /// See [`MembershipError`]; `Busy` reports the learner's lag.
     pub async fn promote_member(&self, id: NodeId, within: Duration) -> Result<(), MembershipError> {
         self.change(async move |changes| changes.promote(id, within).await).await
     }
 
-    /// Removes a member for good; its number is never given again. On the leader, and not for the leader itself.
+    /// Removes a member permanently; its node ID is never reused. Leader only, and the leader cannot remove itself.
     ///
     /// # Errors
     /// See [`MembershipError`].
@@ -357,7 +363,7 @@ impl RaftStore {
         self.change(async move |changes| changes.remove(id, within).await).await
     }
 
-    /// Tells all members where one of them is reached from now on. On the leader.
+    /// Changes the addresses of a member. Leader only.
     ///
     /// # Errors
     /// See [`MembershipError`].
@@ -378,18 +384,20 @@ impl RaftStore {
         self.node.run(work).await.unwrap_or_else(|| Err(MembershipError::Unknown(closed())))
     }
 
-    /// Why this replica has no place in its cluster any more, once it learned so; [`fatal`](Self::fatal) then tells the rest.
+    /// Returns why this replica is no longer a member, once it has learned that. [`fatal`](Self::fatal) then has the
+    /// details.
     pub fn expelled(&self) -> Option<Expelled> {
         self.node.roster.expelled()
     }
 
-    /// Becomes `Some` if the replica cannot go on (disk error, corrupt entry): the process must exit non-zero with the text.
+    /// Watches for a fatal error, such as a disk failure or a corrupt entry. Once it is `Some`, the process must report
+    /// the text and exit with a nonzero status.
     pub fn fatal(&self) -> watch::Receiver<Option<String>> {
         self.node.fatal.watch()
     }
 
-    /// Stops everything in order; afterwards the folder can be opened again. Later calls fail; a second `shutdown` does
-    /// nothing.
+    /// Shuts down gracefully, after which the data directory can be reopened. Later calls fail, and a second `shutdown`
+    /// does nothing.
     pub async fn shutdown(&self) {
         self.node.close().await;
     }
@@ -401,7 +409,8 @@ impl std::fmt::Debug for RaftStore {
     }
 }
 
-/// A replica that lost its folder must not found a second cluster beside the first.
+/// Fails if another listed member already belongs to a cluster, so that a replica that lost its data directory cannot
+/// bootstrap a second one.
 async fn ask_the_others(
     stranger: &Stranger,
     me: NodeId,
@@ -412,7 +421,7 @@ async fn ask_the_others(
     let asking =
         others.map(async |(id, peer)| (*id, peer, stranger.hello(&peer.peer_addr, HELLO_WITHIN).await));
     for (id, peer, answer) in futures::future::join_all(asking).await {
-        // Whoever is not there yet cannot belong to anything.
+        // A peer that does not respond is assumed to have no cluster yet.
         let there = answer.ok().and_then(|hello| hello.cluster_id);
         if let Some(cluster_id) = there.filter(|there| own.as_ref() != Some(there)) {
             return Err(BootstrapError::OtherCluster { id, addr: peer.peer_addr.clone(), cluster_id });
@@ -425,8 +434,9 @@ fn closed() -> String {
     "the store is closed".to_owned()
 }
 
-/// Raft goes by the newest list in its log, also while nobody else has it. Until a majority does, whoever leads may be the one without whom
-/// there is none, so the change is not over.
+/// Returns whether a membership change is in progress. Raft uses the latest membership in its log even if no other
+/// replica has it. Until that entry is committed, a quorum may be impossible without the current leader, so the change
+/// is not complete.
 fn is_changing(metrics: &Metrics) -> bool {
     let (newest, committed) = (&metrics.membership_config, &metrics.committed_membership_config);
     newest.membership().get_joint_config().len() > 1 || newest.log_id() != committed.log_id()
@@ -487,14 +497,14 @@ mod tests {
     use crate::types::{Membership, StoredMembership, log_id};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_creation_that_a_crash_interrupted_is_finished() {
+    async fn a_bootstrap_interrupted_by_a_crash_is_completed() {
         let dir = tempfile::tempdir().unwrap();
         let peer = Peer { peer_addr: "127.0.0.1:1".to_owned(), api_addr: String::new() };
         let open = async || {
             let config = Config::new(1, dir.path(), ([127, 0, 0, 1], 0).into(), peer.clone());
             RaftStore::open(config, List::default()).await.unwrap()
         };
-        // The id is on the disk, the list of members is not.
+        // The cluster ID is on disk, but the member list is not.
         let store = open().await;
         let drawn = store.node.cluster.create().await.unwrap();
         store.shutdown().await;
@@ -504,14 +514,14 @@ mod tests {
         assert_eq!(store.bootstrap(BTreeMap::from([(1, peer.clone())])).await.unwrap(), drawn);
         let mut leadership = store.leadership();
         let leads = leadership.wait_for(|now| matches!(now, Leadership::Leading(_)));
-        tokio::time::timeout(Duration::from_secs(30), leads).await.expect("it leads").unwrap();
+        tokio::time::timeout(Duration::from_secs(30), leads).await.expect("it becomes the leader").unwrap();
         let again = store.bootstrap(BTreeMap::new()).await;
         assert!(matches!(again, Err(BootstrapError::AlreadyBootstrapped { .. })), "{again:?}");
         store.shutdown().await;
     }
 
     #[test]
-    fn a_change_lasts_until_a_majority_has_it() {
+    fn a_membership_change_is_in_progress_until_it_is_committed() {
         let stored = |index, lists: &[&[NodeId]]| {
             let lists: Vec<BTreeSet<NodeId>> =
                 lists.iter().map(|list| list.iter().copied().collect()).collect();
@@ -526,7 +536,8 @@ mod tests {
             (&before, &before, false),
             (&joint, &before, true),
             (&joint, &joint, true),
-            // Only its leader has the new list: without that one, two of two would have to answer, one of which is it.
+            // Only the leader has the new membership. The others still need both old voters, one of which is the
+            // leader.
             (&after, &joint, true),
             (&after, &after, false),
         ] {

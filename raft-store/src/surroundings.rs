@@ -1,6 +1,7 @@
-//! What a replica finds around it: a log on a disk, a way to its peers, an address where they find it.
+//! I/O environment of a replica: its log storage, peer transport and peer listener.
 //!
-//! Owns the seam and its real side. The other side is a simulated machine; everything in between, raft included, is the same.
+//! This file has the trait and the production implementation. The simulation provides the other one; everything above
+//! the trait, including openraft, is the same in both.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,26 +20,26 @@ use crate::log::{self, LogStore};
 use crate::network::{Carrier, Http, serve};
 use crate::seat::Incarnation;
 
-/// Serves what peers ask until it is dropped, or fails.
+/// Serves a router to peers until it is dropped or fails.
 pub(crate) type Serve = Box<dyn FnOnce(Router) -> BoxFuture<'static, std::io::Result<()>> + Send>;
 
-/// See the module head.
+/// Provides a replica's log storage and network.
 pub(crate) trait Surroundings: Send + Sync + 'static {
-    /// Opens or creates the log of this replica; tells which folder it is.
+    /// Opens or creates the log, and returns it with the incarnation of the data directory.
     fn open_log(
         &self,
         config: &Config,
         fatal: Fatal,
     ) -> BoxFuture<'static, Result<(LogStore, Incarnation), OpenError>>;
 
-    /// The way to the peers.
+    /// Returns the peer transport.
     fn carrier(&self, config: &Config) -> Result<Arc<dyn Carrier>, OpenError>;
 
-    /// Takes the address on which peers reach this replica; they are heard once it is served.
+    /// Binds the peer listener. Requests are handled once the returned server runs.
     fn listen(&self, config: &Config) -> BoxFuture<'static, Result<(SocketAddr, Serve), OpenError>>;
 }
 
-/// Files, sockets and threads.
+/// Production environment: real files, sockets and threads.
 pub(crate) struct Real;
 
 impl Surroundings for Real {

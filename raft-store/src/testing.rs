@@ -1,4 +1,4 @@
-//! A state machine for tests inside this package: a list of all commands, answered with its length.
+//! State machine for this crate's unit tests: appends each command to a list and responds with the list's length.
 
 use std::io::{Read, Write};
 use std::sync::{Arc, Mutex};
@@ -11,7 +11,7 @@ use crate::machine::{Entry, StateMachine};
 pub(crate) struct List(Arc<Mutex<Vec<Bytes>>>);
 
 impl List {
-    /// The list, as it grows.
+    /// Returns a shared handle to the live list.
     pub(crate) fn shared(&self) -> Arc<Mutex<Vec<Bytes>>> {
         Arc::clone(&self.0)
     }
@@ -50,7 +50,7 @@ impl StateMachine for List {
         list.clear();
         while let Some((length, after)) = rest.split_first_chunk::<8>() {
             let length = usize::try_from(u64::from_le_bytes(*length))?;
-            anyhow::ensure!(length <= after.len(), "cut short");
+            anyhow::ensure!(length <= after.len(), "truncated snapshot");
             let (command, after) = after.split_at(length);
             list.push(Bytes::copy_from_slice(command));
             rest = after;

@@ -1,7 +1,7 @@
-//! The consensus library's type parameters, filled in once. Everything else here speaks these aliases.
+//! Openraft type configuration, the type aliases used throughout the crate, and the command and response types.
 //!
-//! Owns the wrappers for commands and answers. Their serde forms exist because the library asks for them; nothing is
-//! persisted or sent through them, see `codec.rs`.
+//! Commands and responses implement serde only because openraft requires it. Storage and the network use `codec.rs`
+//! instead.
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::seat::Seat;
 
 openraft::declare_raft_types!(
-    /// The library's view of this package.
+    /// Openraft's type configuration for this crate.
     pub(crate) TypeConfig:
         D = Command,
         R = Answer,
@@ -33,13 +33,13 @@ pub(crate) type Snapshot = alias::SnapshotOf<TypeConfig, crate::snapshot::Snapsh
 pub(crate) type Raft = openraft::Raft<TypeConfig, crate::state::Replica>;
 pub(crate) type Metrics = openraft::RaftMetrics<TypeConfig>;
 
-/// A log id from its three numbers.
+/// Builds a log ID from its term, node ID and index.
 pub(crate) fn log_id(term: u64, node_id: u64, index: u64) -> LogId {
     LogId::new(LeaderId { term, node_id }, index)
 }
 
-/// An opaque command, and the term in which alone it may take effect: an entry that the same replica appends as the leader of
-/// another term is skipped by every replica alike.
+/// An opaque command and the only term in which it may take effect. If the proposer appends it as the leader of another
+/// term, every replica skips it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Command {
     pub(crate) term: u64,
@@ -47,12 +47,12 @@ pub(crate) struct Command {
     pub(crate) bytes: Bytes,
 }
 
-/// What became of an entry.
+/// Result of applying an entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Answer {
-    /// The answer of the state machine; empty for entries that are not commands.
+    /// The state machine's response; empty for entries that are not commands.
     Applied(#[serde(serialize_with = "opaque", deserialize_with = "from_opaque")] Bytes),
-    /// A command of another term: it had no effect.
+    /// The command was proposed in another term and had no effect.
     Stale,
 }
 

@@ -1,4 +1,4 @@
-//! What README.md shows is what runs: its code is that of the example, and the example does what it says.
+//! README tests: its code blocks are excerpts of `examples/counter.rs`, and that example runs successfully.
 
 #[cfg(test)]
 #[path = "../examples/counter.rs"]
@@ -10,7 +10,7 @@ mod tests {
     const EXAMPLE: &str = include_str!("../examples/counter.rs");
 
     #[test]
-    fn its_code_is_the_examples() {
+    fn the_readme_code_matches_the_example() {
         let mut blocks = 0;
         for block in README.split("```rust\n").skip(1) {
             let code = block.split("```").next().unwrap();
@@ -26,9 +26,9 @@ mod tests {
         super::counter::main().unwrap();
     }
 
-    /// The package knows nothing of what it is used for.
+    /// The crate is independent of the application that uses it.
     #[test]
-    fn no_word_of_its_users() {
+    fn the_docs_contain_no_application_terms() {
         for text in [README, EXAMPLE, include_str!("../src/lib.rs")] {
             let text = text.to_lowercase();
             for word in ["framework", "executor", "scheduler", "offer"] {

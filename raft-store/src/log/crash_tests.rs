@@ -1,4 +1,4 @@
-//! A disk that dies in the middle: whatever was acknowledged before is there afterwards, in every one of some hundred crashes.
+//! Randomized crash tests of the redb log: everything acknowledged survives each of several hundred crashes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,24 +14,24 @@ use super::redb_disk::RedbDisk;
 use crate::codec::{LogIdRecord, VoteRecord};
 use crate::types::{Command, RaftEntry, log_id};
 
-/// What a disk keeps of writes that were never synced.
+/// Which unsynced writes a crash loses.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Loss {
     All,
-    /// Each write survives or not.
+    /// Each write is kept or lost at random.
     Some,
-    /// Each sector of 512 bytes survives or not.
+    /// Each 512-byte sector is kept or lost at random.
     Torn,
 }
 
-/// The state of a disk: what is durable, and what was written since.
+/// State of a simulated disk: the durable bytes and the writes since the last sync.
 #[derive(Debug, Default)]
 pub(super) struct Platter {
     pub(super) durable: Vec<u8>,
     seen: Vec<u8>,
-    /// Written since the last sync: either a change of length or bytes at a place.
+    /// Writes since the last sync: length changes, or bytes at an offset.
     pub(super) unsynced: Vec<Write>,
-    /// Operations until the disk dies.
+    /// Operations left until the disk fails.
     left: u64,
     pub(super) operations: u64,
 }
@@ -137,7 +137,7 @@ impl StorageBackend for Disk {
     }
 }
 
-/// The log as it should be.
+/// Reference model of the log.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Model {
     pub(super) entries: BTreeMap<u64, RaftEntry>,
@@ -151,7 +151,7 @@ impl Model {
         self.entries.values().next_back().map(|e| e.log_id.into()).or(self.purged)
     }
 
-    /// The next random commit, and the model after it.
+    /// Returns a random next commit and the model after it.
     pub(super) fn next(&self, rng: &mut StdRng) -> (Commit, Model) {
         let mut after = self.clone();
         let mut changes = Vec::new();
@@ -204,7 +204,7 @@ pub(super) fn entry_of_2_kib(index: u64) -> RaftEntry {
     RaftEntry { log_id: log_id(1, 1, index), payload: EntryPayload::Normal(command) }
 }
 
-/// One life after the other on one disk, each ended by a crash. Returns how many crashes hit a commit.
+/// Repeatedly opens, writes and crashes a log on one disk. Returns how many crashes interrupted a commit.
 fn crash_again_and_again(seed: u64, crashes: u32) -> u32 {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut bytes = Vec::new();
@@ -214,19 +214,19 @@ fn crash_again_and_again(seed: u64, crashes: u32) -> u32 {
         let loss = [Loss::All, Loss::Some, Loss::Torn][rng.random_range(0..3)];
         let what = format!("seed {seed}, crash {crash}, {loss:?}");
         let backend = Disk::new(bytes, rng.random_range(10..200));
-        // Dying while it opens is a crash as well.
+        // A failure during open also counts as a crash.
         if let Ok(disk) = RedbDisk::open_backend(backend.clone()) {
             let found = contents(&disk);
-            assert_eq!(found, model, "{what}: something acknowledged is gone");
+            assert_eq!(found, model, "{what}: an acknowledged commit was lost");
             loop {
                 let (commit, after) = model.next(&mut rng);
                 if disk.commit(&commit).is_err() {
                     interrupted += 1;
-                    // It may or may not be there; nobody was told.
+                    // The commit was not acknowledged, so it may or may not survive.
                     let survivor = backend.0.lock().unwrap().crash(loss, &mut rng);
                     let reopened = RedbDisk::open_backend(Disk::new(survivor.clone(), u64::MAX));
                     let found = contents(&reopened.unwrap_or_else(|e| panic!("{what}: {e:?}")));
-                    assert!(found == model || found == after, "{what}: neither before nor after");
+                    assert!(found == model || found == after, "{what}: the commit was not atomic");
                     model = found;
                     bytes = survivor;
                     break;

@@ -1,7 +1,7 @@
-//! The seam between the log and whatever keeps it: what can be changed, in which unit, and what comes back after a crash.
+//! Storage backend interface of the log: the changes, the unit of commit, and the result of recovery.
 //!
-//! Owns the vocabulary only. An implementation blocks, is called by one writer thread at a time and by any number of readers,
-//! and either makes a whole [`Commit`] durable or fails for good.
+//! Implementations block. They are called by one writer thread at a time and by any number of readers, and either make
+//! a whole [`Commit`] durable or fail permanently.
 
 use std::io;
 use std::ops::Range;
@@ -12,45 +12,45 @@ use super::pace::Pace;
 use crate::codec::{LogIdRecord, VoteRecord};
 use crate::types::RaftEntry;
 
-/// Who the files belong to.
+/// Node and cluster that a log belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
     pub(crate) node_id: u64,
     pub(crate) cluster_id: Option<String>,
-    /// Whether this replica created the cluster, rather than being found by it.
+    /// Whether this replica bootstrapped the cluster, rather than being added to it.
     pub(crate) created_here: bool,
 }
 
-/// One change of the log, in the order in which it was asked for.
+/// One change to the log. Changes are applied in request order.
 #[derive(Clone, Debug)]
 pub(crate) enum Change {
     Append(Vec<RaftEntry>),
-    /// Removes this index and everything behind it.
+    /// Removes the entry at this index and all later ones.
     TruncateFrom(u64),
-    /// Removes everything up to and including this one.
+    /// Removes all entries up to and including this one.
     PurgeThrough(LogIdRecord),
     Vote(VoteRecord),
     Committed(LogIdRecord),
     Identity(Identity),
 }
 
-/// Where the log ends after a commit; written with it, so that a log that lost its end is noticed.
+/// End of the log after a commit. It is written with the commit, so that a lost tail is detected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Tail {
-    /// Counts commits.
+    /// Sequence number of the commit.
     pub(crate) serial: u64,
     /// The last entry, or the last purged one if there is none.
     pub(crate) last: Option<LogIdRecord>,
 }
 
-/// Changes that become durable together, or not at all.
+/// Changes that become durable atomically.
 #[derive(Clone, Debug)]
 pub(crate) struct Commit {
     pub(crate) changes: Vec<Change>,
     pub(crate) tail: Tail,
 }
 
-/// What was found at start, all of it verified.
+/// Verified contents of the log, as read at startup.
 #[derive(Debug, Default)]
 pub(crate) struct Recovered {
     pub(crate) identity: Option<Identity>,
@@ -58,33 +58,33 @@ pub(crate) struct Recovered {
     pub(crate) committed: Option<LogIdRecord>,
     pub(crate) purged: Option<LogIdRecord>,
     pub(crate) tail: Tail,
-    /// The end of the log, as much as fits the asked-for number of bytes.
+    /// The latest entries, up to the requested number of bytes.
     pub(crate) recent: Vec<RaftEntry>,
 }
 
-/// Something is wrong with what is on disk; the text says what and where.
+/// Corruption found on disk, with a description and its location.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Damage(pub(crate) String);
 
-/// Keeps the log.
+/// Storage backend of the log.
 pub(crate) trait LogDisk: Send + Sync + 'static {
-    /// Reads and verifies everything; keeps the end of the log up to `recent_bytes`.
+    /// Reads and verifies the whole log, and returns up to `recent_bytes` of its latest entries.
     fn recover(&self, recent_bytes: usize) -> Result<Recovered, Damage>;
 
-    /// Makes a commit durable. An error is final: what is on disk is unknown from then on.
+    /// Makes a commit durable. An error is permanent: the disk contents are unknown afterwards.
     fn commit(&self, commit: &Commit) -> io::Result<()>;
 
-    /// Entries of this range in order, at least the first of them, at most `max_bytes` beyond it; verified. Entries that were
-    /// never written or are purged are missing at the ends.
+    /// Returns the verified entries in `range`, in order: at least the first, and further ones up to `max_bytes`.
+    /// Entries that were purged or never written are omitted at either end.
     fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<RaftEntry>>;
 
-    /// How many bytes the files take.
+    /// Returns the size of the files in bytes.
     fn size(&self) -> u64 {
         0
     }
 
-    /// How long commits take, if that is measured.
+    /// Returns the commit latency tracker, if the backend has one.
     fn pace(&self) -> Option<&Pace> {
         None
     }

@@ -1,4 +1,5 @@
-//! A small log, crashed at every operation and damaged at every place: what comes back is everything that was acknowledged, or a refusal.
+//! Exhaustive crash and corruption tests on a small log: opening it either recovers everything that was acknowledged or
+//! fails.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -12,13 +13,13 @@ use super::open::check_guard;
 use super::redb_disk::RedbDisk;
 use crate::codec::LogIdRecord;
 
-/// What was acknowledged, and what was being committed when the disk died.
+/// The acknowledged state, and the state that was being committed when the disk failed.
 struct Life {
     acknowledged: Model,
     tried: Option<Model>,
 }
 
-/// Some commits: appends, votes, truncations, a purge.
+/// Runs up to `commits` commits with appends, votes, truncations and a purge.
 fn live(backend: &Disk, commits: usize) -> Life {
     let mut rng = StdRng::seed_from_u64(7);
     let mut life = Life { acknowledged: Model::default(), tried: None };
@@ -34,8 +35,8 @@ fn live(backend: &Disk, commits: usize) -> Life {
     life
 }
 
-/// Every way in which the unsynced writes may survive that differs in kind: none, all, each prefix, each alone, all but each, and
-/// each torn at each of its sectors, from the front and from the back, among none and among all others.
+/// Visits each distinct way in which the unsynced writes can survive: none, all, each prefix, each write alone, all but
+/// one, and each write torn at each sector (keeping its front or its back, with none or all of the other writes).
 fn survivors(platter: &Platter, mut visit: impl FnMut(Vec<u8>, String)) {
     let writes = &platter.unsynced;
     let build = |keep: &dyn Fn(usize) -> bool, torn: Option<(usize, Write)>| {
@@ -61,7 +62,7 @@ fn survivors(platter: &Platter, mut visit: impl FnMut(Vec<u8>, String)) {
             let back = Write::Bytes(offset + cut, bytes[cut..].to_vec());
             for (part, side) in [(front, "front"), (back, "back")] {
                 for others in [true, false] {
-                    let text = format!("write {at} torn at {cut}, its {side} there, others {others}");
+                    let text = format!("write {at} torn at {cut}, {side} kept, others {others}");
                     visit(build(&|i| others && i != at, Some((at, part.clone()))), text);
                 }
             }
@@ -90,18 +91,19 @@ fn a_crash_at_every_operation_keeps_what_was_acknowledged() {
             let what = format!("crash at operation {point}, {what}");
             let found = match RedbDisk::open_backend(Disk::new(bytes, u64::MAX)) {
                 Ok(disk) => contents(&disk),
-                // A file that was never whole: it is made under another name, so nobody opens it under its own.
+                // The file was never complete. A real log is created under a temporary name, so it is never opened in
+                // this state.
                 Err(_) if life.acknowledged.serial == 0 => return,
-                Err(e) => panic!("{what}: refused: {e:?}"),
+                Err(e) => panic!("{what}: rejected: {e:?}"),
             };
             let good = found == life.acknowledged || life.tried.as_ref() == Some(&found);
-            assert!(good, "{what}: neither before nor after the commit");
+            assert!(good, "{what}: the commit was not atomic");
         });
     }
     assert!(interrupted > 10 && tried > 200, "{interrupted} commits interrupted, {tried} disks tried");
 }
 
-/// A log as a kill leaves it, and what is in it.
+/// Returns a log file as a kill leaves it, and its expected contents.
 fn killed() -> (Vec<u8>, Model) {
     let backend = Disk::new(Vec::new(), u64::MAX);
     let mut rng = StdRng::seed_from_u64(3);
@@ -116,7 +118,8 @@ fn killed() -> (Vec<u8>, Model) {
     (bytes, model)
 }
 
-/// Opens it as a replica would. True if all of it is there, false if it is refused; anything else fails the test.
+/// Opens the log as a replica would. Returns true if it is intact and false if it is rejected; any other result fails
+/// the test.
 fn all_or_refused(bytes: Vec<u8>, model: &Model, what: &str) -> bool {
     let guard = Tail { serial: model.serial, last: model.last() };
     let Ok(disk) = RedbDisk::open_backend(Disk::new(bytes, u64::MAX)) else { return false };
@@ -124,11 +127,11 @@ fn all_or_refused(bytes: Vec<u8>, model: &Model, what: &str) -> bool {
     if check_guard(&found, Some(guard)).is_err() {
         return false;
     }
-    assert!(contents(&disk) == *model, "{what}: opened, and something acknowledged is gone or other");
+    assert!(contents(&disk) == *model, "{what}: opened with acknowledged data lost or changed");
     true
 }
 
-/// Panics inside the database are expected and come out as refusals; their texts help nobody.
+/// Runs `work` with redb's panic messages suppressed. Those panics are expected and surface as errors.
 fn quietly<T>(work: impl FnOnce() -> T) -> T {
     static HOOK: Mutex<()> = Mutex::new(());
     let _one_at_a_time = HOOK.lock().unwrap_or_else(PoisonError::into_inner);
@@ -145,16 +148,16 @@ fn quietly<T>(work: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Damages the log at every `step`th byte that says anything, and the rest and every cut by sectors.
+/// Corrupts every header bit and every `step`th nonzero byte, then zeroes, overwrites and truncates by sector.
 fn damage(step: usize) {
     let (whole, model) = killed();
-    assert!(all_or_refused(whole.clone(), &model, "unharmed"));
+    assert!(all_or_refused(whole.clone(), &model, "intact"));
     let (mut opened, mut refused) = (0, 0);
     let mut check = |bytes: Vec<u8>, what: &str| {
         if all_or_refused(bytes, &model, what) { opened += 1 } else { refused += 1 }
     };
     quietly(|| {
-        // Every bit of what the database reads first: its marks, and both commit slots.
+        // Every bit of redb's header: its magic number, its flags and both commit slots.
         for (byte, bit) in (0..320).flat_map(|byte| (0..8).map(move |bit| (byte, bit))) {
             let mut bad = whole.clone();
             bad[byte] ^= 1 << bit;
@@ -178,34 +181,34 @@ fn damage(step: usize) {
                 let mut bad = whole.clone();
                 bad[sector].fill(0xa5);
                 check(bad, &format!("sector at {at} overwritten"));
-                check(whole[..at].to_vec(), &format!("cut at {at}"));
-                check(whole[..at + 1].to_vec(), &format!("cut at {}", at + 1));
+                check(whole[..at].to_vec(), &format!("truncated at {at}"));
+                check(whole[..at + 1].to_vec(), &format!("truncated at {}", at + 1));
             }
         }
-        // Both slots exchanged, and one in place of the other.
+        // Overwrite each commit slot with the other.
         let (first, second) = (64..192, 192..320);
         for (from, to) in [(&first, &second), (&second, &first)] {
             let mut bad = whole.clone();
             bad.copy_within(from.clone(), to.start);
-            check(bad, "one slot in place of the other");
+            check(bad, "one slot copied over the other");
         }
     });
-    assert!(opened > 0 && refused > 100, "the test reached nothing: {opened} opened, {refused} refused");
+    assert!(opened > 0 && refused > 100, "too little coverage: {opened} opened, {refused} rejected");
 }
 
 #[test]
-fn damage_is_refused_or_harmless() {
+fn corruption_is_rejected_or_harmless() {
     damage(97);
 }
 
 #[test]
 #[ignore = "takes minutes; run by name when the log store or its database changes"]
-fn damage_of_every_byte_is_refused_or_harmless() {
+fn corruption_of_every_byte_is_rejected_or_harmless() {
     damage(1);
 }
 
 #[test]
-fn the_file_does_not_grow_while_what_it_holds_stays_the_same() {
+fn the_file_does_not_grow_while_the_log_length_is_constant() {
     let backend = Disk::new(Vec::new(), u64::MAX);
     let disk = RedbDisk::open_backend(backend.clone()).unwrap();
     let mut after_some = 0;
@@ -218,7 +221,7 @@ fn the_file_does_not_grow_while_what_it_holds_stays_the_same() {
         }
         let last = Some(LogIdRecord { term: 1, node: 1, index: begin + 19 });
         disk.commit(&Commit { changes, tail: Tail { serial: round + 1, last } }).unwrap();
-        // Only the synced state counts; what was written on the way is of no interest here.
+        // Only the synced file size matters, not the intermediate writes.
         let length = backend.0.lock().unwrap().durable.len();
         if round == 40 {
             after_some = length;

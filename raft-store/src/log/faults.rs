@@ -1,19 +1,19 @@
-//! A disk that misbehaves on demand: for tests in this process and for faults injected into real ones. Off unless a file is named.
+//! Disk fault injection, for in-process tests and for real processes. Disabled unless a control file is configured.
 //!
-//! Owns the little language of that file, read anew before every sync: lines `delay MILLISECONDS`, `fail`, `free BYTES`. What it does
-//! not understand it ignores, so that a half-written file harms nobody.
+//! The file is re-read before every sync and holds lines of the form `delay MILLISECONDS`, `fail` or `free BYTES`.
+//! Other lines are ignored, so a partially written file is harmless.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{io, thread};
 
-/// See the module head.
+/// Fault injector driven by an optional control file.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Faults {
     file: Option<PathBuf>,
 }
 
-/// What the file says.
+/// Parsed contents of the control file.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Told {
     delay: Duration,
@@ -26,16 +26,16 @@ impl Faults {
         Faults { file: file.map(Path::to_owned) }
     }
 
-    /// Waits or fails as told. Blocks.
+    /// Injects the configured delay or failure. Blocks.
     pub(crate) fn before_sync(&self) -> io::Result<()> {
         let told = self.told();
         if !told.delay.is_zero() {
             thread::sleep(told.delay);
         }
-        if told.fail { Err(io::Error::other("told to fail")) } else { Ok(()) }
+        if told.fail { Err(io::Error::other("injected fsync failure")) } else { Ok(()) }
     }
 
-    /// How many bytes of the disk are free, if it is not the disk that is to be asked.
+    /// Returns the injected free disk space in bytes, if any.
     pub(crate) fn free(&self) -> Option<u64> {
         self.told().free
     }
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_it_understands_it_does() {
+    fn known_lines_are_parsed_and_others_ignored() {
         let told = Told { delay: Duration::from_millis(5), fail: true, free: Some(7) };
         assert_eq!(parse("delay 5\nfree 7\nnonsense\ndelay x\nfail\n"), told);
         assert_eq!(parse(""), Told::default());

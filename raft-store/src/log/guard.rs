@@ -1,8 +1,8 @@
-//! A few bytes beside the log that say how far it was acknowledged. If the log is ever found behind them, entries are gone.
+//! Guard file of the log: records the last acknowledged commit. A log that ends before that commit has lost entries.
 //!
-//! Owns one small file, overwritten in place and synced after every commit and before anybody is told of it: it is never newer
-//! than the log, and never older than what was acknowledged. So a log that lost its end to damage differs from one whose end
-//! was never finished, which the database cannot tell by itself: it takes the older of its two commit slots for both.
+//! The file is overwritten in place and synced after every commit, before the commit is acknowledged. It is therefore
+//! never ahead of the log and never behind an acknowledgment. This distinguishes a corrupt last commit from an
+//! interrupted one, which redb cannot do: in both cases it falls back to the older of its two commit slots.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -13,7 +13,7 @@ use super::disk::{Damage, Tail};
 use crate::codec;
 
 const PLACE: u64 = 0x6775_6172_6400;
-/// Fixed size, so that a shorter record never leaves the end of a longer one behind.
+/// Fixed record size, so that a shorter record never leaves the end of a longer one behind.
 const SIZE: usize = 64;
 
 /// The open guard file.
@@ -24,8 +24,8 @@ pub(crate) struct Guard {
 }
 
 impl Guard {
-    /// Reads the guard if there is one. An empty file is none: a crash came between its making and its first record, and nothing had been
-    /// acknowledged.
+    /// Reads the guard file, if there is one. An empty file counts as none: a crash came between its creation and its
+    /// first record, before anything was acknowledged.
     pub(crate) fn read(path: &Path) -> Result<Option<Tail>, GuardError> {
         let bytes = match std::fs::read(path) {
             Ok(bytes) if bytes.is_empty() => return Ok(None),
@@ -50,7 +50,7 @@ impl Guard {
         let file = OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
         let guard = Guard { path: path.to_owned(), file };
         guard.write(tail)?;
-        // Also if it was there: whoever made it may have been killed before this.
+        // Sync even if the file existed: the process that created it may have been killed before syncing.
         guard.file.sync_all()?;
         if let Some(parent) = path.parent() {
             File::open(parent)?.sync_all()?;
@@ -62,7 +62,7 @@ impl Guard {
     pub(crate) fn write(&self, tail: Tail) -> io::Result<()> {
         let mut body = codec::to_bytes(&tail);
         body.resize(SIZE - 5, 0);
-        // One sector: it is there whole or not at all.
+        // The record fits in one sector, so the write is atomic.
         self.file
             .write_all_at(&codec::seal(PLACE, &body), 0)
             .and_then(|()| self.file.sync_data())
@@ -70,10 +70,10 @@ impl Guard {
     }
 }
 
-/// Why the guard could not be read.
+/// Error from reading the guard file.
 #[derive(Debug)]
 pub(crate) enum GuardError {
-    /// A newer build wrote it, in this version of the format.
+    /// A newer build wrote the file, with this format version.
     Newer(u8),
     Damaged(Damage),
     Io(io::Error),
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read() {
+    fn the_tail_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("guard");
         assert!(Guard::read(&path).unwrap().is_none());
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_noticed() {
+    fn corruption_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("guard");
         Guard::open(&path, tail(9)).unwrap();
@@ -120,17 +120,17 @@ mod tests {
         std::fs::write(&path, &good[..20]).unwrap();
         assert!(matches!(Guard::read(&path), Err(GuardError::Damaged(_))));
         std::fs::write(&path, []).unwrap();
-        assert!(Guard::read(&path).unwrap().is_none(), "one that was never written");
+        assert!(Guard::read(&path).unwrap().is_none(), "an empty file counts as no guard");
     }
 
     fn bad_version(path: &Path, good: &[u8], version: u8) {
         let mut bad = good.to_vec();
         bad[0] = version;
         std::fs::write(path, &bad).unwrap();
-        assert!(matches!(Guard::read(path), Err(GuardError::Damaged(_))), "version {version} never was");
+        assert!(matches!(Guard::read(path), Err(GuardError::Damaged(_))), "version {version} is invalid");
     }
 
-    /// As the first build that had a guard wrote it; it was never written otherwise.
+    /// The bytes are those of the first build with a guard file; the format has not changed since.
     #[test]
     fn a_guard_of_version_1_is_read() {
         let mut written = vec![1, 0x14, 0x44, 0xb9, 0x58, 9, 1, 2, 1, 77];

@@ -1,7 +1,8 @@
-//! What the log is right now, durable or not: its ends, the vote, and the newest entries.
+//! In-memory state of the log, including changes that are not yet durable: its bounds, the vote and a cache of the
+//! latest entries.
 //!
-//! Owns the numbers that raft is told about and a bounded cache of the newest entries, in which everything not yet durable
-//! stays, so that an entry is readable as soon as it was appended. Does no I/O.
+//! The cache is bounded, but keeps every entry until it is durable, so that an entry is readable as soon as it is
+//! appended. This module does no I/O.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -13,27 +14,27 @@ use crate::types::RaftEntry;
 struct Cached {
     entry: RaftEntry,
     weight: usize,
-    /// The write that carries it; it may leave the cache once that is durable.
+    /// Serial of the write that contains the entry. The entry can be evicted once that write is durable.
     serial: u64,
 }
 
-/// See the module head.
+/// In-memory state of the log.
 pub(super) struct Memory {
     pub(super) identity: Option<Identity>,
     pub(super) vote: Option<VoteRecord>,
     pub(super) committed: Option<LogIdRecord>,
     pub(super) purged: Option<LogIdRecord>,
     pub(super) last: Option<LogIdRecord>,
-    /// The index of the oldest entry that exists, or the one the next entry will get.
+    /// Index of the oldest entry, or of the next entry if the log is empty.
     start: u64,
     committed_unwritten: bool,
     cache: VecDeque<Cached>,
     weight: usize,
     limit: usize,
-    /// The newest write asked for, and the newest one that is durable.
+    /// Serials of the latest requested write and the latest durable write.
     asked: u64,
     durable: u64,
-    /// Rises whenever entries are taken back, so that a reader notices.
+    /// Incremented on every truncation, so that a concurrent reader can detect it.
     pub(super) truncations: u64,
 }
 
@@ -47,7 +48,7 @@ impl Memory {
         Memory {
             identity: found.identity,
             vote: found.vote,
-            // Earlier builds may have written it before the entries that it is about.
+            // Older builds may have written a commit index that is ahead of the stored entries.
             committed: found.committed.filter(|id| Some(*id) <= found.tail.last),
             purged: found.purged,
             last: found.tail.last,
@@ -62,13 +63,13 @@ impl Memory {
         }
     }
 
-    /// The number of the next write.
+    /// Allocates the serial of the next write.
     pub(super) fn next_serial(&mut self) -> u64 {
         self.asked += 1;
         self.asked
     }
 
-    /// Everything up to this write is durable.
+    /// Records that all writes up to `serial` are durable.
     pub(super) fn written(&mut self, serial: u64) {
         self.durable = serial;
         self.shrink();
@@ -89,7 +90,7 @@ impl Memory {
         self.shrink();
     }
 
-    /// Takes back everything behind `last`, which may lie behind the end already.
+    /// Removes all entries after `last`, which may be past the end of the log.
     pub(super) fn truncate_after(&mut self, last: Option<LogIdRecord>) {
         let end = last.map_or(0, |id| id.index + 1);
         while self.cache.back().is_some_and(|c| c.entry.log_id.index >= end) {
@@ -117,30 +118,32 @@ impl Memory {
         self.committed_unwritten = id.is_some();
     }
 
-    /// How far the log is committed, if that is to be written with a log that ends with `last`. A mark ahead of its entries waits for them: after
-    /// a crash in between, the next start would look for entries that are not there, or take for them what they have replaced.
+    /// Takes the unwritten commit index if it can be written with a log that ends at `last`.
+    ///
+    /// A commit index must not reach the disk before its entries: after a crash in between, recovery would look for
+    /// missing entries or apply the entries that they replace.
     pub(super) fn take_unwritten_committed(&mut self, last: Option<LogIdRecord>) -> Option<LogIdRecord> {
         let ready = self.committed.filter(|id| self.committed_unwritten && Some(*id) <= last);
         self.committed_unwritten &= ready.is_none();
         ready
     }
 
-    /// The index of the oldest entry in the cache, or the one the next entry will get.
+    /// Returns the index of the oldest cached entry, or of the next entry if the cache is empty.
     pub(super) fn first_cached(&self) -> u64 {
         self.cache.front().map_or_else(|| self.end(), |c| c.entry.log_id.index)
     }
 
-    /// The index that the next entry will get.
+    /// Returns the index of the next entry.
     pub(super) fn end(&self) -> u64 {
         self.last.map_or(0, |id| id.index + 1)
     }
 
-    /// The index of the oldest entry that exists, or the one the next entry will get.
+    /// Returns the index of the oldest entry, or of the next entry if the log is empty.
     pub(super) fn start(&self) -> u64 {
         self.start
     }
 
-    /// Cached entries of this range: at least the first, then at most `max_bytes`.
+    /// Returns the cached entries in `range`: at least the first, and further ones up to `max_bytes`.
     pub(super) fn read(&self, range: Range<u64>, max_bytes: usize) -> Vec<RaftEntry> {
         let first = self.first_cached();
         let skip = usize::try_from(range.start.saturating_sub(first)).unwrap_or(usize::MAX);
@@ -215,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn truncation_forgets_the_end() {
+    fn truncation_removes_the_tail() {
         let mut m = Memory::new(Recovered::default(), usize::MAX);
         m.append(&entries(0..5), 1);
         m.truncate_after(Some(LogIdRecord { term: 1, node: 1, index: 1 }));
@@ -225,20 +228,20 @@ mod tests {
     }
 
     #[test]
-    fn the_commit_index_is_handed_out_once_and_not_before_its_entry() {
+    fn the_commit_index_is_taken_once_and_not_before_its_entry() {
         let mut m = Memory::new(Recovered::default(), 0);
         let id = |term, index| LogIdRecord { term, node: 1, index };
         m.set_committed(Some(id(2, 4)));
         assert_eq!(m.take_unwritten_committed(None), None, "the log is empty");
-        assert_eq!(m.take_unwritten_committed(Some(id(2, 3))), None, "it is not there yet");
-        assert_eq!(m.take_unwritten_committed(Some(id(1, 9))), None, "what it replaces is still there");
+        assert_eq!(m.take_unwritten_committed(Some(id(2, 3))), None, "the entry is not written yet");
+        assert_eq!(m.take_unwritten_committed(Some(id(1, 9))), None, "the replaced entries remain");
         assert_eq!(m.take_unwritten_committed(Some(id(2, 4))), Some(id(2, 4)));
         assert_eq!(m.take_unwritten_committed(Some(id(2, 4))), None);
         assert_eq!(m.committed, Some(id(2, 4)));
     }
 
     #[test]
-    fn a_commit_index_ahead_of_the_log_that_was_found_counts_for_nothing() {
+    fn a_recovered_commit_index_ahead_of_the_log_is_ignored() {
         let id = |index| LogIdRecord { term: 1, node: 1, index };
         for (committed, known) in [(5, Some(id(5))), (6, None)] {
             let tail = Tail { serial: 9, last: Some(id(5)) };

@@ -1,8 +1,9 @@
-//! The replicated log as raft sees it: entries readable at once, durable soon, told in order.
+//! Raft log store: implements openraft's log storage traits. Entries are readable as soon as they are appended, become
+//! durable asynchronously, and are acknowledged in order.
 //!
-//! Owns the handle that raft, the replication streams and the state machine share. Keeps the newest entries in memory, hands
-//! every change to the writer thread, and reads older entries from the disk on blocking threads. Order of requests is order on
-//! disk: votes and entries go through the same queue.
+//! Openraft, the replication streams and the state machine share one handle. It caches the latest entries, passes every
+//! change to the writer thread, and reads older entries from disk on blocking threads. Votes and entries go through one
+//! queue, so changes reach the disk in request order.
 
 #[cfg(test)]
 mod crash_tests;
@@ -44,12 +45,12 @@ use crate::fatal::Fatal;
 use crate::mutants::{self, Mutant};
 use crate::types::{LogId, RaftEntry, TypeConfig, Vote};
 
-/// How much of the end of the log is kept in memory, in bytes.
+/// Size of the cache of latest entries, in bytes.
 const CACHE_BYTES: usize = 32 << 20;
-/// How much one read for replication or apply returns, in bytes.
+/// Size limit of one read for replication or apply, in bytes.
 const READ_BYTES: usize = 4 << 20;
 
-/// The log. All clones are the same log.
+/// Handle to the log. Clones share state.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     memory: Arc<Mutex<Memory>>,
@@ -58,7 +59,7 @@ pub(crate) struct LogStore {
     fatal: Fatal,
 }
 
-/// The way to the writer.
+/// Sending end of the writer's queue.
 #[derive(Clone)]
 enum Jobs {
     Thread(Sender<Job>),
@@ -67,7 +68,7 @@ enum Jobs {
 }
 
 impl Jobs {
-    /// False if the writer is gone.
+    /// Returns false if the writer has stopped.
     fn send(&self, job: Job) -> bool {
         match self {
             Jobs::Thread(sender) => sender.send(job).is_ok(),
@@ -91,19 +92,19 @@ impl LogStore {
         self.memory().identity.clone()
     }
 
-    /// The last entry that is no longer in the log.
+    /// Returns the ID of the last purged entry.
     pub(crate) fn purged(&self) -> Option<LogId> {
         self.memory().purged.map(LogId::from)
     }
 
-    /// Whether nothing was ever logged or voted for.
+    /// Returns whether no entry and no vote was ever stored.
     pub(crate) fn is_pristine(&self) -> bool {
         let memory = self.memory();
         memory.vote.is_none() && memory.last.is_none()
     }
 
-    /// Takes away entries that the snapshot with this last entry has replaced. There are some only if a crash came between the installation of the
-    /// snapshot and the end of them: they are of earlier leaders than its last entry, and yet reach as far.
+    /// Removes entries that conflict with the snapshot ending at `covered`: they reach its index but come from earlier
+    /// leaders. Such entries exist only after a crash between installing the snapshot and truncating the log.
     pub(crate) async fn give_way(&self, covered: LogIdRecord) -> io::Result<()> {
         let wait = {
             let mut memory = self.memory();
@@ -130,21 +131,21 @@ impl LogStore {
         wait.await.unwrap_or_else(|_| Err(closed()))
     }
 
-    /// How many bytes its files take.
+    /// Returns the size of the log files in bytes.
     pub(crate) fn size(&self) -> u64 {
         self.disk.size()
     }
 
-    /// How long commits take, if that is measured.
+    /// Returns the commit latency tracker, if the backend has one.
     pub(crate) fn pace(&self) -> Option<&Pace> {
         self.disk.pace()
     }
 
-    /// Writes what is open and releases the files.
+    /// Flushes pending changes and releases the files.
     pub(crate) async fn close(&self) {
         let (answer, wait) = oneshot::channel();
         if self.jobs.send(Job::Close(answer)) {
-            // An error means that the writer was already gone.
+            // An error means that the writer has already stopped.
             drop(wait.await);
         }
     }
@@ -153,7 +154,8 @@ impl LogStore {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues a change. Called with the memory locked, so that the order of changes is the order in the queue.
+    /// Queues a change. The caller holds the memory lock, so that the queue has the same order as the in-memory
+    /// changes.
     fn request(&self, memory: &mut Memory, change: Change, done: Done) {
         let serial = memory.next_serial();
         self.request_as(memory, serial, change, done);
@@ -161,7 +163,7 @@ impl LogStore {
 
     fn request_as(&self, memory: &Memory, serial: u64, change: Change, done: Done) {
         let request = Request { serial, change, last: memory.last, done };
-        // If the writer is gone the request is dropped, and with it whoever waits learns that the log is closed.
+        // If the writer has stopped, the request is dropped, and its waiter sees that the log is closed.
         let _: bool = self.jobs.send(Job::Write(request));
     }
 
@@ -171,7 +173,7 @@ impl LogStore {
         receiver
     }
 
-    /// Entries of a range: at least the first that exists, at most `max_bytes` beyond it.
+    /// Returns the entries in `range`: at least the first that exists, and further ones up to `max_bytes`.
     async fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<RaftEntry>> {
         loop {
             let (range, first_cached, truncations) = {
@@ -192,7 +194,7 @@ impl LogStore {
             let found = read.unwrap_or_else(|e| Err(io::Error::other(e.to_string())));
             let memory = self.memory();
             if memory.truncations != truncations || memory.start() > range.start {
-                // The log changed under the read: its result is neither the old nor the new log.
+                // The log changed during the read, so the result may be inconsistent.
                 continue;
             }
             let found = found.and_then(|entries| without_gap(entries, wanted.start));
@@ -203,7 +205,7 @@ impl LogStore {
         }
     }
 
-    /// All entries of a range.
+    /// Returns all entries in `range`.
     async fn read_all(&self, range: Range<u64>) -> io::Result<Vec<RaftEntry>> {
         let mut out = Vec::new();
         let mut next = range.start;
@@ -270,7 +272,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + Send,
     {
-        // In pieces, so that applying a long log does not hold all of it in memory.
+        // Read in chunks, so that applying a long log does not hold all of it in memory.
         let pieces = stream::try_unfold((self.clone(), to_range(&range)), |(log, range)| async move {
             let piece = log.read(range.clone(), READ_BYTES).await?;
             let Some(last) = piece.last() else { return Ok::<_, io::Error>(None) };
@@ -314,7 +316,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        // Lazily: it travels with the next commit, or is written when nothing else is.
+        // Written lazily: with the next commit, or when the writer is idle.
         self.memory().set_committed(committed.map(Into::into));
         Ok(())
     }

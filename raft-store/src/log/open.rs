@@ -1,7 +1,6 @@
-//! Opening the log of a replica: everything is read and verified, and anything that does not add up is refused with the file
-//! and the reason.
+//! Log creation and recovery: reads and verifies the whole log and checks it against the guard file.
 //!
-//! Owns the order of checks between database and guard, and the first commit of a new log, which names its owner.
+//! Any inconsistency is an error that names the file and the reason. The first commit of a new log records its node ID.
 
 use std::fs::File;
 use std::io;
@@ -18,19 +17,19 @@ use crate::config::NodeId;
 use crate::error::OpenError;
 use crate::fatal::Fatal;
 
-/// The database, inside the folder of a replica.
+/// File name of the database in the data directory.
 pub(super) const LOG_FILE: &str = "log.redb";
-/// It, before it has its name.
+/// Temporary name of the database while it is created.
 const DRAFT_FILE: &str = "log.redb.new";
-/// The guard beside it.
+/// File name of the guard file.
 pub(super) const GUARD_FILE: &str = "log.guard";
 
-/// Opens or creates the log in this folder.
+/// Opens or creates the log in `dir`.
 pub(crate) fn open(dir: &Path, node_id: NodeId, faults: Faults, fatal: Fatal) -> Result<LogStore, OpenError> {
     open_of(dir, Some(node_id), faults, fatal)
 }
 
-/// Opens the log of whatever replica is in this folder; there must be one.
+/// Opens the existing log in `dir`, whichever replica it belongs to.
 pub(crate) fn open_existing(dir: &Path, fatal: Fatal) -> Result<LogStore, OpenError> {
     open_of(dir, None, Faults::default(), fatal)
 }
@@ -40,18 +39,18 @@ fn open_of(dir: &Path, node_id: Option<NodeId>, faults: Faults, fatal: Fatal) ->
     let guard_file = dir.join(GUARD_FILE);
     let guard = Guard::read(&guard_file).map_err(|e| match e {
         GuardError::Newer(version) => {
-            let reason = format!("it is of format version {version}, this build reads up to {FORMAT}");
+            let reason = format!("it has format version {version}, but this build reads up to {FORMAT}");
             OpenError::Foreign { file: guard_file.clone(), reason }
         }
         GuardError::Damaged(damage) => damaged(&guard_file, damage.0),
         GuardError::Io(e) => io_error(&guard_file, e),
     })?;
     let present = std::fs::metadata(&file).is_ok_and(|meta| meta.len() > 0);
-    // A guard is made only behind a log that is whole: even one that was never written proves that there was a log.
+    // The guard file is created only after the log is complete, so even an empty one proves that a log existed.
     if !present && guard_file.exists() {
         let text = match guard {
             Some(guard) => format!("although {} commits were acknowledged", guard.serial),
-            None => "although its guard is there".to_owned(),
+            None => "although its guard file exists".to_owned(),
         };
         return Err(damaged(&file, format!("it is missing or empty, {text}")));
     }
@@ -75,7 +74,7 @@ fn open_of(dir: &Path, node_id: Option<NodeId>, faults: Faults, fatal: Fatal) ->
         }
         (Some(_), _) => {}
         (None, None) => {
-            let reason = "it does not say whose it is".to_owned();
+            let reason = "it contains no node ID".to_owned();
             return Err(OpenError::Foreign { file, reason });
         }
         (None, Some(node_id)) => {
@@ -97,8 +96,8 @@ fn open_disk(dir: &Path, file: &Path) -> Result<RedbDisk, OpenError> {
     })
 }
 
-/// Makes a new log under another name and gives it its own once it is whole: a file that a crash left half made would be refused for
-/// ever.
+/// Creates a log under a temporary name and renames it when complete. A file left half-initialized by a crash would
+/// otherwise be rejected on every start.
 fn make(dir: &Path, file: &Path, node_id: NodeId) -> Result<(), OpenError> {
     let draft = dir.join(DRAFT_FILE);
     if let Err(RedbOpenError::InUse) = RedbDisk::open(&draft) {
@@ -113,7 +112,7 @@ fn make(dir: &Path, file: &Path, node_id: NodeId) -> Result<(), OpenError> {
     File::open(dir).and_then(|d| d.sync_all()).map_err(|e| io_error(dir, e))
 }
 
-/// The first commit: whose log this is.
+/// Writes the first commit, which records the node ID.
 fn create(disk: &RedbDisk, node_id: NodeId) -> io::Result<Recovered> {
     let identity = Identity { node_id, cluster_id: None, created_here: false };
     let tail = Tail { serial: 1, last: None };

@@ -1,20 +1,21 @@
-//! How long commits take, second by second, and whether the disk is slow.
+//! Commit latency tracker and slow-disk detection.
 //!
-//! Owns the times of the last seconds, bounded. A second is slow when its 99th percentile exceeds the limit; the disk is slow when
-//! nothing but slow seconds lie behind and there are enough of them, so that one long commit proves nothing.
+//! Keeps a bounded number of samples for each recent second. A second is slow if its p99 latency exceeds the limit. The
+//! disk is slow if enough seconds of the window had commits and all of those were slow, so that one long commit is not
+//! enough.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// So many seconds are remembered.
+/// Number of seconds of history.
 const SECONDS: u64 = 60;
-/// The percentiles that are shown cover this many.
+/// Window of the reported percentiles, in seconds.
 const SHOWN: u64 = 10;
-/// So many times are kept of one second; further ones replace older ones.
+/// Samples kept per second. Further samples overwrite older ones.
 const SAMPLES: usize = 1024;
 
-/// See the module head.
+/// Commit latency tracker.
 #[derive(Debug)]
 pub(crate) struct Pace {
     begun: Instant,
@@ -35,18 +36,18 @@ struct Second {
     micros: Vec<u32>,
 }
 
-/// A commit that is under way; it ends when this is dropped.
+/// Timer of a commit in progress. Records the latency when dropped.
 pub(crate) struct Running<'p> {
     pace: &'p Pace,
     began: Instant,
 }
 
-/// What is shown of it.
+/// Latency summary for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Shown {
     /// Commits so far.
     pub(crate) count: u64,
-    /// Of the last ten seconds; none if there was no commit.
+    /// Median over the last ten seconds; `None` if there was no commit.
     pub(crate) p50: Option<Duration>,
     pub(crate) p99: Option<Duration>,
 }
@@ -76,7 +77,8 @@ impl Pace {
         Shown { count: times.count, p50: at(50), p99: at(99) }
     }
 
-    /// Whether the last `seconds` whole seconds were slow: at least half of them saw a commit, and all that did were slow.
+    /// Returns whether the last `seconds` whole seconds were slow: at least half of them had a commit, and all of those
+    /// were slow.
     pub(crate) fn slow(&self, limit: Duration, seconds: u64) -> bool {
         self.slow_at(Instant::now(), limit, seconds)
     }
@@ -112,7 +114,7 @@ impl Pace {
         let mut times = self.times();
         times.running = None;
         times.count += 1;
-        // A commit that took seconds belongs to each of them.
+        // A commit that spans several seconds counts in each of them.
         for number in first.max(last.saturating_sub(SECONDS))..=last {
             times.note(number, micros);
         }
@@ -153,7 +155,7 @@ impl Drop for Running<'_> {
     }
 }
 
-/// Of sorted samples.
+/// Returns the `part`th percentile of sorted samples.
 fn percentile(sorted: &[u32], part: usize) -> Option<u32> {
     let place = (sorted.len() * part).div_ceil(100).max(1);
     sorted.get(place - 1).copied()
@@ -165,7 +167,7 @@ mod tests {
 
     const LIMIT: Duration = Duration::from_millis(100);
 
-    /// Commits given as the millisecond at which each began and how many it took.
+    /// Each commit is a pair of start time and duration, in milliseconds.
     fn slow(commits: &[(u64, u64)], now: u64) -> bool {
         let pace = Pace::new();
         let at = |ms| pace.begun + Duration::from_millis(ms);
@@ -180,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_slow_seconds_are_slow_and_one_quick_one_among_them_is_not() {
+    fn the_disk_is_slow_only_if_every_second_is_slow() {
         assert!(slow(&each_second(150), 10_000));
         assert!(!slow(&each_second(100), 10_000), "not above the limit");
         let mut mixed = each_second(150);
@@ -190,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn one_long_commit_on_a_quiet_disk_proves_nothing() {
+    fn one_long_commit_does_not_make_an_idle_disk_slow() {
         assert!(!slow(&[(5000, 900)], 10_000));
         assert!(!slow(&[], 10_000));
     }
@@ -200,12 +202,12 @@ mod tests {
         assert!(slow(&[(1000, 8000)], 10_000));
         let pace = Pace::new();
         pace.times().running = Some(pace.begun);
-        assert!(pace.slow_at(pace.begun + Duration::from_secs(10), LIMIT, 10), "and while it is under way");
+        assert!(pace.slow_at(pace.begun + Duration::from_secs(10), LIMIT, 10), "also while in progress");
         assert!(!pace.slow_at(pace.begun + Duration::from_secs(4), LIMIT, 10), "but not yet after four");
     }
 
     #[test]
-    fn percentiles_are_of_the_last_seconds() {
+    fn percentiles_cover_the_last_seconds() {
         let pace = Pace::new();
         assert_eq!(pace.shown(), Shown::default());
         for took in 1..=100 {
@@ -217,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_is_bounded() {
+    fn the_history_is_bounded() {
         let pace = Pace::new();
         for second in 0..200 {
             for _ in 0..20 {

@@ -1,8 +1,10 @@
-//! The log in a redb database: one table of entries, one of everything else, one transaction per commit.
+//! Log backend on redb: one table of entries, one of metadata, and one transaction per commit. Also measures commit
+//! latency.
 //!
-//! Owns the database, and how long its commits take. When the newer of its two commit slots does not verify, redb falls back to
-//! the older: right for a commit that a crash interrupted, a loss if it was acknowledged. The guard tells the two apart, so every
-//! commit is followed by a synced record there. Every value carries our own checksum. A panic inside the database counts as an error.
+//! If the newer of redb's two commit slots fails verification, redb falls back to the older one. That is correct for a
+//! commit interrupted by a crash, but loses data if the commit was acknowledged. To distinguish the two cases, every
+//! commit is followed by a synced write to the guard file. Every value has this crate's own checksum. A panic inside
+//! redb is treated as an error.
 
 use std::io;
 use std::ops::Range;
@@ -25,7 +27,7 @@ use crate::types::RaftEntry;
 const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
 const META: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("meta");
 
-/// Keys of [`META`], also the place that their checksums cover. Never renumbered.
+/// Keys of [`META`]. Each record's checksum covers its key. Never renumber them.
 mod key {
     pub(super) const TAIL: u64 = 1;
     pub(super) const IDENTITY: u64 = 2;
@@ -34,10 +36,10 @@ mod key {
     pub(super) const PURGED: u64 = 5;
 }
 
-/// Memory that redb may use for pages; recent entries are cached above it.
+/// Size of redb's page cache. Recent entries have a separate cache in the log store.
 const PAGE_CACHE_BYTES: usize = 16 << 20;
 
-/// See the module head.
+/// Log backend on a redb database.
 pub(crate) struct RedbDisk {
     database: RwLock<Option<Database>>,
     guard: Option<Guard>,
@@ -46,7 +48,7 @@ pub(crate) struct RedbDisk {
     faults: Faults,
 }
 
-/// Why a database does not open.
+/// Error from opening the database.
 #[derive(Debug)]
 pub(crate) enum RedbOpenError {
     InUse,
@@ -55,14 +57,14 @@ pub(crate) enum RedbOpenError {
 }
 
 impl RedbDisk {
-    /// Opens or creates the database in this file. Everything in it is verified, which reads the whole file.
+    /// Opens or creates the database at `path`. Reads the whole file to verify it.
     pub(crate) fn open(path: &Path) -> Result<RedbDisk, RedbOpenError> {
         let mut disk = Self::open_with(|builder| builder.create(path))?;
         disk.path = Some(path.to_owned());
         Ok(disk)
     }
 
-    /// Opens or creates the database in any storage.
+    /// Opens or creates the database on a custom storage backend.
     #[cfg(test)]
     pub(crate) fn open_backend(backend: impl redb::StorageBackend) -> Result<RedbDisk, RedbOpenError> {
         Self::open_with(|builder| builder.create_with_backend(backend))
@@ -82,7 +84,7 @@ impl RedbDisk {
             }
             Ok(Err(e)) => return Err(RedbOpenError::Damaged(Damage(e.to_string()))),
             Err(panic) => {
-                let text = format!("the database does not open: {}", panic_text(&*panic));
+                let text = format!("the database panicked while opening: {}", panic_text(&*panic));
                 return Err(RedbOpenError::Damaged(Damage(text)));
             }
         };
@@ -90,19 +92,19 @@ impl RedbDisk {
         Ok(RedbDisk { database, guard: None, path: None, pace: Pace::new(), faults: Faults::default() })
     }
 
-    /// From now on every commit is recorded in the guard as well.
+    /// Records every later commit in the guard file as well.
     pub(crate) fn with_guard(mut self, guard: Guard) -> RedbDisk {
         self.guard = Some(guard);
         self
     }
 
-    /// From now on it misbehaves as it is told, for tests.
+    /// Enables fault injection, for tests.
     pub(crate) fn with_faults(mut self, faults: Faults) -> RedbDisk {
         self.faults = faults;
         self
     }
 
-    /// Runs something on the database; its panic is an error.
+    /// Runs `f` on the database and converts a panic into an error.
     fn run<T>(&self, f: impl FnOnce(&Database) -> Result<T, redb::Error>) -> io::Result<T> {
         let slot = self.database.read().unwrap_or_else(PoisonError::into_inner);
         let database = slot.as_ref().ok_or_else(|| io::Error::other("the log is closed"))?;
@@ -126,7 +128,7 @@ impl RedbDisk {
         })
     }
 
-    /// Reads every entry and checks that they are whole, without a gap, in order, and as many as there should be.
+    /// Reads all entries and checks their checksums, contiguity, order and count.
     fn scan(&self, purged: Option<LogIdRecord>, recent_bytes: usize) -> io::Result<Scan> {
         self.run(|db| {
             let mut scan = Scan { last: purged, ..Scan::default() };
@@ -166,7 +168,7 @@ impl Scan {
                 return Err(format!("entry {} is followed by entry {}", last.index, id.index));
             }
             if (id.term, id.node) < (last.term, last.node) {
-                return Err(format!("entry {index} is of an older leader than the one before it"));
+                return Err(format!("entry {index} is from an older leader than the previous entry"));
             }
         } else if index != 0 {
             return Err(format!("the log begins with entry {index} although nothing was purged"));
@@ -290,7 +292,7 @@ impl LogDisk for RedbDisk {
 
     fn close(&self) {
         let taken = self.database.write().unwrap_or_else(PoisonError::into_inner).take();
-        // Closing writes; what it says no longer matters to anybody.
+        // Closing writes to the file, but a failure no longer matters.
         let _ = catch_unwind(AssertUnwindSafe(|| drop(taken)));
     }
 }

@@ -1,6 +1,7 @@
-//! The log on a simulated disk: the same store, memory and group commit, with a task in virtual time where a thread would wait.
+//! Log writer for the simulation: the real store, cache and group commit, driven by a task in virtual time instead of a
+//! thread.
 //!
-//! Owns that task. A commit is written at once, becomes durable when the disk has had its time, and only then is anybody told.
+//! A commit is written immediately, becomes durable after the simulated sync delay, and is acknowledged only then.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -15,20 +16,20 @@ use super::{Jobs, LogStore};
 use crate::fatal::Fatal;
 use crate::mutants::{self, Mutant};
 
-/// See `writer.rs`.
+/// Same as in `writer.rs`.
 const IDLE: Duration = Duration::from_secs(1);
 const MAX_CHANGES: usize = 4096;
 
-/// A disk that takes its time.
+/// A log backend with simulated sync latency.
 pub(crate) trait SimulatedDisk: LogDisk {
-    /// How long the next sync takes.
+    /// Returns the latency of the next sync.
     fn delay(&self) -> Duration;
 
-    /// Everything committed so far is durable now.
+    /// Makes all commits so far durable.
     fn settle(&self);
 }
 
-/// The first commit of a new log.
+/// Writes the first commit of a new log.
 pub(crate) fn create(disk: &dyn SimulatedDisk, node_id: u64) -> io::Result<Recovered> {
     let identity = Identity { node_id, cluster_id: None, created_here: false };
     let tail = Tail { serial: 1, last: None };
@@ -37,7 +38,7 @@ pub(crate) fn create(disk: &dyn SimulatedDisk, node_id: u64) -> io::Result<Recov
     Ok(Recovered { identity: Some(identity), tail, ..Recovered::default() })
 }
 
-/// Starts the writer on a disk that has been recovered, on the runtime of the caller.
+/// Starts the writer for a recovered disk on the caller's runtime.
 pub(crate) fn start(
     disk: Arc<dyn SimulatedDisk>,
     found: Recovered,
@@ -50,7 +51,7 @@ pub(crate) fn start(
     let plain: Arc<dyn LogDisk> = Arc::<dyn SimulatedDisk>::clone(&disk);
     let writer = Writer::new(Arc::clone(&plain), Arc::clone(&memory), tail, fatal.clone());
     let running = tokio::runtime::Handle::current().spawn(run(writer, disk, queue));
-    // It ends with the store or with the runtime.
+    // The task stops with the store or the runtime.
     drop(running);
     LogStore { memory, disk: plain, jobs: Jobs::Task(jobs), fatal }
 }
@@ -85,7 +86,7 @@ async fn run(mut writer: Writer, disk: Arc<dyn SimulatedDisk>, mut jobs: Unbound
         }
         if let Some(answer) = close {
             disk.close();
-            // Nobody waits any more: fine.
+            // The caller may have stopped waiting.
             let _ = answer.send(());
             return;
         }

@@ -1,4 +1,4 @@
-//! Tests of the log as a whole: the consensus library's own suite, restarts, and what is refused.
+//! Tests of the log store: openraft's storage test suite, restarts, and rejection of corrupt or foreign files.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -64,12 +64,12 @@ impl StoreBuilder<TypeConfig, LogStore, Replica, TempDir> for OnDisk {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_suite_of_the_consensus_library_passes() {
+async fn the_openraft_storage_suite_passes() {
     Suite::test_all(OnDisk).await.unwrap();
 }
 
 #[tokio::test]
-async fn everything_is_found_again() {
+async fn the_log_state_survives_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open_at(dir.path()).unwrap();
     log.save_vote(&vote(3)).await.unwrap();
@@ -91,9 +91,9 @@ async fn everything_is_found_again() {
     assert_eq!(state.last_log_id, Some(log_id(2, 1, 39)));
 }
 
-/// As a crash leaves them between a snapshot that a leader sent and the end of the entries that this leader never had.
+/// A crash between installing a leader's snapshot and truncating the conflicting entries leaves this state.
 #[tokio::test]
-async fn entries_that_a_snapshot_replaced_give_way() {
+async fn entries_that_conflict_with_the_snapshot_are_removed() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open_at(dir.path()).unwrap();
     log.blocking_append((0..50).map(|i| entry(1, i))).await.unwrap();
@@ -134,7 +134,7 @@ async fn entries_beyond_the_cache_are_read_from_disk() {
 }
 
 #[tokio::test]
-async fn a_second_process_and_another_replica_are_refused() {
+async fn a_second_process_and_another_replica_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let log = open_at(dir.path()).unwrap();
     assert!(matches!(open_at(dir.path()), Err(OpenError::InUse { .. })));
@@ -144,21 +144,21 @@ async fn a_second_process_and_another_replica_are_refused() {
 }
 
 #[tokio::test]
-async fn a_log_that_was_never_finished_is_made_anew() {
+async fn a_partially_created_log_is_recreated() {
     let dir = tempfile::tempdir().unwrap();
-    // As a crash leaves them: a file of the right length without anything in it, and a draft of the kind.
+    // Leftovers of a crash: a zero-filled temporary file and an empty log file.
     std::fs::write(dir.path().join("log.redb.new"), vec![0; 4096]).unwrap();
     std::fs::write(dir.path().join(LOG_FILE), []).unwrap();
     let log = open_at(dir.path()).unwrap();
     assert_eq!(log.identity().map(|identity| identity.node_id), Some(1));
     assert!(!dir.path().join("log.redb.new").exists());
     log.close().await;
-    // The guard comes last, and may have been made and not written.
+    // The guard file is created last, and may exist without having been written.
     std::fs::write(dir.path().join(GUARD_FILE), []).unwrap();
     open_at(dir.path()).unwrap();
 }
 
-/// A folder as it is found after a kill: copied while the log is open.
+/// Returns a data directory as a kill leaves it, by copying it while the log is open.
 async fn killed(entries: u64) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open_at(dir.path()).unwrap();
@@ -182,12 +182,12 @@ fn refused(dir: &Path, expected_file: &str) -> String {
             reason
         }
         Err(other) => panic!("{other}"),
-        Ok(_) => panic!("a damaged {expected_file} was opened"),
+        Ok(_) => panic!("a corrupt {expected_file} was opened"),
     }
 }
 
 #[tokio::test]
-async fn a_log_that_lost_acknowledged_commits_is_refused() {
+async fn a_log_that_lost_acknowledged_commits_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let (file, guard) = (dir.path().join(LOG_FILE), dir.path().join(GUARD_FILE));
     let mut log = open_at(dir.path()).unwrap();
@@ -206,7 +206,7 @@ async fn a_log_that_lost_acknowledged_commits_is_refused() {
     refused(dir.path(), LOG_FILE);
     std::fs::remove_file(&file).unwrap();
     refused(dir.path(), LOG_FILE);
-    // Both emptied, as when a folder was copied to a full disk: made anew, this replica would forget for whom it voted.
+    // Both files empty, as after a copy to a full disk. Recreating the log would make the replica forget its vote.
     for lost in [&file, &guard] {
         std::fs::write(lost, []).unwrap();
     }
@@ -219,13 +219,13 @@ async fn a_log_that_lost_acknowledged_commits_is_refused() {
     refused(dir.path(), GUARD_FILE);
     std::fs::remove_file(&guard).unwrap();
     refused(dir.path(), GUARD_FILE);
-    // The guard may be older than the log: it is not synced.
+    // The guard may be older than the log, since it is written after the commit.
     std::fs::write(&guard, &old_guard).unwrap();
     assert_eq!(all(&mut open_at(dir.path()).unwrap()).await.len(), 2);
 }
 
 #[tokio::test]
-async fn a_cut_log_is_refused() {
+async fn a_truncated_log_is_rejected() {
     let dir = killed(20).await;
     let file = dir.path().join(LOG_FILE);
     let whole = std::fs::read(&file).unwrap();
@@ -235,7 +235,7 @@ async fn a_cut_log_is_refused() {
     }
 }
 
-/// Opens a damaged folder: either all entries are there, or it is refused with a reason.
+/// Opens a corrupt directory. Either all entries are present (true), or it is rejected with a reason (false).
 async fn all_or_refused(dir: &Path, entries: u64, what: &str) -> bool {
     match open_at(dir) {
         Err(OpenError::Damaged { reason, .. }) => {
@@ -260,18 +260,18 @@ async fn one_flipped_bit_anywhere_never_loses_an_entry() {
     let dir = killed(ENTRIES).await;
     let file = dir.path().join(LOG_FILE);
     let whole = std::fs::read(&file).unwrap();
-    // The end of the file may be free space: then nothing is lost.
+    // The end of the file may be free space, in which case nothing is lost.
     for part in [whole.len() - 4096, whole.len() - 1] {
         std::fs::write(&file, &whole[..part]).unwrap();
-        all_or_refused(dir.path(), ENTRIES, &format!("cut at {part}")).await;
+        all_or_refused(dir.path(), ENTRIES, &format!("truncated at {part}")).await;
         std::fs::write(&file, &whole).unwrap();
     }
-    // Every bit of what the database reads first, then places all over the file.
+    // One bit of each header byte, then bytes throughout the file.
     let header = (0..192).map(|byte| (byte, (byte % 8) as u32));
     let rest = (192..whole.len()).step_by(1009).map(|byte| (byte, (byte % 8) as u32));
     let mut opened = 0;
     let mut refused = 0;
-    // A panic inside the database is expected here; it must come out as a refusal, and its text helps nobody.
+    // Panics inside redb are expected here and must surface as errors. Suppress their messages.
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
         if info.location().is_none_or(|l| !l.file().contains("redb")) {
@@ -292,7 +292,7 @@ async fn one_flipped_bit_anywhere_never_loses_an_entry() {
             refused += 1;
         }
     }
-    assert!(opened > 0 && refused > 0, "the test reached nothing: {opened} opened, {refused} refused");
+    assert!(opened > 0 && refused > 0, "too little coverage: {opened} opened, {refused} rejected");
 }
 
 #[tokio::test]
@@ -316,12 +316,12 @@ async fn one_flipped_bit_after_a_clean_close_never_loses_an_entry() {
 }
 
 #[tokio::test]
-async fn an_identity_is_kept() {
+async fn the_cluster_id_survives_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let log = open_at(dir.path()).unwrap();
     let cluster = Cluster::new(1, None, log.clone());
     let id = cluster.create().await.unwrap();
-    assert_eq!(cluster.create().await.unwrap(), id, "nothing was logged yet: creation can be finished");
+    assert_eq!(cluster.create().await.unwrap(), id, "the log is empty, so the bootstrap can resume");
     log.clone().save_vote(&vote(1)).await.unwrap();
     assert!(cluster.create().await.is_err());
     log.close().await;
@@ -332,16 +332,16 @@ async fn an_identity_is_kept() {
 }
 
 #[tokio::test]
-async fn a_guard_of_a_newer_build_is_refused_by_file_and_version_and_stays() {
+async fn a_guard_from_a_newer_build_is_rejected_and_left_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     open_at(dir.path()).unwrap().close().await;
     let guard = dir.path().join(GUARD_FILE);
     let good = std::fs::read(&guard).unwrap();
-    // It may well have another size.
+    // A newer format may have another size.
     let newer = [&[7], &good[1..], b"more"].concat();
     std::fs::write(&guard, &newer).unwrap();
     let error = open_at(dir.path()).err().unwrap().to_string();
-    let words = "cannot be used: it is of format version 7, this build reads up to 1";
+    let words = "cannot be used: it has format version 7, but this build reads up to 1";
     assert_eq!(error, format!("{} {words}", guard.display()));
     assert_eq!(std::fs::read(&guard).unwrap(), newer);
     std::fs::write(&guard, good).unwrap();

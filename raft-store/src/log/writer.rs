@@ -1,7 +1,7 @@
-//! The thread that makes the log durable: takes whatever has queued up, commits it as one, then tells everybody in order.
+//! Log writer thread with group commit: commits all queued changes together, then acknowledges them in order.
 //!
-//! Owns group commit and the rule that the first error is the last: after a failed commit nothing more is written and every
-//! later request gets the same error. Runs on a thread of its own, because commits block.
+//! Errors are permanent: after a failed commit nothing more is written, and every later request gets the same error.
+//! The writer has its own thread because commits block.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError};
 use std::sync::{Arc, Mutex};
@@ -18,14 +18,14 @@ use crate::fatal::Fatal;
 use crate::priority;
 use crate::types::TypeConfig;
 
-/// At most so many changes share a commit …
+/// Maximum number of changes in one commit.
 const MAX_CHANGES: usize = 4096;
-/// … or so many bytes.
+/// Size in bytes at which a commit takes no further changes.
 const MAX_BYTES: usize = 8 << 20;
-/// An advanced commit index that nobody else's commit took along is written after this time.
+/// Idle time after which an advanced commit index is written on its own.
 const IDLE: Duration = Duration::from_secs(1);
 
-/// Whom to tell.
+/// Completion notification of a write.
 pub(super) enum Done {
     Nobody,
     Raft(IOFlushed<TypeConfig>),
@@ -37,29 +37,29 @@ impl Done {
         match self {
             Done::Nobody => {}
             Done::Raft(callback) => callback.io_completed(result),
-            // A waiter that went away needs no answer.
+            // The waiter may have been dropped.
             Done::Waiter(sender) => drop(sender.send(result)),
         }
     }
 }
 
-/// A change on its way to the disk.
+/// A queued change.
 pub(super) struct Request {
-    /// Rises by one with every request.
+    /// Sequence number of the request.
     pub(super) serial: u64,
     pub(super) change: Change,
-    /// Where the log ends once this is done.
+    /// End of the log after this change.
     pub(super) last: Option<LogIdRecord>,
     pub(super) done: Done,
 }
 
 pub(super) enum Job {
     Write(Request),
-    /// Write what is open, release the files, answer, end.
+    /// Flushes pending changes, releases the files, replies and stops.
     Close(oneshot::Sender<()>),
 }
 
-/// Starts the thread. It ends when told to close or when the log store is gone.
+/// Starts the writer thread. It exits on `Job::Close` or when the log store is dropped.
 pub(super) fn start(
     name: String,
     disk: Arc<dyn LogDisk>,
@@ -69,7 +69,7 @@ pub(super) fn start(
     fatal: Fatal,
 ) -> io::Result<()> {
     let mut writer = Writer::new(disk, memory, tail, fatal);
-    // The thread is not joined: closing is answered over a channel, and a process that ends needs no farewell.
+    // The thread is not joined: a close is confirmed over a channel, and process exit needs no cleanup.
     thread::Builder::new()
         .name(name)
         .spawn(move || {
@@ -79,7 +79,7 @@ pub(super) fn start(
         .map(drop)
 }
 
-/// A commit that was tried, and whoever waits for it.
+/// Result of a commit, with the waiters to notify.
 pub(super) struct Committed {
     serial: Option<u64>,
     waiting: Vec<Done>,
@@ -130,7 +130,7 @@ impl Writer {
         self.write(Vec::new());
         self.disk.close();
         if let Some(answer) = close {
-            // Nobody waits any more: fine.
+            // The caller may have stopped waiting.
             let _ = answer.send(());
         }
     }
@@ -141,7 +141,7 @@ impl Writer {
         }
     }
 
-    /// Commits, and returns who is to be told what.
+    /// Commits a batch and returns the result with its waiters, or `None` if there is nothing to write.
     pub(super) fn begin(&mut self, batch: Vec<Request>) -> Option<Committed> {
         let last = batch.last().map_or(self.tail.last, |r| r.last);
         let committed = lock(&self.memory).take_unwritten_committed(last);
@@ -183,7 +183,7 @@ impl Writer {
                 Ok(())
             }
             Err(e) => {
-                // Never tried again: after a failed sync nobody knows what the disk holds.
+                // Never retry: after a failed fsync the disk contents are unknown.
                 let text = format!("the log could not be written: {e}");
                 self.fatal.report(text.clone());
                 self.broken = Some(text.clone());

@@ -1,4 +1,4 @@
-//! The writer against disks that stall or fail: nothing is told too early, and the first error is the last.
+//! Tests of the log writer on disks that stall or fail: nothing is acknowledged early, and errors are permanent.
 
 use std::ops::Range;
 use std::sync::{Condvar, Mutex};
@@ -12,7 +12,7 @@ use super::writer::Writer;
 use super::*;
 use crate::types::{Command, LeaderId, log_id};
 
-/// A disk in memory whose commits wait for a permit and may fail.
+/// An in-memory disk whose commits wait for a permit and can be made to fail.
 #[derive(Default)]
 struct Slow {
     state: Mutex<SlowState>,
@@ -24,7 +24,7 @@ struct SlowState {
     permits: usize,
     fail: bool,
     commits: Vec<Tail>,
-    /// How far the log was committed, as each commit says that tells it.
+    /// The commit indexes written so far.
     marks: Vec<LogIdRecord>,
 }
 
@@ -98,7 +98,7 @@ async fn append(log: &mut LogStore, index: u64) -> oneshot::Receiver<io::Result<
 }
 
 impl TypeConfig {
-    /// A callback, and where it arrives.
+    /// Returns a flush callback and the receiver of its result.
     fn flushed() -> (IOFlushed<TypeConfig>, oneshot::Receiver<io::Result<()>>) {
         use openraft::type_config::TypeConfigExt;
         let (sender, receiver) = <TypeConfig as TypeConfigExt>::oneshot();
@@ -107,11 +107,11 @@ impl TypeConfig {
 }
 
 async fn within<T>(what: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(20), what).await.expect("it must come")
+    tokio::time::timeout(Duration::from_secs(20), what).await.expect("timed out")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn entries_are_readable_at_once_and_told_only_when_durable() {
+async fn entries_are_readable_at_once_and_acknowledged_only_when_durable() {
     let (disk, mut log, _) = start();
     let mut first = append(&mut log, 0).await;
     let second = append(&mut log, 1).await;
@@ -124,7 +124,7 @@ async fn entries_are_readable_at_once_and_told_only_when_durable() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_queued_up_is_committed_together() {
+async fn queued_changes_are_committed_together() {
     let (disk, mut log, _) = start();
     let mut told = Vec::new();
     for index in 0..100 {
@@ -134,7 +134,7 @@ async fn what_queued_up_is_committed_together() {
     for told in told {
         within(told).await.unwrap().unwrap();
     }
-    // The first may have gone alone; the rest waited for it.
+    // The first entry may have been committed alone while the rest queued up.
     assert!(disk.commits() <= 2, "{} commits", disk.commits());
 }
 
@@ -147,7 +147,7 @@ async fn a_failed_write_is_final() {
     assert!(within(told).await.unwrap().is_err());
     let text = within(fault.wait_for(Option::is_some)).await.unwrap().clone().unwrap();
     assert!(text.contains("input/output error"), "{text}");
-    // Even if the disk recovers, nothing is written any more.
+    // Nothing more is written even if the disk recovers.
     disk.state.lock().unwrap().fail = false;
     disk.permit(10);
     let vote = Vote { leader_id: LeaderId { term: 1, node_id: 1 }, committed: false };
@@ -157,7 +157,7 @@ async fn a_failed_write_is_final() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unreadable_entry_is_a_fault() {
+async fn an_unreadable_entry_is_fatal() {
     let (disk, mut log, fatal) = start();
     disk.permit(1000);
     let big = vec![0; CACHE_BYTES / 2];
@@ -184,8 +184,8 @@ async fn the_commit_index_is_written_even_if_nothing_else_is() {
     }
 }
 
-/// Others may have committed what still waits for this disk. Were the mark there first and the entries not, a crash in between would leave a
-/// replica that does not start, or one that applies what was replaced.
+/// A quorum may commit entries that are still queued for this disk. If the commit index were written first, a crash in
+/// between would leave a replica that fails to start or applies replaced entries.
 #[test]
 fn the_commit_index_is_never_on_the_disk_before_its_entry() {
     let disk = Arc::new(Slow::default());

@@ -1,6 +1,6 @@
-//! Questions between replicas about their states: opaque bytes there and back, answered by the state machine of whoever is asked.
+//! Peer queries: size-limited, opaque requests that another replica's state machine handles.
 //!
-//! Owns the client for them, so that they delay neither entries nor heartbeats, and the bound of their size.
+//! Queries use a separate HTTP client, so that they delay neither entries nor heartbeats.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -14,10 +14,10 @@ use crate::error::AskError;
 use crate::machine::Machine;
 use crate::roster::Roster;
 
-/// Longest question and longest answer, bytes.
+/// Maximum size of a query and of its response, in bytes.
 pub(crate) const MAX_QUESTION: usize = 1 << 20;
 
-/// The asking side.
+/// Client for peer queries.
 pub(crate) struct Asker {
     client: reqwest::Client,
     cluster: Cluster,
@@ -26,7 +26,7 @@ pub(crate) struct Asker {
 
 impl Asker {
     pub(crate) fn new(cluster: Cluster, roster: Roster) -> Result<Asker, reqwest::Error> {
-        // Another part of the process may have installed one; any will do.
+        // Fails if the process has already installed a provider; any provider will do.
         drop(rustls::crypto::ring::default_provider().install_default());
         let client =
             reqwest::Client::builder().no_proxy().http2_prior_knowledge().tls_certs_only([]).build()?;
@@ -43,7 +43,7 @@ impl Asker {
         let failed = |e: reqwest::Error| AskError(e.to_string());
         let greeting = self.cluster.greet(target, self.roster.incarnation(), self.roster.bound(target, None));
         let greeting =
-            greeting.ok_or_else(|| AskError("this replica belongs to no cluster yet".to_owned()))?;
+            greeting.ok_or_else(|| AskError("this replica has not joined a cluster yet".to_owned()))?;
         let mut request = self
             .client
             .post(format!("http://{}{}", peer.peer_addr, path::ASK))
@@ -64,24 +64,24 @@ impl Asker {
         let answer = request.body(question).send().await.map_err(failed)?;
         let status = answer.status();
         if status != reqwest::StatusCode::OK {
-            return Err(AskError(format!("replica {target} answers {status}")));
+            return Err(AskError(format!("replica {target} responded with {status}")));
         }
         match answer.content_length() {
             Some(bytes) if bytes > MAX_QUESTION as u64 => {
-                Err(AskError(format!("an answer of {bytes} bytes")))
+                Err(AskError(format!("the response of {bytes} bytes is too large")))
             }
-            None => Err(AskError("an answer without a length".to_owned())),
+            None => Err(AskError("the response has no Content-Length".to_owned())),
             Some(_) => answer.bytes().await.map_err(failed),
         }
     }
 }
 
-/// The answering side.
+/// Handler of peer queries.
 #[derive(Clone)]
 pub(crate) struct Answerer(pub(crate) Arc<Mutex<Box<dyn Machine>>>);
 
 impl Answerer {
-    /// Asks the state machine, which may be busy applying: on a blocking thread.
+    /// Queries the state machine on a blocking thread, since `apply` may hold its lock.
     pub(crate) async fn answer(&self, question: Bytes) -> Option<Bytes> {
         let machine = Arc::clone(&self.0);
         let work = move || machine.lock().unwrap_or_else(PoisonError::into_inner).answer(&question);

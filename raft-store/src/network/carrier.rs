@@ -1,6 +1,7 @@
-//! The seam between a message and the way it goes: bytes with headers there, a status and bytes back.
+//! Peer transport: a trait that sends a request (headers and bytes) and returns the response, and its HTTP/2
+//! implementation.
 //!
-//! Owns the vocabulary and the real carrier over HTTP/2. Knows nothing of what is in a message.
+//! The transport does not interpret message bodies.
 
 use std::io;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use crate::config::Timing;
 
 const WINDOW: u32 = 4 << 20;
 
-/// Messages in different lanes never wait for each other.
+/// Traffic class of a request. Requests in different lanes never block each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lane {
     Entries,
@@ -23,7 +24,7 @@ pub(crate) enum Lane {
     Snapshots,
 }
 
-/// One message on its way.
+/// An outgoing peer request.
 pub(crate) struct Letter {
     pub(crate) lane: Lane,
     /// `host:port` of the peer's listener.
@@ -31,7 +32,7 @@ pub(crate) struct Letter {
     pub(crate) path: &'static str,
     pub(crate) headers: HeaderMap,
     pub(crate) content: Content,
-    /// How long to wait for the whole answer; for ever if none.
+    /// Timeout for the whole response; `None` waits forever.
     pub(crate) deadline: Option<Duration>,
 }
 
@@ -40,20 +41,20 @@ pub(crate) enum Content {
     Pieces(BoxStream<'static, io::Result<Bytes>>),
 }
 
-/// Why there is no answer.
+/// Transport error: no response was received.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Undelivered {
-    /// It surely did not arrive.
+    /// The request was definitely not delivered.
     #[error("not reachable: {0}")]
     Unreachable(String),
-    #[error("no answer in time")]
+    #[error("request timed out")]
     TimedOut,
-    /// It may have arrived.
+    /// The request may have been delivered.
     #[error("connection lost: {0}")]
     Broken(String),
 }
 
-/// Carries messages to peers.
+/// Transport that sends requests to peers.
 pub(crate) trait Carrier: Send + Sync + 'static {
     fn carry(&self, letter: Letter) -> BoxFuture<'static, Result<Response<Bytes>, Undelivered>>;
 }
@@ -117,7 +118,7 @@ fn undelivered(e: &reqwest::Error) -> Undelivered {
     Undelivered::Broken(chain(e))
 }
 
-/// An error and what led to it.
+/// Formats an error with its chain of sources.
 fn chain(e: &dyn std::error::Error) -> String {
     let mut text = e.to_string();
     let mut source = e.source();

@@ -1,7 +1,7 @@
-//! The sending side: one message, one answer, each with its own deadline.
+//! Peer RPC client: implements openraft's network traits and maps transport failures to openraft's errors.
 //!
-//! Owns the HTTP clients and the translation of what can go wrong into the words of the consensus library. Sends one message
-//! after the other: its sequential adapter is used on purpose, see the transport contract in the design notes.
+//! Each request has one response and its own deadline. Append requests are sent one at a time, deliberately through
+//! openraft's sequential adapter, without pipelining.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -31,17 +31,18 @@ use crate::seat::{Incarnation, Seat};
 use crate::snapshot::SnapshotFile;
 use crate::types::{Snapshot, TypeConfig, Vote};
 
-/// A snapshot transfer without any progress for this long has failed; also the time the receiver has to install it.
+/// A snapshot transfer fails after this long without progress. Also the time that the receiver has to install the
+/// snapshot.
 const SNAPSHOT_STALL: Duration = Duration::from_secs(30);
 const SNAPSHOT_CHUNK: usize = 256 << 10;
-/// Snapshots are sent no faster than this, in bytes a second: entries take the same way.
+/// Rate limit of snapshot transfers in bytes per second, because entries share the network link.
 const SNAPSHOT_RATE: u64 = 100 << 20;
-/// A way that carries entries more slowly, in bytes a second, carries none: a long piece of the log is given the time that it takes.
+/// Minimum assumed throughput for entries, in bytes per second. A large batch gets a proportionally longer deadline.
 const ENTRIES_RATE: u64 = 256 << 10;
-/// How long the question may take how much of a snapshot is there.
+/// Timeout of the request that asks how much of a snapshot the peer already has.
 const INQUIRY_WITHIN: Duration = Duration::from_secs(5);
 
-/// Makes clients for peers.
+/// Factory of peer clients.
 #[derive(Clone)]
 pub(crate) struct Network {
     shared: Arc<Shared>,
@@ -53,9 +54,10 @@ struct Shared {
     roster: Roster,
     gate: Arc<Gate>,
     carrier: Arc<dyn Carrier>,
-    /// The library gives a batch of entries one heartbeat interval; a synced write on a busy disk may need more.
+    /// Minimum timeout of an append request. Openraft allows one heartbeat interval, but an fsync on a busy disk can
+    /// take longer.
     append_timeout: Duration,
-    /// Peers that refused us, each reported once.
+    /// Peers that rejected a request, so that each is logged once.
     refused_by: Mutex<BTreeSet<NodeId>>,
 }
 
@@ -80,7 +82,7 @@ impl Network {
         }
     }
 
-    /// Asks the leading replica how far the log is committed.
+    /// Requests the read index from the leader.
     pub(crate) async fn read_index(
         &self,
         leader: NodeId,
@@ -94,7 +96,7 @@ impl Network {
         let status = head.status;
         let number = <[u8; 8]>::try_from(bytes.as_ref()).ok().filter(|_| status == StatusCode::OK);
         number.map(u64::from_be_bytes).ok_or_else(|| {
-            format!("it answered {status}: {}", String::from_utf8_lossy(&bytes[..bytes.len().min(512)]))
+            format!("it responded with {status}: {}", String::from_utf8_lossy(&bytes[..bytes.len().min(512)]))
         })
     }
 
@@ -102,17 +104,17 @@ impl Network {
         Link { shared: Arc::clone(&self.shared), target, seat: seat.clone(), lane }
     }
 
-    /// Greets a member outside of raft, so that each learns of the other whether it still belongs to the cluster.
+    /// Sends a hello request outside of Raft, from which each side learns whether it is still a member.
     pub(crate) async fn greet(&self, target: NodeId, seat: &Seat, within: Duration) {
         let link = self.link(target, seat, Lane::Control);
-        // What matters is noted on the way; whoever does not answer is asked again.
+        // `call` records the relevant headers as a side effect. A peer that does not respond is retried later.
         drop(link.call::<Hello>(Lane::Control, path::HELLO, Vec::new(), within, RPCTypes::Vote).await);
     }
 }
 
-/// What all clients of peers have in common.
+/// Returns an HTTP client builder with the settings common to all peer clients.
 pub(super) fn client_builder() -> reqwest::ClientBuilder {
-    // Another part of the process may have installed one; any will do.
+    // Fails if the process has already installed a provider; any provider will do.
     drop(rustls::crypto::ring::default_provider().install_default());
     reqwest::Client::builder().no_proxy().http2_prior_knowledge().tcp_nodelay(true).tls_certs_only([])
 }
@@ -133,18 +135,18 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     }
 }
 
-/// The way to one peer.
+/// RPC client for one peer.
 pub(crate) struct Link {
     shared: Arc<Shared>,
     target: NodeId,
-    /// As the membership had it when this link was made: members may move meanwhile.
+    /// Member record from when the client was created. The member's address may have changed since.
     seat: Seat,
     lane: Lane,
 }
 
 type RpcError = RPCError<TypeConfig>;
 
-/// What the head of an answer tells.
+/// Status and headers of a peer's response.
 struct Origin {
     status: StatusCode,
     incarnation: Option<Incarnation>,
@@ -199,7 +201,7 @@ impl Link {
         let Shared { cluster, roster, .. } = &*self.shared;
         let expected = roster.bound(self.target, self.seat.incarnation);
         let Some(greeting) = cluster.greet(self.target, roster.incarnation(), expected) else {
-            return Err(Unreachable::from_string("this replica belongs to no cluster yet").into());
+            return Err(Unreachable::from_string("this replica has not joined a cluster yet").into());
         };
         let headers = greet(greeting).map_err(|e| Unreachable::new(&e))?;
         let peer = roster.address(self.target).unwrap_or_else(|| self.seat.peer.clone());
@@ -214,19 +216,19 @@ impl Link {
                 A::decode(bytes).map_err(|e| NetworkError::new(&e).into())
             }
             StatusCode::OK | StatusCode::ACCEPTED => {
-                Err(Unreachable::from_string("another folder answered under this number").into())
+                Err(Unreachable::from_string("the peer responded from another data directory").into())
             }
             StatusCode::FORBIDDEN => {
                 if let Some(why) = origin.expelled {
-                    self.shared.roster.expel(why, &format!("as replica {} says", self.target));
+                    self.shared.roster.expel(why, &format!("according to replica {}", self.target));
                 }
                 let mut refused_by = self.shared.refused_by.lock().unwrap_or_else(PoisonError::into_inner);
                 if refused_by.insert(self.target) {
-                    tracing::warn!(peer = self.target, addr = %self.seat.peer.peer_addr, reason = text(), "refused by peer");
+                    tracing::warn!(peer = self.target, addr = %self.seat.peer.peer_addr, reason = text(), "rejected by peer");
                 }
-                Err(Unreachable::from_string(format!("refused: {}", text())).into())
+                Err(Unreachable::from_string(format!("rejected: {}", text())).into())
             }
-            other => Err(Unreachable::from_string(format!("answered {other}: {}", text())).into()),
+            other => Err(Unreachable::from_string(format!("responded with {other}: {}", text())).into()),
         }
     }
 
@@ -269,7 +271,7 @@ impl Link {
     }
 }
 
-/// What every message begins with.
+/// Builds the identifying headers of a peer request.
 fn greet(greeting: Greeting) -> Result<HeaderMap, InvalidHeaderValue> {
     let Greeting { cluster_id, from, to, secret, level, incarnation, expects } = greeting;
     let mut headers = HeaderMap::new();
@@ -288,7 +290,7 @@ fn greet(greeting: Greeting) -> Result<HeaderMap, InvalidHeaderValue> {
     Ok(headers)
 }
 
-/// Resolves when nothing moved for [`SNAPSHOT_STALL`].
+/// Resolves when there was no progress for [`SNAPSHOT_STALL`].
 async fn stalled(progress: &AtomicU64) {
     let mut seen = progress.load(Ordering::Relaxed);
     loop {
@@ -301,7 +303,8 @@ async fn stalled(progress: &AtomicU64) {
     }
 }
 
-/// Head and file in pieces, read on blocking threads as the receiver takes them, and not faster than [`SNAPSHOT_RATE`].
+/// Streams the header and then the file in chunks. Chunks are read on blocking threads as the receiver consumes them,
+/// at no more than [`SNAPSHOT_RATE`].
 fn snapshot_body(
     head: &SnapshotHead,
     file: &SnapshotFile,
@@ -327,7 +330,7 @@ fn snapshot_body(
     futures::StreamExt::chain(futures::stream::iter([Ok(first)]), pieces)
 }
 
-/// How long so many bytes take at so many a second.
+/// Returns the time to transfer `bytes` at `rate` bytes per second.
 fn time_for(bytes: u64, rate: u64) -> Duration {
     Duration::from_micros(bytes.saturating_mul(1_000_000) / rate)
 }
@@ -341,10 +344,10 @@ impl RaftNetworkV2<TypeConfig> for Link {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
         if self.shared.gate.is_silent() {
-            return Err(Unreachable::from_string("silent, since no quorum answers").into());
+            return Err(Unreachable::from_string("not sent: no quorum responds").into());
         }
         if self.lane == Lane::Control && self.shared.gate.abdicated(rpc.vote.leader_id.term) {
-            return Err(Unreachable::from_string("silent, since this leader gave up its office").into());
+            return Err(Unreachable::from_string("not sent: this leader has stepped down").into());
         }
         let body = rpc.encode();
         let deadline = match self.lane {

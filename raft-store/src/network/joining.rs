@@ -1,6 +1,7 @@
-//! What is said outside of raft: whether somebody belongs to the cluster, and that somebody wants to.
+//! Hello and join messages, which are exchanged outside of Raft, and the client that sends them for a replica without a
+//! cluster.
 //!
-//! Owns these messages, and the way to send them for a replica that has no cluster yet. Decides nothing.
+//! A hello asks which cluster a replica belongs to; a join asks for membership.
 
 use std::time::Duration;
 
@@ -14,37 +15,37 @@ use crate::config::{NodeId, Peer};
 use crate::roster::Expelled;
 use crate::seat::Incarnation;
 
-/// Longer answers are not read, in bytes.
+/// Responses are truncated to this many bytes before decoding.
 const MAX_ANSWER: usize = 64 << 10;
 
-/// A replica about itself.
+/// Hello response: the responder's node ID and cluster ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hello {
     pub(crate) node_id: NodeId,
     pub(crate) cluster_id: Option<String>,
 }
 
-/// A replica asks for its place.
+/// Request to join a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct JoinAsk {
     pub(crate) peer: Peer,
     pub(crate) incarnation: Incarnation,
-    /// Its number, if it has one.
+    /// Node ID of the sender, if it already has one.
     pub(crate) node_id: Option<NodeId>,
-    /// Whether it is to vote as soon as it has the log.
+    /// Whether to promote the sender to voter once it has caught up.
     pub(crate) vote: bool,
 }
 
-/// What becomes of it.
+/// Response to a join request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum JoinReply {
-    /// It is a member. `behind` tells how many entries it lacks before it can vote.
+    /// The sender is a member. `behind` is its lag in entries.
     Member { node_id: NodeId, cluster_id: String, voter: bool, behind: u64 },
-    /// Another one leads, or nobody known.
+    /// The responder is not the leader. Names the leader if it is known.
     NotLeading { leader: Option<Peer> },
-    /// Asking again soon may help.
+    /// Temporary failure; a retry may succeed.
     Later(String),
-    /// Asking again does not help.
+    /// Permanent rejection.
     Refused(String),
 }
 
@@ -64,7 +65,7 @@ macro_rules! message {
 
 message!(Hello, JoinAsk, JoinReply);
 
-/// As it stands in the head of a refusal.
+/// Returns the value of the `tepui-expelled` header for `why`.
 pub(super) fn expelled_text(why: Expelled) -> &'static str {
     match why {
         Expelled::Removed => "removed",
@@ -76,7 +77,7 @@ pub(super) fn expelled(text: &str) -> Option<Expelled> {
     [Expelled::Removed, Expelled::OtherFolder].into_iter().find(|why| expelled_text(*why) == text)
 }
 
-/// Speaks to members without being one.
+/// Client for hello and join requests, which need no membership.
 pub(crate) struct Stranger {
     client: reqwest::Client,
     secret: Option<String>,
@@ -116,13 +117,13 @@ impl Stranger {
         let bytes = response.bytes().await.map_err(|e| reason(&e))?;
         let bytes = &bytes[..bytes.len().min(MAX_ANSWER)];
         if !status.is_success() {
-            return Err(format!("answered {status}: {}", String::from_utf8_lossy(bytes)));
+            return Err(format!("responded with {status}: {}", String::from_utf8_lossy(bytes)));
         }
         A::decode(bytes).map_err(|e| e.to_string())
     }
 }
 
-/// The innermost cause: the rest is about the client.
+/// Returns the innermost cause, since the outer errors only describe the HTTP client.
 fn reason(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(next) = cause.source() {

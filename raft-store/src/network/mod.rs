@@ -1,7 +1,7 @@
-//! How replicas talk: binary bodies over HTTP/2, each with a greeting that names cluster, sender and addressee.
+//! Peer network: binary RPCs over HTTP/2, with headers that identify the cluster, the sender and the recipient.
 //!
-//! Owns paths, header names and the size limits that both sides share. One connection for entries, one for heartbeats and
-//! votes, one for snapshots, so that none delays another.
+//! This file defines the paths, header names and size limits shared by client and server. Entries, heartbeats and
+//! votes, and snapshots use three separate connections, so that none delays another.
 
 mod ask;
 mod carrier;
@@ -18,7 +18,7 @@ pub(crate) use self::carrier::{Content, Letter, Undelivered};
 pub(crate) use self::client::Network;
 pub(crate) use self::server::{Server, serve};
 
-/// Where the messages go.
+/// Request paths.
 mod path {
     pub(super) const APPEND: &str = "/raft/v1/append";
     pub(super) const VOTE: &str = "/raft/v1/vote";
@@ -32,25 +32,25 @@ mod path {
     pub(super) const JOIN: &str = "/raft/v1/join";
 }
 
-/// The greeting.
+/// Header names.
 mod header {
     pub(super) const CLUSTER: &str = "tepui-cluster";
     pub(super) const FROM: &str = "tepui-from";
     pub(super) const TO: &str = "tepui-to";
     pub(super) const SECRET: &str = "tepui-cluster-secret";
-    /// In messages and answers.
+    /// Feature level of the sender, in requests and responses.
     pub(super) const LEVEL: &str = "tepui-level";
-    /// The folder of whoever speaks, in messages and in answers.
+    /// Incarnation of the sender's data directory, in requests and responses.
     pub(super) const INCARNATION: &str = "tepui-incarnation";
-    /// The folder of whoever is spoken to.
+    /// Incarnation that the recipient is expected to have.
     pub(super) const EXPECTS: &str = "tepui-expects";
-    /// In a refusal: why the sender has no place in the cluster any more.
+    /// In a 403 response: why the requester is no longer a member.
     pub(super) const EXPELLED: &str = "tepui-expelled";
 }
 
-/// A batch of entries is cut at 4 MiB, a single one may have 16 MiB.
+/// Maximum request body size. A batch of entries is limited to 4 MiB, but a single entry can have 16 MiB.
 const MAX_BODY: usize = 32 << 20;
-/// A request to be taken in is two addresses and a few numbers.
+/// Maximum size of a join request, which holds two addresses and a few numbers.
 const MAX_JOIN: usize = 16 << 10;
-/// Larger snapshots are refused by the receiver, in bytes.
+/// Maximum size of a received snapshot, in bytes.
 const MAX_SNAPSHOT: u64 = 16 << 30;

@@ -1,6 +1,7 @@
-//! Snapshots on their way in: pieces are appended to one file until it is whole, and a transfer that broke off goes on where it ended.
+//! Snapshot receiver: appends incoming chunks to a temporary file and resumes an interrupted transfer where it stopped.
 //!
-//! Owns that one file, which is bounded, and what is known of it. Hands out only a file that was verified. Installs nothing.
+//! There is at most one such file, and its size is bounded. It is returned only after verification; the caller installs
+//! it.
 
 use std::fs::{File, remove_file};
 use std::io::Write;
@@ -21,23 +22,23 @@ use crate::snapshot::{SnapshotFile, Snapshots};
 use crate::space::Floor;
 use crate::types::Vote;
 
-/// Synced whenever so many bytes came: one sync of everything would hold up those of the log.
+/// Bytes between syncs. One large sync at the end would delay the log's syncs.
 const PORTION: u64 = 4 << 20;
-/// A sender that says nothing for so long is gone: others may want to send.
+/// Idle timeout of a transfer, so that a dead sender does not block other senders.
 const SILENCE: Duration = Duration::from_secs(10);
-/// How rarely the same lack is logged.
+/// Minimum interval between warnings about disk space.
 const SAY_AGAIN: Duration = Duration::from_secs(10);
 
-/// See the module head.
+/// Receives one snapshot at a time.
 pub(super) struct Receiver {
     snapshots: Snapshots,
-    /// Held while one is received.
+    /// Locked during a transfer.
     partial: Mutex<Option<Partial>>,
-    /// When it was said last that there is no room.
+    /// When the lack of disk space was last logged.
     lack_said: std::sync::Mutex<Option<Instant>>,
 }
 
-/// What there is of a snapshot so far.
+/// A partially received snapshot.
 struct Partial {
     label: Label,
     path: PathBuf,
@@ -49,13 +50,13 @@ impl Receiver {
         Receiver { snapshots, partial: Mutex::new(None), lack_said: std::sync::Mutex::new(None) }
     }
 
-    /// How many bytes of this snapshot are here.
+    /// Returns how many bytes of this snapshot have been received.
     pub(super) fn held(&self, label: &Label) -> u64 {
         let Ok(partial) = self.partial.try_lock() else { return 0 };
         partial.as_ref().filter(|partial| partial.label == *label).map_or(0, |partial| partial.held)
     }
 
-    /// Takes what a replica sends. The file keeps its temporary name.
+    /// Receives and verifies a snapshot from a peer. The file keeps its temporary name.
     pub(super) async fn receive(&self, from: NodeId, body: Body) -> Result<(Vote, SnapshotFile), Failure> {
         let Ok(mut partial) = self.partial.try_lock() else {
             return Err(unavailable("another snapshot is being received"));
@@ -63,7 +64,7 @@ impl Receiver {
         let mut chunks = body.into_data_stream();
         let (head, first) = read_head(&mut chunks).await?;
         if head.vote.node != from {
-            return Err(bad_request("vote of another replica"));
+            return Err(bad_request("the vote is not the sender's"));
         }
         if head.label.length > MAX_SNAPSHOT {
             let text = format!("snapshot larger than {MAX_SNAPSHOT} bytes");
@@ -72,40 +73,42 @@ impl Receiver {
         let fits = |p: &Partial| p.label == head.label && p.held == head.offset;
         if head.offset == 0 {
             if let Some(old) = partial.take() {
-                // It is removed at the next start at the latest.
+                // If this fails, the file is removed at the next start.
                 drop(on_disk(move || remove_file(old.path)).await);
             }
             *partial = Some(Partial { label: head.label, path: self.snapshots.temporary(), held: 0 });
         } else if !partial.as_ref().is_some_and(fits) {
             return Err(Failure::new(
                 StatusCode::CONFLICT,
-                format!("byte {} is not the next one", head.offset),
+                format!("cannot resume the transfer at byte {}", head.offset),
             ));
         }
-        let Some(current) = partial.as_mut() else { return Err(unavailable("no file")) };
+        let Some(current) = partial.as_mut() else { return Err(unavailable("no partial snapshot file")) };
         let floor = self.snapshots.floor();
         if let Err(failure) = take(current, first, chunks, floor).await {
             self.note_lack_of_room(&failure);
             if failure.status == StatusCode::INSUFFICIENT_STORAGE
                 && let Some(Partial { path, .. }) = partial.take()
             {
-                // What is here already is what others need most.
+                // Free the space taken by the partial file, which other writers need more.
                 drop(on_disk(move || remove_file(path)).await);
             }
             return Err(failure);
         }
         if current.held < head.label.length {
             return Err(bad_request(format!(
-                "it ends after {} of {} bytes",
+                "the snapshot ends after {} of {} bytes",
                 current.held, head.label.length
             )));
         }
-        let Some(Partial { path, .. }) = partial.take() else { return Err(unavailable("no file")) };
+        let Some(Partial { path, .. }) = partial.take() else {
+            return Err(unavailable("no partial snapshot file"));
+        };
         let (snapshots, whole) = (self.snapshots.clone(), path.clone());
         let checked = on_disk(move || {
             let checked = snapshots.check(&whole);
             if checked.is_err() {
-                // What is wrong with it is wrong for good: the next attempt begins anew.
+                // Resuming cannot fix a corrupt file, so the next attempt starts over.
                 drop(remove_file(&whole));
             }
             Ok(checked)
@@ -118,7 +121,7 @@ impl Receiver {
 }
 
 impl Receiver {
-    /// The sender tries again at once, so this is said now and then.
+    /// Logs a lack of disk space, rate-limited because the sender retries immediately.
     fn note_lack_of_room(&self, failure: &Failure) {
         if failure.status != StatusCode::INSUFFICIENT_STORAGE {
             return;
@@ -126,16 +129,16 @@ impl Receiver {
         let mut said = self.lack_said.lock().unwrap_or_else(PoisonError::into_inner);
         if said.is_none_or(|at| at.elapsed() >= SAY_AGAIN) {
             *said = Some(Instant::now());
-            tracing::warn!(error = %failure.text, "no room for a snapshot: it is taken when there is some");
+            tracing::warn!(error = %failure.text, "not enough disk space to receive a snapshot yet");
         }
     }
 }
 
-/// The next piece of a body, unless its sender has fallen silent.
+/// Returns the next chunk of the body, or fails after the idle timeout.
 async fn next(chunks: &mut BodyDataStream) -> Result<Option<Bytes>, Failure> {
     match tokio::time::timeout(SILENCE, chunks.next()).await {
         Ok(chunk) => chunk.transpose().map_err(bad_request),
-        Err(_) => Err(bad_request(format!("nothing came for {} s", SILENCE.as_secs()))),
+        Err(_) => Err(bad_request(format!("no data received for {} s", SILENCE.as_secs()))),
     }
 }
 
@@ -148,10 +151,10 @@ async fn read_head(chunks: &mut BodyDataStream) -> Result<(SnapshotHead, Bytes),
             return Ok((SnapshotHead::decode(&head).map_err(bad_request)?, chunk));
         }
     }
-    Err(bad_request("it ends within its head"))
+    Err(bad_request("the snapshot request ends within its header"))
 }
 
-/// Appends everything that comes, as long as there is room to spare. After an error, what was appended before stays.
+/// Appends the body to the file while there is enough free space. Data appended before an error is kept.
 async fn take(
     partial: &mut Partial,
     first: Bytes,
@@ -171,7 +174,7 @@ async fn take(
     while let Some(chunk) = coming {
         let length = chunk.len() as u64;
         if partial.held + length > partial.label.length {
-            return Err(bad_request("it is longer than it should be"));
+            return Err(bad_request("the snapshot exceeds its declared length"));
         }
         unsynced += length;
         let sync = unsynced >= PORTION;
@@ -207,7 +210,7 @@ mod tests {
 
     const VOTE: VoteRecord = VoteRecord { term: 3, node: 2, committed: true };
 
-    /// A snapshot of another replica, and its bytes.
+    /// Returns the label and the bytes of another replica's snapshot.
     fn snapshot(dir: &std::path::Path) -> (Label, Vec<u8>) {
         let theirs = Snapshots::open(&dir.join("theirs")).unwrap();
         let header = Header {
@@ -226,7 +229,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_broken_transfer_goes_on_where_it_ended() {
+    async fn an_interrupted_transfer_resumes_where_it_stopped() {
         let dir = tempfile::tempdir().unwrap();
         let (label, bytes) = snapshot(dir.path());
         let receiver = Receiver::new(Snapshots::open(&dir.path().join("ours")).unwrap());
@@ -234,21 +237,21 @@ mod tests {
         let broken = vec![piece(0..100_000), piece(100_000..120_000), Err(io::Error::other("cut"))];
         assert!(receiver.receive(2, body(label, 0, broken)).await.is_err());
         assert_eq!(receiver.held(&label), 120_000);
-        assert_eq!(receiver.held(&Label { seal: label.seal ^ 1, ..label }), 0, "another one");
+        assert_eq!(receiver.held(&Label { seal: label.seal ^ 1, ..label }), 0, "another snapshot");
 
-        // Neither a gap nor an overlap is taken.
+        // Both a gap and an overlap are rejected.
         for wrong in [119_999, 120_001] {
             let refused = receiver.receive(2, body(label, wrong, vec![])).await;
             assert!(matches!(refused, Err(Failure { status: StatusCode::CONFLICT, .. })), "{wrong}");
         }
         let rest = vec![piece(120_000..bytes.len())];
-        let Ok((_, file)) = receiver.receive(2, body(label, 120_000, rest)).await else { panic!("refused") };
+        let Ok((_, file)) = receiver.receive(2, body(label, 120_000, rest)).await else { panic!("rejected") };
         assert_eq!(Label::of(&file).unwrap(), label);
-        assert_eq!(receiver.held(&label), 0, "it is whole");
+        assert_eq!(receiver.held(&label), 0, "the transfer is complete");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_sender_that_falls_silent_keeps_no_other_from_sending() {
+    async fn a_stalled_sender_does_not_block_later_transfers() {
         let dir = tempfile::tempdir().unwrap();
         let (label, bytes) = snapshot(dir.path());
         let receiver = Receiver::new(Snapshots::open(&dir.path().join("ours")).unwrap());
@@ -261,7 +264,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_for_which_there_is_no_room_leaves_nothing() {
+    async fn a_snapshot_that_does_not_fit_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();
         let (label, bytes) = snapshot(dir.path());
         let (ours, told) = (dir.path().join("ours"), dir.path().join("faults"));
@@ -275,9 +278,9 @@ mod tests {
         let refused = receiver.receive(2, body(label, 100_000, rest())).await;
         assert!(matches!(refused, Err(Failure { status: StatusCode::INSUFFICIENT_STORAGE, .. })));
         assert_eq!((receiver.held(&label), std::fs::read_dir(&ours).unwrap().count()), (0, 0));
-        // One that would not fit as a whole is not begun: nothing of the body is looked at.
+        // A snapshot that would not fit is rejected before its body is read.
         std::fs::write(&told, format!("free {}", DiskLimits::DEFAULT.full_bytes + label.length - 1)).unwrap();
-        let unread = vec![Err(io::Error::other("nobody reads this"))];
+        let unread = vec![Err(io::Error::other("must not be read"))];
         let refused = receiver.receive(2, body(label, 0, unread)).await;
         assert!(matches!(refused, Err(Failure { status: StatusCode::INSUFFICIENT_STORAGE, .. })));
         std::fs::write(&told, format!("free {}", DiskLimits::DEFAULT.full_bytes + label.length)).unwrap();
@@ -285,7 +288,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_damaged_on_the_way_or_too_long_is_not_kept() {
+    async fn a_corrupt_or_oversized_snapshot_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let (label, bytes) = snapshot(dir.path());
         let ours = dir.path().join("ours");

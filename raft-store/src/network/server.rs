@@ -1,7 +1,8 @@
-//! The receiving side: a listener of its own, so that load on the public API never delays a heartbeat.
+//! Peer RPC server: the routes and request authentication. It has its own listener, so that load on the public API
+//! never delays a heartbeat.
 //!
-//! Owns the routes and the check of the greeting. Whatever a peer sends, it gets an answer: 403 with the reason if it may not
-//! speak to this replica, 400 if its bytes are no message, 503 if the store cannot answer.
+//! Every request gets a response: 403 with the reason if the peer is not allowed, 400 if the body is malformed, and 503
+//! if the store cannot serve it.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -37,7 +38,7 @@ use crate::snapshot::{SnapshotFile, Snapshots};
 use crate::space::{DiskLevel, is_full};
 use crate::types::{LogId, Raft, Snapshot, TypeConfig, Vote};
 
-/// See the module head.
+/// State of the peer RPC server.
 #[derive(Clone)]
 pub(crate) struct Server {
     shared: Arc<Shared>,
@@ -50,17 +51,17 @@ struct Shared {
     desk: Desk,
     gate: Arc<Gate>,
     freshness: Arc<Freshness>,
-    /// How long a proof of leadership may take.
+    /// Timeout for confirming leadership in a read index request.
     read_within: Duration,
-    /// For so long after a leader's message no vote is given.
+    /// Leader lease: no vote is granted for this long after a leader's message.
     lease: Duration,
     answerer: Answerer,
-    /// Who was refused and why, each reported once.
+    /// Senders and reasons of rejected requests, so that each pair is logged once.
     refused: Mutex<BTreeSet<String>>,
     receiver: Receiver,
 }
 
-/// Reported refusals beyond this number are not logged any more.
+/// Maximum number of distinct rejections that are logged.
 const MAX_REFUSED: usize = 64;
 
 impl Server {
@@ -91,7 +92,7 @@ impl Server {
         Server { shared: Arc::new(shared) }
     }
 
-    /// The routes.
+    /// Builds the router.
     pub(crate) fn router(self) -> Router {
         let level = HeaderValue::from(self.shared.cluster.levels().own());
         let told = move |mut response: Response| {
@@ -114,7 +115,7 @@ impl Server {
             .with_state(self)
     }
 
-    /// Notes that somebody whose log ends earlier asked for a vote in vain, at a time when there was no leader.
+    /// Records that a candidate with an older log was denied a vote while there was no leader.
     fn compare(&self, theirs: Option<LogId>, answer: &VoteResponse<TypeConfig>) {
         let gate = &self.shared.gate;
         if !answer.vote_granted && answer.last_log_id > theirs && gate.unheard_for() > self.shared.lease {
@@ -122,7 +123,7 @@ impl Server {
         }
     }
 
-    /// Checks the greeting and returns the sender.
+    /// Validates the request headers and returns the sender's node ID.
     async fn admit(&self, headers: &HeaderMap) -> Result<NodeId, Failure> {
         let checked = match greeting(headers) {
             Ok(greeting) => {
@@ -135,7 +136,7 @@ impl Server {
             let line = format!("{}: {refusal}", from.get(..20).unwrap_or(from));
             let mut refused = self.shared.refused.lock().unwrap_or_else(PoisonError::into_inner);
             if refused.len() < MAX_REFUSED && refused.insert(line) {
-                tracing::warn!(from, %refusal, "refused a message between replicas");
+                tracing::warn!(from, %refusal, "rejected a peer request");
             }
             let expelled = match refusal {
                 Refusal::Removed(_) => Some(Expelled::Removed),
@@ -146,13 +147,16 @@ impl Server {
         })
     }
 
-    /// Admits a request and reads its message.
+    /// Authenticates a request and decodes its body.
     async fn receive<M: Ask>(&self, request: Request) -> Result<M, Failure> {
         let from = self.admit(request.headers()).await?;
         let body = to_bytes(request.into_body(), MAX_BODY).await.map_err(bad_request)?;
         let message = M::decode(&body).map_err(bad_request)?;
         if message.sender() != from {
-            return Err(bad_request(format!("replica {from} speaks for replica {}", message.sender())));
+            return Err(bad_request(format!(
+                "replica {from} sent a message as replica {}",
+                message.sender()
+            )));
         }
         Ok(message)
     }
@@ -161,17 +165,17 @@ impl Server {
 /// Serves until dropped.
 pub(crate) async fn serve(listener: TcpListener, router: Router) -> io::Result<()> {
     let listener = listener.tap_io(|stream| {
-        // Without it heartbeats are late, but they come.
+        // If this fails, heartbeats are delayed but still arrive.
         drop(stream.set_nodelay(true));
     });
     axum::serve(listener, router).await
 }
 
-/// An answer that is not 200.
+/// An error response.
 pub(super) struct Failure {
     pub(super) status: StatusCode,
     pub(super) text: String,
-    /// Why the sender has no place in the cluster any more.
+    /// Why the sender is no longer a member, if that is the cause.
     expelled: Option<Expelled>,
 }
 
@@ -200,7 +204,7 @@ pub(super) fn unavailable(e: impl std::fmt::Display) -> Failure {
     Failure::new(StatusCode::SERVICE_UNAVAILABLE, e)
 }
 
-/// Names this folder in an answer.
+/// Adds this replica's incarnation to a response.
 async fn sign(State(server): State<Server>, mut response: Response) -> Response {
     if let Ok(value) = HeaderValue::from_str(&server.shared.roster.incarnation().to_string()) {
         response.headers_mut().insert(header::INCARNATION, value);
@@ -216,9 +220,9 @@ fn greeting(headers: &HeaderMap) -> Result<Greeting, Refusal> {
     let number =
         |name, missing| text(headers, name).and_then(|v| v.parse().ok()).ok_or(Refusal::Incomplete(missing));
     Ok(Greeting {
-        cluster_id: text(headers, header::CLUSTER).ok_or(Refusal::Incomplete("no cluster id"))?.to_owned(),
+        cluster_id: text(headers, header::CLUSTER).ok_or(Refusal::Incomplete("no cluster ID"))?.to_owned(),
         from: number(header::FROM, "no sender")?,
-        to: number(header::TO, "no addressee")?,
+        to: number(header::TO, "no recipient")?,
         secret: text(headers, header::SECRET).map(str::to_owned),
         level: text(headers, header::LEVEL).and_then(|level| level.parse().ok()),
         incarnation: text(headers, header::INCARNATION).and_then(|v| v.parse().ok()),
@@ -228,13 +232,13 @@ fn greeting(headers: &HeaderMap) -> Result<Greeting, Refusal> {
 
 type Answer = Result<Bytes, Failure>;
 
-/// Answered 202 instead of 200 by a replica that should not be made the leader.
+/// Handles an append request. Responds with 202 instead of 200 if this replica's disk makes it unfit to lead.
 async fn append(State(server): State<Server>, request: Request) -> Result<(StatusCode, Bytes), Failure> {
     let received = Instant::now();
     let message: AppendEntriesRequest<TypeConfig> = server.receive(request).await?;
     let health = server.shared.gate.health();
     if !message.entries.is_empty() && health.level() == DiskLevel::Exhausted {
-        // The leader tries again; meanwhile its heartbeats are heard.
+        // The leader retries. Its heartbeats are still accepted meanwhile.
         return Err(unavailable(format!("the disk is full: {} bytes are free", health.free())));
     }
     let committed = message.leader_commit.map_or(0, |id| id.index);
@@ -270,11 +274,11 @@ async fn transfer(State(server): State<Server>, request: Request) -> Answer {
     Ok(answer.encode().into())
 }
 
-/// How far the log is committed, for a replica that wants to answer a read.
+/// Returns the read index to a replica that serves a linearizable read.
 async fn read_index(State(server): State<Server>, request: Request) -> Answer {
     server.admit(request.headers()).await?;
     let committed = read::committed(&server.shared.raft, server.shared.read_within).await;
-    let committed = committed.ok_or_else(|| unavailable("this replica cannot prove that it leads"))?;
+    let committed = committed.ok_or_else(|| unavailable("this replica cannot confirm its leadership"))?;
     Ok(committed.to_be_bytes().to_vec().into())
 }
 
@@ -289,7 +293,8 @@ async fn ask(State(server): State<Server>, request: Request) -> Answer {
     server.shared.answerer.answer(question).await.ok_or_else(|| unavailable("the state machine failed"))
 }
 
-/// Who is there. Whoever greets as a member is checked like one.
+/// Returns this replica's node ID and cluster ID. A request with a cluster header is validated like any member's
+/// request.
 async fn hello(State(server): State<Server>, request: Request) -> Answer {
     let headers = request.headers();
     if headers.contains_key(header::CLUSTER) {
@@ -316,12 +321,12 @@ async fn snapshot(State(server): State<Server>, request: Request) -> Answer {
     let (vote, file) = server.shared.receiver.receive(from, request.into_body()).await?;
     let path = file.path.clone();
     let answer = install(&server, vote, file).await;
-    // Renamed if it was installed; otherwise nobody needs it.
+    // An installed snapshot has been renamed; otherwise the file is no longer needed.
     drop(on_disk(move || std::fs::remove_file(path)).await);
     answer
 }
 
-/// Something that blocks for the disk.
+/// Runs blocking disk I/O and maps its error to a response.
 pub(super) async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Failure> {
@@ -335,14 +340,14 @@ pub(super) async fn on_disk<T: Send + 'static>(
 async fn install(server: &Server, vote: Vote, file: SnapshotFile) -> Answer {
     let here = server.shared.cluster.id().unwrap_or_default();
     if file.header.cluster_id != here {
-        return Err(bad_request(format!("the snapshot is of cluster {}", file.header.cluster_id)));
+        return Err(bad_request(format!("the snapshot belongs to cluster {}", file.header.cluster_id)));
     }
     let Some(last) = file.header.last else {
         return Err(bad_request("the snapshot is empty"));
     };
     if (last.term, last.node) > (vote.leader_id.term, vote.leader_id.node_id) {
-        // No leader has a snapshot from its own future; raft takes this for granted.
-        return Err(bad_request("the snapshot is newer than the vote it is sent under"));
+        // A leader cannot have a snapshot from a later term, and openraft assumes this without checking.
+        return Err(bad_request("the snapshot is newer than the sender's vote"));
     }
     let meta = file.meta().map_err(bad_request)?;
     let snapshot = Snapshot { meta, snapshot: file };

@@ -1,7 +1,7 @@
-//! The bodies of messages between replicas: a version byte, then own structs, then entries as they stand in the log.
+//! Wire format of peer messages: a version byte, a postcard struct, then any entries in their log encoding.
 //!
-//! Owns encoding and decoding. Entries carry their checksums over the wire, so that damage on the way or in memory is noticed
-//! by the receiver. Refuses unknown versions by number; never panics on any bytes.
+//! Entries keep their checksums on the wire, so that the receiver detects corruption in transit or in memory. Decoding
+//! rejects unknown versions and never panics.
 
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
@@ -20,9 +20,9 @@ pub(crate) trait Message: Sized {
     fn decode(bytes: &[u8]) -> Result<Self, CodecError>;
 }
 
-/// A message that asks for something, and names on whose behalf.
+/// A request that names its sender.
 pub(crate) trait Ask: Message {
-    /// The replica that claims to send it; must be the one of the greeting.
+    /// Returns the claimed sender, which must match the request headers.
     fn sender(&self) -> NodeId;
 }
 
@@ -107,7 +107,7 @@ impl Message for AppendEntriesRequest<TypeConfig> {
             rest = after;
         }
         if !rest.is_empty() {
-            return Err(CodecError::Shape(format!("{} bytes left over", rest.len())));
+            return Err(CodecError::Shape(format!("{} trailing bytes", rest.len())));
         }
         check_order(id(head.previous), &entries)?;
         Ok(AppendEntriesRequest {
@@ -119,7 +119,7 @@ impl Message for AppendEntriesRequest<TypeConfig> {
     }
 }
 
-/// Entries must follow each other; raft relies on it without looking.
+/// Checks that the entries are consecutive, which openraft assumes without checking.
 fn check_order(previous: Option<LogId>, entries: &[RaftEntry]) -> Result<(), CodecError> {
     let mut expected = previous.map_or(0, |id| id.index.saturating_add(1));
     for entry in entries {
@@ -253,25 +253,25 @@ impl Message for TransferLeaderResponse<TypeConfig> {
     }
 }
 
-/// Which snapshot file is meant.
+/// Identifies a snapshot file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Label {
     pub(crate) last: LogIdRecord,
-    /// Of the file, in bytes.
+    /// File size in bytes.
     pub(crate) length: u64,
-    /// A checksum of its trailer, which covers all of it.
+    /// Checksum of the trailer, which in turn covers the whole file.
     pub(crate) seal: u32,
 }
 
 impl Label {
-    /// Reads it off a file.
+    /// Returns the label of `file`.
     pub(crate) fn of(file: &SnapshotFile) -> std::io::Result<Label> {
         let last = file.header.last.ok_or_else(|| std::io::Error::other("the snapshot is empty"))?;
         Ok(Label { last, length: file.size(), seal: crc32c::crc32c(&file.trailer()?) })
     }
 }
 
-/// Asks how much of a snapshot is there already.
+/// Asks how much of a snapshot the peer has already received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Inquiry {
     pub(crate) vote: VoteRecord,
@@ -294,7 +294,7 @@ impl Message for Inquiry {
     }
 }
 
-/// So many bytes of it are there.
+/// Response to an `Inquiry`: the number of bytes received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Held(pub(crate) u64);
 
@@ -308,8 +308,8 @@ impl Message for Held {
     }
 }
 
-/// What precedes the bytes of a snapshot file: under which vote it is sent, which it is and where in it the bytes begin. Always
-/// [`SnapshotHead::SIZE`] bytes.
+/// Header of a snapshot transfer: the sender's vote, the snapshot's label and the file offset of the bytes that follow.
+/// Always [`SnapshotHead::SIZE`] bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SnapshotHead {
     pub(crate) vote: VoteRecord,
@@ -338,7 +338,7 @@ impl Message for SnapshotHead {
         let committed = match flag {
             [0] => false,
             [1] => true,
-            _ => return Err(CodecError::Shape("vote flag".to_owned())),
+            _ => return Err(CodecError::Shape("invalid vote flag".to_owned())),
         };
         let mut number = || {
             let (bytes, after) = rest.split_first_chunk::<8>().ok_or(CodecError::Short)?;
@@ -349,7 +349,7 @@ impl Message for SnapshotHead {
         let last = LogIdRecord { term: number()?, node: number()?, index: number()? };
         let (length, offset) = (number()?, number()?);
         let seal =
-            <[u8; 4]>::try_from(rest).map_err(|_| CodecError::Shape("length of the head".to_owned()))?;
+            <[u8; 4]>::try_from(rest).map_err(|_| CodecError::Shape("invalid header length".to_owned()))?;
         let label = Label { last, length, seal: u32::from_le_bytes(seal) };
         Ok(SnapshotHead { vote, label, offset })
     }
@@ -395,7 +395,7 @@ mod tests {
         let got = M::decode(&bytes).unwrap();
         assert_eq!(format!("{got:?}"), format!("{message:?}"));
         for cut in 0..bytes.len() {
-            assert!(M::decode(&bytes[..cut]).is_err(), "{message:?} cut at {cut}");
+            assert!(M::decode(&bytes[..cut]).is_err(), "{message:?} truncated at {cut}");
         }
         let mut other = bytes.clone();
         other[0] = 99;
@@ -404,7 +404,7 @@ mod tests {
             for flip in [1, 0x80, 0xff] {
                 let mut bad = bytes.clone();
                 bad[byte] ^= flip;
-                // Anything may come out but a panic.
+                // Any result is fine as long as it does not panic.
                 drop(M::decode(&bad));
             }
         }
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_out_of_order_are_refused() {
+    fn entries_out_of_order_are_rejected() {
         let mut message = append();
         message.entries.swap(0, 1);
         assert!(AppendEntriesRequest::<TypeConfig>::decode(&message.encode()).is_err());
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_of_an_entry_is_noticed() {
+    fn a_corrupt_entry_is_detected() {
         let mut bytes = append().encode();
         let last = bytes.len() - 1;
         bytes[last] ^= 1;

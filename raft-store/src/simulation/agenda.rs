@@ -1,68 +1,70 @@
-//! What goes wrong and when: faults begin by chance, last by chance, and end.
+//! Fault schedule of the simulation: the kinds of faults, and the random choice of the next fault, its target and its
+//! duration.
 //!
-//! Owns the kinds of faults and what is needed to end each. Knows who leads only as an observer, to aim at it.
+//! The current leader is observed only in order to target it.
 
 use super::dice::Dice;
 use super::replica::LIMITS;
 
-/// Something that goes wrong for a while, or an order by an operator.
+/// A temporary fault or an operator action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// A process is killed and started again later.
+    /// A process is killed and restarted later.
     Crash(u64),
-    /// All are killed at once.
+    /// All processes are killed at once.
     CrashAll,
-    /// A process is stopped and goes on later.
+    /// A process is paused and resumed later.
     Pause(u64),
-    /// Neither hears nor is heard by anybody.
+    /// A replica can neither send nor receive.
     Isolate(u64),
-    /// Hears nobody, but is heard.
+    /// A replica can send but not receive.
     Deaf(u64),
-    /// Is heard by nobody, but hears.
+    /// A replica can receive but not send.
     Mute(u64),
-    /// Two do not hear each other.
+    /// Two replicas are partitioned from each other.
     Part(u64, u64),
-    /// Every message takes longer, up to so many milliseconds.
+    /// Every message is delayed by up to this many milliseconds.
     Slow(u64),
-    /// So many of 100 messages are lost.
+    /// This percentage of messages is lost.
     Lossy(u64),
-    /// So many of 100 messages arrive twice.
+    /// This percentage of messages is duplicated.
     Twice(u64),
-    /// A disk takes so many milliseconds longer for a sync.
+    /// A replica's syncs take this many milliseconds longer.
     SlowDisk(u64, u64),
     /// A sync fails.
     DiskError(u64),
     /// A disk has no space left.
     DiskFull(u64),
-    /// So many bytes are free on a disk.
+    /// A replica's disk has only this many bytes free.
     LittleRoom(u64, u64),
-    /// Bytes on a disk change while its process is down.
+    /// A disk is corrupted while its process is down.
     Damage(u64),
-    /// The leader is told to hand over.
+    /// The leader is asked to transfer leadership.
     HandOver,
     /// A replica is added.
     Add,
-    /// A replica that does not lead is removed.
+    /// A follower is removed.
     Remove,
-    /// A snapshot is asked for.
+    /// A snapshot is triggered.
     Snapshot(u64),
 }
 
-/// Of too little room to lead, and too little to take commands. A follower that cannot even take entries is as good as cut off.
+/// Free space that is too low to lead, and too low to accept commands. An exhausted disk is left out: a follower that
+/// rejects entries behaves like a partitioned one.
 const LITTLE: [u64; 2] = [LIMITS.low_bytes - 1, LIMITS.full_bytes - 1];
 
-/// What may be hit.
+/// Possible targets of a fault.
 pub(super) struct Targets {
     pub(super) up: Vec<u64>,
     pub(super) leader: Option<u64>,
-    /// Whether one more may be lost for good.
+    /// Whether another replica may be lost permanently.
     pub(super) may_damage: bool,
     pub(super) voters: usize,
 }
 
 /// Draws the next fault and how long it lasts, in milliseconds.
 pub(super) fn draw(dice: &mut Dice, targets: &Targets) -> Option<(Fault, u64)> {
-    // Half of all blows are aimed at the leader.
+    // Half of all faults target the leader.
     let target = match targets.leader {
         Some(leader) if dice.percent(50) => leader,
         _ => dice.one_of(&targets.up)?,

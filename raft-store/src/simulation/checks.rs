@@ -1,23 +1,23 @@
-//! What must be true, looked at as it happens: one order of commands everywhere, one answer to each, acknowledged is kept, refused never
-//! happens, leads are strictly ordered.
+//! Invariant checker of the simulation. All replicas apply the same commands in the same order with the same responses,
+//! acknowledged commands are never lost, rejected commands never take effect, and leaderships are strictly ordered.
 //!
-//! Owns the account from which everybody is judged: it is written by the first replica that applies something, and everybody else must
-//! agree with it. Changes nothing in the run.
+//! The first replica to apply an entry defines the canonical history, and all others must match it. The checker never
+//! affects the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::machine::{Command, State};
 
-/// Something that must never happen.
+/// An invariant violation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     /// The seed of the run.
     pub seed: u64,
-    /// When, in virtual milliseconds.
+    /// Virtual time of the violation, in milliseconds.
     pub at_ms: u64,
-    /// What.
+    /// Description of the violation.
     pub what: String,
-    /// The newest faults before it.
+    /// The most recent faults before it.
     pub faults: Vec<String>,
 }
 
@@ -30,22 +30,22 @@ impl std::fmt::Display for Violation {
 
 impl std::error::Error for Violation {}
 
-/// One command, as everybody must have it.
+/// One command of the canonical history.
 struct Canonical {
     command: Command,
     answer: u64,
-    /// Of the state right after it.
+    /// Hash of the state right after the command.
     hash: u64,
 }
 
-/// See the module head.
+/// State of the invariant checker.
 #[derive(Default)]
 pub(super) struct Checks {
     canonical: BTreeMap<u64, Canonical>,
     attempts: BTreeMap<u64, u64>,
-    /// Where each replica is, in the life that is running.
+    /// For each replica, the number of its current process and its last applied command.
     applied: BTreeMap<u64, (u64, Option<u64>)>,
-    /// Where the newest snapshot ends that each replica was given in that life.
+    /// Last index of the latest snapshot that each replica's current process installed.
     given: BTreeMap<u64, u64>,
     refused: BTreeSet<u64>,
     pub(super) highest_acknowledged: Option<u64>,
@@ -59,7 +59,7 @@ impl Checks {
         self.broken.get_or_insert(what);
     }
 
-    /// A process begins with an empty state.
+    /// Records that a process started with an empty state.
     pub(super) fn begun(&mut self, replica: u64, life: u64) {
         self.applied.insert(replica, (life, None));
         self.given.remove(&replica);
@@ -71,7 +71,7 @@ impl Checks {
         (current == life).then_some(at)
     }
 
-    /// A replica applied a command.
+    /// Checks a command that a replica applied.
     pub(super) fn applied(
         &mut self,
         replica: u64,
@@ -82,7 +82,7 @@ impl Checks {
         hash: u64,
     ) {
         let Some(before) = self.place(replica, life) else {
-            return self.fail(format!("replica {replica} applied entry {index} after its end"));
+            return self.fail(format!("replica {replica} applied entry {index} after it crashed"));
         };
         if before.is_some_and(|before| before >= index) {
             return self.fail(format!("replica {replica} applied entry {index} after {before:?}"));
@@ -94,7 +94,7 @@ impl Checks {
         }
         if self.refused.contains(&command.attempt) {
             let text = format!(
-                "entry {index} of replica {replica} is attempt {}, which was refused",
+                "entry {index} of replica {replica} is attempt {}, which was rejected",
                 command.attempt
             );
             return self.fail(text);
@@ -108,7 +108,7 @@ impl Checks {
                 self.fail(text);
             }
             Some(known) if known.answer != answer || known.hash != hash => {
-                self.fail(format!("replica {replica} has another state after entry {index} than others"));
+                self.fail(format!("replica {replica} diverges from the others after entry {index}"));
             }
             Some(_) => {}
             None => {
@@ -130,7 +130,7 @@ impl Checks {
         }
     }
 
-    /// A replica took over a snapshot.
+    /// Checks a snapshot that a replica installed.
     pub(super) fn installed(
         &mut self,
         replica: u64,
@@ -141,7 +141,7 @@ impl Checks {
     ) {
         self.installs += 1;
         let Some(before) = self.place(replica, life) else {
-            return self.fail(format!("replica {replica} installed a snapshot after its end"));
+            return self.fail(format!("replica {replica} installed a snapshot after it crashed"));
         };
         if let Some(earlier) = self.given.insert(replica, last_index)
             && earlier >= last_index
@@ -167,20 +167,20 @@ impl Checks {
         }
         if newest.is_some_and(|(_, canonical)| canonical.hash != hash) {
             let text = format!(
-                "the snapshot of replica {replica} through {last_index} holds another state than others had"
+                "the snapshot of replica {replica} through {last_index} diverges from the others' state"
             );
             return self.fail(text);
         }
         self.applied.insert(replica, (life, last_command));
     }
 
-    /// A client was told that its command took effect. `floor` is what had been acknowledged when it asked.
+    /// Checks an acknowledgment to a client. `floor` is the highest index acknowledged when the client proposed.
     pub(super) fn acknowledged(&mut self, command: &Command, index: u64, answer: u64, floor: Option<u64>) {
         if floor.is_some_and(|floor| floor >= index) {
-            self.fail(format!("entry {index} was asked for after entry {floor:?} had been acknowledged"));
+            self.fail(format!("entry {index} was proposed after entry {floor:?} had been acknowledged"));
         }
         match self.canonical.get(&index) {
-            None => self.fail(format!("entry {index} was acknowledged, but nobody applied it")),
+            None => self.fail(format!("entry {index} was acknowledged, but no replica applied it")),
             Some(known) if known.command != *command => {
                 self.fail(format!(
                     "entry {index} was acknowledged as {command:?}, but is {:?}",
@@ -188,33 +188,34 @@ impl Checks {
                 ));
             }
             Some(known) if known.answer != answer => {
-                self.fail(format!("entry {index} answered {answer}, others say {}", known.answer));
+                self.fail(format!("entry {index} returned {answer}, but {} on other replicas", known.answer));
             }
             Some(_) => {}
         }
         self.highest_acknowledged = self.highest_acknowledged.max(Some(index));
     }
 
-    /// A client was told that its command surely has no effect. `logged` is a replica in whose log it was: nobody can know that of such a
-    /// command, since any other replica that has it may still lead and commit it.
+    /// Checks a rejection, which promises that the command has no effect. `logged` is a replica whose log held the
+    /// command. That is a violation, because any replica with the entry may still become the leader and commit it.
     pub(super) fn refused(&mut self, attempt: u64, logged: Option<u64>) {
         if let Some(index) = self.attempts.get(&attempt) {
-            self.fail(format!("attempt {attempt} was refused, but is entry {index}"));
+            self.fail(format!("attempt {attempt} was rejected, but is entry {index}"));
         }
         if let Some(replica) = logged {
-            self.fail(format!("attempt {attempt} was refused, but was in the log of replica {replica}"));
+            self.fail(format!("attempt {attempt} was rejected, but was in the log of replica {replica}"));
         }
         self.refused.insert(attempt);
     }
 
-    /// A client read: `reached` is the last command in the state that it saw, `barrier` what the store told.
+    /// Checks a read. `reached` is the last command in the state that was read, and `barrier` the index that the store
+    /// returned.
     pub(super) fn read(&mut self, reached: Option<u64>, barrier: u64, floor: Option<u64>) {
         if reached < floor || Some(barrier) < floor {
-            self.fail(format!("a read saw entry {reached:?} and was told {barrier} after entry {floor:?} had been acknowledged"));
+            self.fail(format!("a read saw entry {reached:?} with barrier {barrier} after entry {floor:?} had been acknowledged"));
         }
     }
 
-    /// A replica reports to lead.
+    /// Checks a leadership that a replica reports.
     pub(super) fn leads(&mut self, replica: u64, term: u64, node_id: u64, serial: u64) {
         let (last_term, last_node, last_serial) = self.leads.get(&replica).copied().unwrap_or_default();
         if node_id != replica
@@ -226,7 +227,7 @@ impl Checks {
         self.leads.insert(replica, (term, node_id, serial));
     }
 
-    /// What was applied under a term must have been proposed under that term.
+    /// Checks that a command applied in a term was proposed in that term.
     pub(super) fn fenced(&mut self, index: u64, leader_term: u64) {
         if let Some(known) = self.canonical.get(&index)
             && known.command.term != leader_term
@@ -239,17 +240,17 @@ impl Checks {
         }
     }
 
-    /// How far a replica is.
+    /// Returns the index of the last command that a replica applied.
     pub(super) fn reached(&self, replica: u64) -> Option<u64> {
         self.applied.get(&replica).and_then(|(_, at)| *at)
     }
 
-    /// The end of the account.
+    /// Returns the last index of the canonical history.
     pub(super) fn last(&self) -> Option<u64> {
         self.canonical.last_key_value().map(|(index, _)| *index)
     }
 
-    /// Does everything again from the beginning and compares each answer.
+    /// Replays the canonical history from the start and compares each response and state hash.
     pub(super) fn replay(&mut self) {
         let mut state = State::default();
         let mut wrong = None;
@@ -261,7 +262,7 @@ impl Checks {
             }
         }
         if let Some(index) = wrong {
-            self.fail(format!("entry {index} answers differently when everything is done again"));
+            self.fail(format!("entry {index} has a different result on replay"));
         }
         if self.highest_acknowledged > self.last() {
             self.fail(format!(

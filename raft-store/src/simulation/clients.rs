@@ -1,7 +1,8 @@
-//! The clients: each writes registers and counters, one command at a time, wherever somebody says that it leads; tries again when it was
-//! surely refused, sometimes when it does not know; now and then it reads.
+//! Simulated clients. Each writes registers and counters, one command at a time, on any replica that reports itself as
+//! the leader, and occasionally reads.
 //!
-//! Owns what each of them is waiting for. Judges nothing: outcomes go to the checks.
+//! A client always retries a rejected command, and sometimes one with an unknown outcome. Outcomes are passed to the
+//! invariant checker.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -12,22 +13,22 @@ use super::replica::Process;
 use crate::error::ProposeError;
 use crate::status::{Applied, Lead};
 
-/// How long a client waits, in milliseconds.
+/// Client timeout in milliseconds.
 const PATIENCE_MS: u64 = 3_000;
 
-/// What became of something a client asked for.
+/// Outcome of a client request.
 pub(super) enum Outcome {
     Done(Applied),
-    /// The newest command in the state that was read, and what the barrier told.
+    /// The last command in the state that was read, and the index that the read barrier returned.
     Read(Option<u64>, u64),
-    /// Surely without effect; why.
+    /// Rejected without effect, for this reason.
     Refused(String),
     Unknown,
 }
 
 struct Waiting {
     command: Option<Command>,
-    /// What had been acknowledged before.
+    /// Highest index acknowledged before the request.
     floor: Option<u64>,
     replica: u64,
     until: u64,
@@ -36,7 +37,7 @@ struct Waiting {
 struct Client {
     number: u64,
     waiting: Option<Waiting>,
-    /// To be tried again.
+    /// Command to retry.
     again: Option<Command>,
     idle_until: u64,
 }
@@ -49,10 +50,10 @@ pub(super) struct Told {
     pub(super) outcome: Outcome,
 }
 
-/// Of which client, of which turn, and what became of it.
+/// Pending outcomes, each with its client and request number.
 type Outcomes = Arc<Mutex<Vec<(u32, u64, Outcome)>>>;
 
-/// All of them.
+/// All simulated clients.
 pub(super) struct Clients {
     all: Vec<Client>,
     outcomes: Outcomes,
@@ -73,7 +74,7 @@ impl Clients {
         }
     }
 
-    /// Clients that have nothing under way.
+    /// Returns the clients that are ready to send a request.
     pub(super) fn idle(&mut self, now: u64) -> Vec<u32> {
         let idle = |client: &Client| client.waiting.is_none() && client.idle_until <= now;
         (0..).zip(&self.all).filter(|(_, client)| idle(client)).map(|(number, _)| number).collect()
@@ -83,7 +84,7 @@ impl Clients {
         self.all.iter().filter(|client| client.waiting.as_ref().is_some_and(|w| w.command.is_some())).count()
     }
 
-    /// One client asks a replica that says it leads.
+    /// Sends one client's request to a replica that reports itself as the leader.
     pub(super) fn ask(
         &mut self,
         number: u32,
@@ -140,7 +141,7 @@ impl Clients {
         });
     }
 
-    /// A process is gone: nobody will ever answer what was asked there.
+    /// Marks the pending requests to a crashed replica as unknown.
     pub(super) fn lost(&mut self, replica: u64) {
         let mut outcomes = lock(&self.outcomes);
         for ((number, client), turn) in (0..).zip(&self.all).zip(&self.turns) {
@@ -150,11 +151,11 @@ impl Clients {
         }
     }
 
-    /// What has become known, in an order that does not depend on who was told first.
+    /// Returns the new outcomes, in an order that is independent of their arrival.
     pub(super) fn told(&mut self, now: u64) -> Vec<Told> {
         let mut outcomes = std::mem::take(&mut *lock(&self.outcomes));
         for ((number, client), turn) in (0..).zip(&self.all).zip(&self.turns) {
-            // Its process sleeps, so that nobody tells it that its time is up.
+            // The replica's process is paused, so the request's own timeout cannot fire.
             if client.waiting.as_ref().is_some_and(|waiting| waiting.until + 50 < now) {
                 outcomes.push((number, *turn, Outcome::Unknown));
             }

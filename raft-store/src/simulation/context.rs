@@ -1,6 +1,6 @@
-//! What tells the rest of the package that it is being simulated: one slot of this thread.
+//! Thread-local simulation context, from which the rest of the crate gets seeded randomness and the enabled mutant.
 //!
-//! Owns the slot. Outside of a run everything is as in production.
+//! Outside a simulation run the context is empty and the crate behaves as in production.
 
 use std::cell::RefCell;
 
@@ -16,7 +16,7 @@ thread_local! {
     static CONTEXT: RefCell<Option<Context>> = const { RefCell::new(None) };
 }
 
-/// The slot is filled as long as this lives.
+/// Guard that clears the context when dropped.
 pub(super) struct Entered;
 
 impl Drop for Entered {
@@ -30,17 +30,17 @@ pub(super) fn enter(seed: u64, mutant: Option<Mutant>) -> Entered {
     Entered
 }
 
-/// Whether this thread runs a simulation.
+/// Returns whether this thread runs a simulation.
 pub(crate) fn is_simulated() -> bool {
     CONTEXT.with(|slot| slot.borrow().is_some())
 }
 
-/// A number for whoever would draw one, if this thread runs a simulation.
+/// Returns the next seeded random number, if this thread runs a simulation.
 pub(crate) fn chance() -> Option<u64> {
     CONTEXT.with(|slot| slot.borrow_mut().as_mut().map(|context| context.dice.number()))
 }
 
-/// The bug that is on, if this thread runs a simulation.
+/// Returns the enabled mutant, if this thread runs a simulation with one.
 pub(crate) fn mutant() -> Option<Mutant> {
     CONTEXT.with(|slot| slot.borrow().as_ref().and_then(|context| context.mutant))
 }

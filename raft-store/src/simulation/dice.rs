@@ -1,4 +1,4 @@
-//! The chance of a run: one number after the other, all from the seed.
+//! Seeded random number generator of the simulation.
 
 /// SplitMix64.
 #[derive(Clone, Debug)]
@@ -16,17 +16,17 @@ impl Dice {
         z ^ (z >> 31)
     }
 
-    /// A number from `low` to `high`, both included.
+    /// Returns a number in `low..=high`.
     pub(super) fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.number() % (high.max(low) - low + 1)
     }
 
-    /// True in `percent` of 100 cases.
+    /// Returns true with a probability of `percent` percent.
     pub(super) fn percent(&mut self, percent: u64) -> bool {
         self.between(1, 100) <= percent
     }
 
-    /// One of them.
+    /// Returns a random element, or `None` if `all` is empty.
     pub(super) fn one_of<T: Copy>(&mut self, all: &[T]) -> Option<T> {
         let last = u64::try_from(all.len()).unwrap_or(0).checked_sub(1)?;
         all.get(usize::try_from(self.between(0, last)).unwrap_or(0)).copied()

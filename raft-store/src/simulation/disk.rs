@@ -1,7 +1,7 @@
-//! A modelled disk for the log: what was committed is there at once and durable once the disk had its time; a crash in between leaves
-//! it or not, a failed sync as well.
+//! Simulated log disk with fault injection. Its contents outlive the replica's processes.
 //!
-//! Owns one replica's platter, which outlives its processes, and the faults that can be put on it.
+//! A commit is visible immediately and durable after the sync delay. After a crash in between, or a failed sync, it may
+//! or may not survive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,7 +17,7 @@ use crate::codec::{self, LogIdRecord, VoteRecord};
 use crate::log::simulated::{Change, Commit, Damage, Identity, LogDisk, Recovered, SimulatedDisk, Tail};
 use crate::types::RaftEntry;
 
-/// What is on it.
+/// Contents of the disk.
 #[derive(Clone, Debug, Default)]
 struct Contents {
     entries: BTreeMap<u64, Vec<u8>>,
@@ -29,7 +29,7 @@ struct Contents {
 }
 
 impl Contents {
-    /// What the real disk refuses, and a mark of what is committed that got ahead of its entry.
+    /// Performs the checks of the real backend, and also rejects a commit index ahead of the log.
     fn check(&self) -> Result<(), Damage> {
         let mut last = self.purged;
         for (index, bytes) in &self.entries {
@@ -48,7 +48,7 @@ impl Contents {
         }
         if self.committed > last {
             return Err(Damage(format!(
-                "it ends with {last:?}, and {:?} is said to be committed",
+                "it ends with {last:?}, and {:?} is marked as committed",
                 self.committed
             )));
         }
@@ -76,25 +76,25 @@ impl Contents {
     }
 }
 
-/// What goes wrong with it.
+/// Faults injected into a disk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DiskFaults {
     /// The next sync fails.
     pub(super) error: bool,
     /// No space is left.
     pub(super) full: bool,
-    /// Every sync takes so long, in milliseconds.
+    /// Added latency of every sync, in milliseconds.
     pub(super) slow_ms: u64,
 }
 
 struct Platter {
     seen: Contents,
     durable: Contents,
-    /// Tries of commands that ever were in this log in the term that they were meant for, whatever became of the entry.
+    /// Attempts that were ever appended to this log in their own term, even if the entry was removed later.
     held: BTreeSet<u64>,
     faults: DiskFaults,
     damaged: bool,
-    /// A sync failed: nothing more becomes durable in this life of the process.
+    /// A sync failed, so nothing more becomes durable until the process restarts.
     failed: bool,
     commits: u64,
     dice: Dice,
@@ -116,7 +116,7 @@ impl Platter {
     }
 }
 
-/// See the module head. All clones are the same disk.
+/// A simulated disk. Clones share state.
 #[derive(Clone)]
 pub(super) struct Disk(Arc<Mutex<Platter>>);
 
@@ -138,7 +138,7 @@ impl Disk {
         lock(&self.0)
     }
 
-    /// The process that wrote is gone: what was not synced may be there or not.
+    /// Simulates a crash: unsynced commits are kept or lost at random.
     pub(super) fn crash(&self) {
         let mut platter = self.platter();
         platter.failed = false;
@@ -158,7 +158,7 @@ impl Disk {
         platter.faults.error || platter.faults.full || platter.faults.slow_ms > 0
     }
 
-    /// Some bytes change while nobody looks.
+    /// Silently corrupts the disk.
     pub(super) fn damage(&self) {
         self.platter().damaged = true;
     }
@@ -171,12 +171,12 @@ impl Disk {
         self.platter().commits
     }
 
-    /// Whether this try of a command ever was in this log, where it could have taken effect.
+    /// Returns whether this attempt was ever in this log in a term in which it could take effect.
     pub(super) fn has_held(&self, attempt: u64) -> bool {
         self.platter().held.contains(&attempt)
     }
 
-    /// Where the log begins, and its entries as they were written.
+    /// Returns the last purged index and the encoded entries.
     pub(super) fn entries(&self) -> (Option<u64>, BTreeMap<u64, Vec<u8>>) {
         let platter = self.platter();
         (platter.seen.purged.map(|id| id.index), platter.seen.entries.clone())

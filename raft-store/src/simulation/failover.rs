@@ -1,16 +1,19 @@
-//! How long a cluster is without a leader that takes commands when its leader dies, while one of the others should not lead because its
-//! disk is nearly full. In virtual time, so that the times are those of the timers and of nothing else.
+//! Failover time test: how long writes are unavailable after the leader dies, while one follower has a nearly full disk
+//! and should not lead.
+//!
+//! It runs in virtual time, so the results depend only on the timers.
 
 use super::replica::LIMITS;
 use super::world::World;
 use super::{Settings, context};
 
-/// After so many milliseconds a cluster is in health under another leader again. One that should not lead may keep it for ten seconds.
+/// Milliseconds within which the cluster must be healthy under another leader. A replica with a nearly full disk may
+/// keep leadership for ten seconds.
 const WELL_WITHIN_MS: u64 = 15_000;
-/// How long a leader that died stays away, in milliseconds.
+/// Downtime of a killed leader, in milliseconds.
 const AWAY_MS: u64 = 1_000;
 
-/// Kills the leader so many times. Returns how long each time no command was acknowledged, in milliseconds.
+/// Kills the leader `count` times. Returns the milliseconds until the next acknowledged command, for each kill.
 fn kill_leaders(seed: u64, count: usize, poor: u64, room: u64) -> Result<Vec<u64>, String> {
     let _context = context::enter(seed, None);
     let mut world = World::new(seed, Settings { replicas: Some(3), ..Settings::default() });
@@ -27,12 +30,12 @@ fn kill_leaders(seed: u64, count: usize, poor: u64, room: u64) -> Result<Vec<u64
             }
             if world.now > since + WELL_WITHIN_MS {
                 return Err(format!(
-                    "{}: not well under somebody else than {poor} after {WELL_WITHIN_MS} ms",
+                    "{}: no healthy cluster with a leader other than {poor} after {WELL_WITHIN_MS} ms",
                     world.now
                 ));
             }
         };
-        // At any moment of what is on its way.
+        // Kill at a random point relative to the messages in flight.
         for _ in 0..world.dice.between(0, 50) {
             world.step()?;
         }
@@ -48,15 +51,16 @@ fn kill_leaders(seed: u64, count: usize, poor: u64, room: u64) -> Result<Vec<u64
 
 #[test]
 fn a_nearly_full_disk_makes_no_failover_longer_than_its_timers() {
-    // One that still takes commands may keep the leadership for ten seconds, which cost time here.
+    // A replica that still accepts commands may keep leadership for ten seconds, which makes this case slow.
     for (room, seeds, count) in [(LIMITS.full_bytes - 1, 1..=2, 10), (LIMITS.low_bytes - 1, 3..=3, 4)] {
         let mut all = Vec::new();
         for seed in seeds {
             all.extend(kill_leaders(seed, count, 3, room).unwrap());
         }
         all.sort_unstable();
-        // Two longest timeouts until everybody has stood, and four until the last resort stands; then a hand-over.
-        assert!(all.iter().all(|ms| *ms < 1_000), "room {room}: {all:?}");
-        assert!(all[all.len() / 2] <= 400, "room {room}: {all:?}");
+        // Two maximum election timeouts until all healthy replicas have campaigned, four until the unfit one does, then
+        // a leadership transfer.
+        assert!(all.iter().all(|ms| *ms < 1_000), "{room} bytes free: {all:?}");
+        assert!(all[all.len() / 2] <= 400, "{room} bytes free: {all:?}");
     }
 }

@@ -1,7 +1,7 @@
-//! The state machine of the simulated replicas: registers and counters, with a memory of each client's last command, so that a command
-//! that is tried again takes effect once.
+//! State machine of the simulated replicas: registers and counters, with client sessions so that a retried command
+//! takes effect once.
 //!
-//! Owns the commands, their effect and their form in a snapshot. Tells the checks whatever it applies.
+//! It reports every applied command and installed snapshot to the invariant checker.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -15,24 +15,24 @@ use super::trace::fold;
 use crate::codec;
 use crate::machine::{Entry, StateMachine};
 
-/// What a client asks for.
+/// Operation requested by a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Effect {
-    /// Sets a register; answers with what was there.
+    /// Sets a register and returns the previous value.
     Set { register: u8, value: u64 },
-    /// Adds to a counter; answers with the sum.
+    /// Adds to a counter and returns the sum.
     Add { counter: u8, amount: u64 },
 }
 
-/// One try of one command of one client.
+/// One attempt of a client's command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Command {
     pub(super) client: u32,
-    /// Rises with every command of the client, not with every try.
+    /// Sequence number of the command within its client. Retries keep it.
     pub(super) number: u64,
-    /// Unique to the try.
+    /// Unique ID of the attempt.
     pub(super) attempt: u64,
-    /// The term of the lead that it is proposed under.
+    /// Term in which the command is proposed.
     pub(super) term: u64,
     pub(super) effect: Effect,
 }
@@ -47,14 +47,14 @@ impl Command {
     }
 }
 
-/// The state.
+/// The replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct State {
     registers: BTreeMap<u8, u64>,
     counters: BTreeMap<u8, u64>,
-    /// The newest command of each client, and its answer.
+    /// Sequence number and response of each client's latest command.
     sessions: BTreeMap<u32, (u64, u64)>,
-    /// The last command that was applied.
+    /// Index of the last applied command.
     pub(super) last_index: Option<u64>,
 }
 
@@ -85,7 +85,7 @@ impl State {
 
 pub(super) type SharedChecks = Arc<Mutex<Checks>>;
 
-/// One replica's state, in one life of its process.
+/// State machine of one process of a replica.
 pub(super) struct Machine {
     replica: u64,
     life: u64,
@@ -98,7 +98,7 @@ impl Machine {
         Machine { replica, life, state: Arc::default(), checks }
     }
 
-    /// The state, as it changes.
+    /// Returns a shared handle to the live state.
     pub(super) fn shared(&self) -> Arc<Mutex<State>> {
         Arc::clone(&self.state)
     }
@@ -117,7 +117,7 @@ impl StateMachine for Machine {
         let mut answers = Vec::with_capacity(entries.len());
         for entry in entries {
             let Some(command) = Command::decode(&entry.command) else {
-                checks.fail(format!("replica {} was given bytes that nobody proposed", self.replica));
+                checks.fail(format!("replica {} applied bytes that no client proposed", self.replica));
                 answers.push(Bytes::new());
                 continue;
             };

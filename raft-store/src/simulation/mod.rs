@@ -1,14 +1,16 @@
-//! Whole clusters of this very store in one thread under one seed, in virtual time: consensus library, log store, snapshots, proposer,
-//! leadership watch, hand-over and membership are the real ones; disks, network, clocks and clients are models.
+//! Deterministic simulation: runs whole clusters on one thread, from one seed, in virtual time.
+//!
+//! Openraft, the log store, snapshots, the proposer, leadership tracking, leadership transfer and membership are the
+//! production code. Disks, the network, clocks and clients are simulated.
 //!
 //! ```text
-//!            faults      ┌───────────── replica: a runtime of its own, time that is stepped ─────────────┐
-//!   clients ───┬───────▶ │ RaftStore ─ proposer ─ raft ─ log store ─ writer ─┬─ routes ─ greeting ─ wire │
+//!            faults      ┌───────────────────── replica: own runtime, stepped clock ─────────────────────┐
+//!   clients ───┬───────▶ │ RaftStore ─ proposer ─ raft ─ log store ─ writer ─┬─ routes ─ headers ── wire │
 //!              │         └───────────────────────────────────────────────────┼──────────────────┼────────┘
 //!              └──────────────────────────────────────────────────▶ simulated disk     simulated network
 //! ```
 //!
-//! Owns the models, the faults and the checks. Refuses real time, threads and sockets. For tests: the feature `simulation` is off in programs.
+//! A run uses no real time, threads or sockets. The `simulation` feature is for tests and is off in production builds.
 
 mod agenda;
 mod checks;
@@ -34,20 +36,20 @@ pub use self::scenes::staged;
 use self::world::World;
 pub use crate::mutants::Mutant;
 
-/// How large and how long a run is.
+/// Size and duration of a simulation run.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Voters at the beginning: three or five; by the seed if none.
+    /// Initial number of voters, three or five. If `None`, the seed decides.
     pub replicas: Option<u64>,
-    /// Clients, each with one command at a time.
+    /// Number of clients. Each has one request in flight at a time.
     pub clients: usize,
-    /// Virtual time with faults, in milliseconds.
+    /// Virtual time during which faults are injected, in milliseconds.
     pub fault_ms: u64,
-    /// Virtual time after which everything must have recovered once faults have stopped, in milliseconds.
+    /// Virtual time within which the cluster must recover after the last fault, in milliseconds.
     pub settle_ms: u64,
     /// Mean time between faults, in milliseconds.
     pub fault_interval_ms: u64,
-    /// A bug to bring back, which a check must notice.
+    /// A bug to inject, which an invariant check must detect.
     pub mutant: Option<Mutant>,
 }
 
@@ -64,18 +66,18 @@ impl Default for Settings {
     }
 }
 
-/// What a run did.
+/// Statistics of a simulation run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// The seed.
     pub seed: u64,
     /// Virtual time, in milliseconds.
     pub simulated_ms: u64,
-    /// Faults that were begun.
+    /// Faults injected.
     pub faults: u64,
-    /// Processes that ended and were started again.
+    /// Process crashes.
     pub crashes: u64,
-    /// Messages that arrived.
+    /// Messages delivered.
     pub messages: u64,
     /// Commits to disks.
     pub commits: u64,
@@ -83,30 +85,30 @@ pub struct Report {
     pub leads: u64,
     /// Commands that were acknowledged.
     pub acknowledged: u64,
-    /// Commands that were surely refused.
+    /// Commands that were rejected without effect.
     pub refused: u64,
     /// Commands whose outcome stayed unknown.
     pub unknown: u64,
-    /// Linearizable reads that were answered.
+    /// Linearizable reads served.
     pub reads: u64,
-    /// Snapshots that were installed, from a peer or at a start.
+    /// Snapshots installed, from a peer or at startup.
     pub installs: u64,
-    /// Changes of membership that were confirmed.
+    /// Confirmed membership changes.
     pub member_changes: u64,
-    /// Hand-overs that were confirmed.
+    /// Confirmed leadership transfers.
     pub hand_overs: u64,
-    /// Replicas that refused to start on a damaged disk.
+    /// Replicas that failed to start because of a corrupt disk.
     pub damaged: u64,
-    /// Time from the end of all faults until everything was well, in milliseconds.
+    /// Time from the end of all faults until the cluster was healthy, in milliseconds.
     pub recovered_ms: u64,
-    /// Hash of everything that happened, in order.
+    /// Hash of all events, in order.
     pub trace: u64,
 }
 
-/// Runs one seed.
+/// Runs the simulation for one seed.
 ///
 /// # Errors
-/// The first violation of an invariant, with the time and what led to it.
+/// Returns the first invariant violation, with its time and the preceding faults.
 pub fn run(seed: u64, settings: &Settings) -> Result<Report, Violation> {
     let _context = context::enter(seed, settings.mutant);
     World::new(seed, settings.clone()).run()

@@ -1,8 +1,7 @@
-//! The modelled network: requests and answers that take their time, get lost, arrive twice or late, and links that are cut, in one
-//! direction or both.
+//! Simulated network: delays, drops and duplicates messages, and partitions links in one or both directions.
 //!
-//! Owns what is on its way, and for each replica the way in and out. A request that nobody answers ends at the sender's own deadline; one
-//! to a process that is not there ends at once, as on a real host. Greeting and encoding are not modelled: they travel as they are.
+//! A request without a response fails at the sender's own deadline. A request to a stopped process fails immediately,
+//! as on a real host. Headers and bodies use the production encoding.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,14 +23,14 @@ use super::trace::{Trace, fold};
 use crate::network::{Carrier, Content, Letter, Undelivered};
 use crate::surroundings::Serve;
 
-/// A connection on which nothing comes back is given up after this time, in milliseconds: one keep-alive and the wait for its answer.
+/// Milliseconds after which a silent connection is reset: one keep-alive interval plus its timeout.
 const KEEP_ALIVE_MS: u64 = 3_000;
-/// More than any message between replicas.
+/// Larger than any peer message.
 const MAX_BODY: usize = 64 << 20;
 
 type Reply = Result<Response<Bytes>, Undelivered>;
 
-/// A request, as it is on the wire.
+/// An encoded request.
 #[derive(Clone)]
 struct Packet {
     to: String,
@@ -40,13 +39,13 @@ struct Packet {
     body: Bytes,
 }
 
-/// What leaves a replica.
+/// A message sent by a replica.
 enum Out {
     Request { packet: Packet, reply: oneshot::Sender<Reply> },
     Answer { call: u64, response: Response<Bytes> },
 }
 
-/// What reaches a replica.
+/// A request delivered to a replica.
 struct Arrival {
     call: u64,
     packet: Packet,
@@ -54,7 +53,7 @@ struct Arrival {
 
 type Outbox = Arc<Mutex<Vec<Out>>>;
 
-/// The way of one process to the network.
+/// Network endpoint of one process.
 pub(super) struct Socket {
     outbox: Outbox,
     arrivals: Mutex<Option<mpsc::UnboundedReceiver<Arrival>>>,
@@ -89,7 +88,7 @@ impl Carrier for Socket {
 }
 
 impl Socket {
-    /// What the replica serves its routes with.
+    /// Returns the address and the server that feeds incoming requests to the replica's router.
     pub(super) fn listen(&self, addr: SocketAddr) -> (SocketAddr, Serve) {
         let arrivals = lock(&self.arrivals).take();
         let outbox = Arc::clone(&self.outbox);
@@ -103,7 +102,7 @@ async fn serve(
     arrivals: Option<mpsc::UnboundedReceiver<Arrival>>,
     outbox: Outbox,
 ) -> io::Result<()> {
-    let mut arrivals = arrivals.ok_or_else(|| io::Error::other("listens already"))?;
+    let mut arrivals = arrivals.ok_or_else(|| io::Error::other("already listening"))?;
     let mut handling = tokio::task::JoinSet::new();
     while let Some(arrival) = arrivals.recv().await {
         while handling.try_join_next().is_some() {}
@@ -122,16 +121,16 @@ async fn handle(router: Router, arrival: Arrival, outbox: Outbox) {
     lock(&outbox).push(Out::Answer { call, response: Response::from_parts(head, body) });
 }
 
-/// How the network is at the moment.
+/// Current network faults.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Weather {
-    /// Ways, from and to, on which nothing arrives.
+    /// Partitioned links, as (from, to).
     pub(super) cut: BTreeSet<(u64, u64)>,
-    /// Up to so much longer than usual, in milliseconds.
+    /// Maximum added latency in milliseconds.
     pub(super) slow_ms: u64,
-    /// So many of 100 messages are lost …
+    /// Percentage of messages that are lost.
     pub(super) lost: u64,
-    /// … or arrive twice.
+    /// Percentage of messages that are duplicated.
     pub(super) twice: u64,
 }
 
@@ -143,10 +142,10 @@ impl Weather {
 
 struct Call {
     from: u64,
-    /// The life of the process that asked.
+    /// Process number of the sender.
     life: u64,
     asked: u64,
-    /// The replica that is working on it.
+    /// The replica that is handling the request.
     at: Option<u64>,
     reply: Option<oneshot::Sender<Reply>>,
 }
@@ -164,11 +163,11 @@ struct Host {
     outbox: Outbox,
     arrivals: mpsc::UnboundedSender<Arrival>,
     paused: bool,
-    /// Waits for a paused process.
+    /// Events held back while the process is paused.
     held: Vec<Event>,
 }
 
-/// The network. Stepped by the world.
+/// The simulated network, stepped by `World`.
 pub(super) struct Network {
     hosts: BTreeMap<u64, Host>,
     addresses: BTreeMap<String, u64>,
@@ -178,7 +177,8 @@ pub(super) struct Network {
     dice: Dice,
     next: u64,
     pub(super) arrived: u64,
-    /// When the first sent the newest message that the second has answered. However late the answer comes, it is about that moment.
+    /// For each (sender, receiver), the send time of the latest request that got a successful response. A late response
+    /// proves contact only as of that time.
     pub(super) answered: BTreeMap<(u64, u64), u64>,
 }
 
@@ -197,7 +197,7 @@ impl Network {
         }
     }
 
-    /// A process begins.
+    /// Connects a newly started process.
     pub(super) fn connect(&mut self, replica: u64, life: u64, addr: &str) -> Socket {
         let (sender, receiver) = mpsc::unbounded_channel();
         let outbox = Outbox::default();
@@ -214,12 +214,12 @@ impl Network {
         Socket { outbox, arrivals: Mutex::new(Some(receiver)) }
     }
 
-    /// A process is gone, and with it what it asked and was asked.
+    /// Disconnects a crashed process and drops its pending requests in both directions.
     pub(super) fn disconnect(&mut self, now: u64, replica: u64) {
         self.hosts.remove(&replica);
         self.calls.retain(|_, call| call.from != replica);
         self.answered.retain(|(asked, _), _| *asked != replica);
-        // Whoever waits for it learns of the reset, if the way back is open.
+        // Its callers get a connection reset, unless the return path is partitioned.
         let cut = self.weather.cut.clone();
         let reset = |call: &Call| call.at == Some(replica) && !cut.contains(&(replica, call.from));
         let waiting: Vec<u64> =
@@ -243,7 +243,7 @@ impl Network {
         self.under_way.insert((now + delay, self.next), event);
     }
 
-    /// What a message meets on its way: how long it takes, if it arrives.
+    /// Returns the latency of a message, or `None` if it is lost.
     fn way(&mut self, from: u64, to: u64) -> Option<u64> {
         if self.weather.cut.contains(&(from, to)) || self.dice.percent(self.weather.lost) {
             return None;
@@ -253,7 +253,7 @@ impl Network {
         Some(if slow > 0 { usual + self.dice.between(0, slow) } else { usual })
     }
 
-    /// Takes what the replicas sent in this step.
+    /// Collects the messages that the replicas sent in this step.
     pub(super) fn collect(&mut self, now: u64, trace: &mut Trace) {
         let boxes: Vec<(u64, u64, Outbox)> =
             self.hosts.values().map(|host| (host.replica, host.life, Arc::clone(&host.outbox))).collect();
@@ -301,7 +301,7 @@ impl Network {
         }
     }
 
-    /// Delivers what is due.
+    /// Delivers the messages that are due.
     pub(super) fn deliver(&mut self, now: u64) {
         while let Some(entry) = self.under_way.first_entry()
             && entry.key().0 <= now
@@ -320,10 +320,10 @@ impl Network {
                     waiting.at = Some(to);
                 }
                 match self.hosts.get_mut(&to) {
-                    None => self.refuse(call, Undelivered::Unreachable("nobody listens".to_owned())),
+                    None => self.refuse(call, Undelivered::Unreachable("connection refused".to_owned())),
                     Some(host) if host.paused => host.held.push(Event::Request { call, packet }),
                     Some(host) => {
-                        // A process that is about to end takes nothing any more.
+                        // A process that is shutting down accepts no more requests.
                         drop(host.arrivals.send(Arrival { call, packet }));
                     }
                 }
@@ -341,7 +341,7 @@ impl Network {
                         let newest = self.answered.entry((from, by)).or_insert(asked);
                         *newest = asked.max(*newest);
                     }
-                    // It may have given up meanwhile.
+                    // The sender may have timed out meanwhile.
                     drop(reply.send(Ok(response)));
                 }
                 self.calls.remove(&call);

@@ -1,6 +1,6 @@
-//! What operators do in a run: hand-overs, snapshots, members that come and go.
+//! Simulated operator actions: leadership transfers, snapshots, and adding and removing members.
 //!
-//! Owns their orders and what became of them. When one is given is the world's business.
+//! `World` decides when each action runs.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -9,10 +9,10 @@ use super::machine::lock;
 use super::replica::{Keeping, Replica, peer};
 use super::world::World;
 
-/// How long an operator waits for a change, in milliseconds.
+/// Timeout of an operator action, in milliseconds.
 const ORDER_MS: u64 = 3_000;
 
-/// What operators' orders came to.
+/// Counters of completed and running operator actions.
 #[derive(Default)]
 pub(super) struct Orders {
     pub(super) hand_overs: u64,
@@ -20,7 +20,7 @@ pub(super) struct Orders {
     pub(super) under_way: u64,
 }
 
-/// What operators do.
+/// Operator actions.
 impl World {
     fn order<F>(&mut self, id: u64, work: impl FnOnce(crate::RaftStore, Arc<Mutex<Orders>>) -> F)
     where
@@ -67,8 +67,8 @@ impl World {
         });
     }
 
-    /// Whether its removal was ordered and has been decided, or its addition never was and a higher number has been given since.
-    /// `voters` alone does not tell: it may be the word of a leader of the past.
+    /// Returns whether the replica's requested removal was committed, or its addition never was and a higher node ID
+    /// has been assigned since. `voters` alone is not enough, because it may come from a stale leader.
     pub(super) fn has_no_place(&self, id: u64) -> bool {
         let mut running = self.replicas.values().filter_map(|replica| replica.process.as_ref());
         let applied = running.any(|process| {
@@ -92,7 +92,7 @@ impl World {
     }
 }
 
-/// Counts an order as long as somebody works on it, however that ends.
+/// Guard that counts an action as running until it is dropped.
 struct UnderWay(Arc<Mutex<Orders>>);
 
 impl UnderWay {

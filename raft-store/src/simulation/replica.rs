@@ -1,6 +1,7 @@
-//! One replica: its disk and folder, which stay, and its processes, which come and go, each on a runtime and a clock of its own.
+//! Simulated replica: a persistent disk and data directory, and a sequence of processes, each with its own runtime and
+//! clock.
 //!
-//! Owns the steps of time. A paused process does nothing while its clock goes on, as under SIGSTOP.
+//! A paused process does nothing while its clock advances, as under SIGSTOP.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -24,14 +25,14 @@ use crate::seat::Incarnation;
 use crate::store::RaftStore;
 use crate::surroundings::{Serve, Surroundings};
 
-/// So small that reads go to the disk now and then, in bytes.
+/// Log cache size in bytes, small enough that some reads go to the disk.
 const CACHE_BYTES: usize = 8 << 10;
 
-/// What is asked of its disk: nothing here is large.
+/// Disk thresholds, scaled down for the simulation.
 pub(super) const LIMITS: DiskLimits = DiskLimits { low_bytes: 1_000, full_bytes: 400, ..DiskLimits::DEFAULT };
 const PLENTY: u64 = 1 << 40;
 
-/// How much of its log a replica keeps, in entries.
+/// Snapshot interval and log retention, in entries.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Keeping {
     snapshot_every: u64,
@@ -39,8 +40,9 @@ pub(super) struct Keeping {
 }
 
 impl Keeping {
-    /// In every fourth run next to nothing. Whoever was away for a moment is sent a snapshot then, which may replace the end of its log. And the
-    /// first message of a new leader, which has eight entries at most, reaches the place where the log of the former one differs.
+    /// Every fourth seed keeps almost no log. A briefly absent replica then gets a snapshot, which may replace the end
+    /// of its log. Also, a new leader's first message, which has at most eight entries, reaches the point where the old
+    /// leader's log diverges.
     pub(super) fn of_run(seed: u64) -> Keeping {
         if seed.is_multiple_of(4) {
             Keeping { snapshot_every: 10, behind_it: 0 }
@@ -50,7 +52,7 @@ impl Keeping {
     }
 }
 
-/// What a simulated process finds around it.
+/// Disk and network of a simulated process.
 struct Simulated {
     disk: Disk,
     socket: Arc<Socket>,
@@ -95,42 +97,42 @@ pub(super) struct Process {
 }
 
 impl Process {
-    /// What is called while this lives goes by the clock of this process.
+    /// Enters the process's runtime, so that calls use its clock until the guard is dropped.
     pub(super) fn enter(&self) -> tokio::runtime::EnterGuard<'_> {
         self.runtime.enter()
     }
 
-    /// Runs something beside the store.
+    /// Spawns a task on the process's runtime.
     pub(super) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        // It ends by itself or with the process.
+        // The task finishes by itself or stops with the process.
         drop(self.runtime.spawn(work));
     }
 }
 
-/// See the module head.
+/// A simulated replica.
 pub(super) struct Replica {
     pub(super) id: u64,
     pub(super) disk: Disk,
     dir: PathBuf,
     keeping: Keeping,
-    /// Bytes that are free on its disk.
+    /// Free disk space in bytes.
     pub(super) room: u64,
     pub(super) process: Option<Process>,
     lives: u64,
-    /// Time that went by while it was paused, in milliseconds.
+    /// Time spent paused, in milliseconds.
     asleep_ms: u64,
     pub(super) paused: bool,
-    /// When to start it again.
+    /// When to restart it.
     pub(super) down_until: Option<u64>,
-    /// Why it does not start any more.
+    /// Why it can no longer start.
     pub(super) refuses: Option<String>,
-    /// The serial of the lead it reports.
+    /// Serial of the leadership that it reports.
     pub(super) lead: Option<u64>,
-    /// Since when it leads without having heard from a quorum.
+    /// Since when it has reported leadership without quorum contact.
     pub(super) out_of_touch_since: Option<u64>,
 }
 
-/// Where a replica is reached.
+/// Returns the addresses of a replica.
 pub(super) fn peer(id: u64) -> Peer {
     Peer { peer_addr: format!("10.0.0.{id}:7000"), api_addr: format!("api-{id}") }
 }
@@ -154,7 +156,7 @@ impl Replica {
         }
     }
 
-    /// The number of the next process.
+    /// Allocates the number of the next process.
     pub(super) fn next_life(&mut self) -> u64 {
         self.lives += 1;
         self.lives
@@ -200,7 +202,7 @@ impl Replica {
         self.dir.with_extension("faults")
     }
 
-    /// From now on so many bytes are free, or plenty.
+    /// Sets the free disk space; `None` means plenty.
     pub(super) fn has_room(&mut self, bytes: Option<u64>) -> Result<(), String> {
         self.room = bytes.unwrap_or(PLENTY);
         self.tell_room().map_err(|e| e.to_string())
@@ -217,7 +219,7 @@ impl Replica {
         u64::try_from(self.config().contact_timeout().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// One millisecond goes by.
+    /// Advances the replica by one millisecond.
     pub(super) fn step(&mut self) {
         if self.paused {
             self.asleep_ms += 1;
@@ -234,10 +236,10 @@ impl Replica {
         }
     }
 
-    /// The process ends at once; what it did not sync may be lost.
+    /// Kills the process. Unsynced commits may be lost.
     pub(super) fn crash(&mut self) {
         if let Some(process) = self.process.take() {
-            // Tasks first: nothing runs any more when the store is dropped.
+            // Drop the tasks first, so that nothing runs while the store is dropped.
             drop(process.runtime);
             drop(process.store);
             self.disk.crash();

@@ -1,6 +1,6 @@
-//! Moments that chance rarely brings about, staged for the bugs that show only then.
+//! Scripted scenarios for mutants that random faults rarely expose.
 //!
-//! Owns what happens to the leader in each. The laws that judge it are those of every run.
+//! Each scenario does something specific to the leader, and is checked by the same invariants as every other run.
 
 use super::agenda::Fault;
 use super::machine::{Command, Effect, lock};
@@ -8,16 +8,17 @@ use super::world::World;
 use super::{Mutant, Settings, Violation, context};
 use crate::types;
 
-/// So long a leader is not heard, in milliseconds: others elect within that, and it does not give up by itself yet.
+/// Milliseconds for which the leader cannot send: long enough for an election, but too short for it to step down by
+/// itself.
 const MUTE_MS: u64 = 900;
 
-/// What happens to the replica of this number, which leads.
+/// A scenario. Its argument is the leader's node ID.
 pub(super) type Scene = fn(&mut World, u64) -> Result<(), String>;
 
-/// Returns the law that a bug breaks in its scene; nothing if it has no scene, or is not noticed there.
+/// Returns the violation that `mutant` causes in its scenario, or `None` if it has no scenario or is not detected.
 pub fn staged(mutant: Mutant) -> Option<Violation> {
     let scene = of(mutant)?;
-    // Every fourth seed has short logs, and so snapshots.
+    // Every fourth seed keeps short logs and therefore uses snapshots.
     (4..=60).step_by(4).find_map(|seed| {
         let what = play(scene, seed, Some(mutant)).err()?;
         Some(Violation { seed, at_ms: 0, what, faults: Vec::new() })
@@ -33,13 +34,13 @@ pub(super) fn of(mutant: Mutant) -> Option<Scene> {
     }
 }
 
-/// Plays a scene with three replicas that have been at work for a second.
+/// Runs a scenario on three replicas after one second of normal operation.
 pub(super) fn play(scene: Scene, seed: u64, mutant: Option<Mutant>) -> Result<(), String> {
     let _context = context::enter(seed, mutant);
     let mut world = World::new(seed, Settings { replicas: Some(3), ..Settings::default() });
     world.found()?;
     go_on(&mut world, 1_000)?;
-    let leader = world.leading().keys().next().copied().ok_or("nobody leads")?;
+    let leader = world.leading().keys().next().copied().ok_or("there is no leader")?;
     scene(&mut world, leader)
 }
 
@@ -47,8 +48,9 @@ fn go_on(world: &mut World, ms: u64) -> Result<(), String> {
     (0..ms).try_for_each(|_| world.step())
 }
 
-/// It hears the others elect and replace what its clients still wait for, and must not tell them that this has no effect. They are told so only
-/// if the first message of the new leader does both: otherwise its lead has ended by then, and with it their wait.
+/// Blocks the leader's outgoing messages. A new leader replaces its pending entries, which it must not report as
+/// rejected. The bug shows only if the new leader's first message replaces them; otherwise the old leadership has
+/// already ended, and with it the clients' wait.
 fn muted(world: &mut World, leader: u64) -> Result<(), String> {
     world.begin(Fault::Mute(leader), MUTE_MS);
     go_on(world, MUTE_MS)
@@ -59,13 +61,14 @@ fn restarted(world: &mut World, leader: u64) -> Result<(), String> {
     go_on(world, 100)
 }
 
-/// A command of the term before reaches raft only now, as if it had stood in raft's queue while the lead was lost and won again.
+/// Submits a command of the previous term, as if it had been queued in openraft while leadership was lost and regained.
 fn late_command(world: &mut World, leader: u64) -> Result<(), String> {
-    let term = world.leading().get(&leader).ok_or("it does not lead")?.term - 1;
+    let term = world.leading().get(&leader).ok_or("the replica is not the leader")?.term - 1;
     let effect = Effect::Add { counter: 0, amount: 1 };
     let command = Command { client: u32::MAX, number: 1, attempt: u64::MAX, term, effect };
     lock(&world.checks).refused(command.attempt, None);
-    let process = world.replicas.get(&leader).and_then(|one| one.process.as_ref()).ok_or("it is down")?;
+    let process =
+        world.replicas.get(&leader).and_then(|one| one.process.as_ref()).ok_or("the leader is down")?;
     let raft = process.store.raft();
     process.spawn(
         async move { drop(raft.client_write(types::Command { term, bytes: command.encode() }).await) },

@@ -1,8 +1,8 @@
-//! The simulation itself: seeds pass, equal seeds are equal runs, and bugs that are brought back are noticed.
+//! Simulation tests: seeds pass, runs are deterministic, and injected bugs are detected.
 
 use super::{Mutant, Settings, run, scenes, staged};
 
-/// One seed with `TEPUI_RAFT_SEED=17`, many with `TEPUI_RAFT_SEEDS=100`.
+/// Returns the seeds to run: one with `TEPUI_RAFT_SEED=17`, many with `TEPUI_RAFT_SEEDS=100`.
 fn seeds() -> std::ops::Range<u64> {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     match number("TEPUI_RAFT_SEED") {
@@ -11,7 +11,7 @@ fn seeds() -> std::ops::Range<u64> {
     }
 }
 
-/// Shorter than by command: without optimisation a second takes a third of a second.
+/// Shorter than the default run, because a simulated second takes a third of a second in an unoptimized build.
 fn short() -> Settings {
     Settings { fault_ms: 5_000, ..Settings::default() }
 }
@@ -25,14 +25,14 @@ fn seeds_pass() {
     }
 }
 
-/// In this seed a leader that is cut off adds a replica, and the next leader another one.
+/// With this seed a partitioned leader adds one replica, and the next leader adds another.
 #[test]
-fn a_replica_whose_addition_was_never_committed_may_be_told_to_end() {
+fn a_replica_whose_addition_was_never_committed_may_be_expelled() {
     run(8, &Settings::default()).unwrap();
 }
 
 #[test]
-fn the_same_seed_is_the_same_run() {
+fn the_same_seed_produces_the_same_run() {
     for seed in seeds().take(1) {
         let first = run(seed, &short()).unwrap();
         assert_eq!(first, run(seed, &short()).unwrap());
@@ -40,15 +40,17 @@ fn the_same_seed_is_the_same_run() {
     }
 }
 
-/// All of them by command: `mutants`. First comes the seed that noticed this one last; the others are for when the code changes.
+/// The `mutants` command runs all mutants. The seed that last detected this one is tried first; the others are a
+/// fallback for when the code changes.
 #[test]
-fn a_bug_that_is_brought_back_is_noticed() {
+fn an_injected_bug_is_detected() {
     let settings = Settings { mutant: Some(Mutant::TellBeforeSync), ..Settings::default() };
     assert!((18..=18).chain(1..=60).any(|seed| run(seed, &settings).is_err()));
     assert!(Mutant::ALL.iter().any(|(mutant, _)| *mutant == Mutant::TellBeforeSync));
 }
 
-/// Without the bug the scene ends well; with it, some seed breaks this law.
+/// Asserts that the scenario passes without the mutant, and that with it some seed reports a violation containing
+/// `law`.
 fn assert_noticed(mutant: Mutant, law: &str) {
     assert_eq!(scenes::play(scenes::of(mutant).unwrap(), 4, None), Ok(()));
     let what = staged(mutant).unwrap().what;
@@ -56,16 +58,16 @@ fn assert_noticed(mutant: Mutant, law: &str) {
 }
 
 #[test]
-fn a_replaced_command_that_counts_as_refused_is_noticed() {
+fn a_replaced_command_reported_as_rejected_is_detected() {
     assert_noticed(Mutant::RefuseReplaced, "but was in the log of");
 }
 
 #[test]
-fn a_snapshot_that_is_installed_twice_is_noticed() {
+fn a_snapshot_that_is_installed_twice_is_detected() {
     assert_noticed(Mutant::ForgetPlace, "installed the snapshot through");
 }
 
 #[test]
-fn a_command_that_takes_effect_in_another_term_is_noticed() {
-    assert_noticed(Mutant::IgnoreTerm, "which was refused");
+fn a_command_that_takes_effect_in_another_term_is_detected() {
+    assert_noticed(Mutant::IgnoreTerm, "which was rejected");
 }

@@ -1,6 +1,6 @@
-//! What happened, as one number: FNV-1a over everything that is noted. With `TEPUI_SIM_TRACE=1` it is printed as well.
+//! Event trace of a simulation run, kept as an FNV-1a hash. With `TEPUI_SIM_TRACE=1` the events are also printed.
 
-/// See the module head.
+/// Running hash of all events.
 #[derive(Clone, Debug)]
 pub(super) struct Trace {
     hash: u64,
@@ -23,7 +23,7 @@ impl Trace {
             self.hash = fold(self.hash, &number.to_le_bytes());
         }
         if self.shown {
-            // Standard error, so that figures stay readable; a trace is asked for by a person.
+            // Print to stderr, so that the statistics on stdout stay readable.
             eprintln!("{now:>7} {what} {numbers:?}");
         }
     }

@@ -1,6 +1,6 @@
-//! The run: steps time, begins and ends faults, lets clients ask, and looks at everything after each step.
+//! Simulation driver: advances time, starts and ends faults, runs the clients and checks invariants after each step.
 //!
-//! Owns all replicas and models of one run, and the order in which they take their turns. Judges by the checks alone.
+//! It holds all replicas and models of a run, and steps them in a fixed order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -18,18 +18,18 @@ use super::{Report, Settings};
 use crate::error::OpenError;
 use crate::status::{Lead, Leadership};
 
-/// How much longer than the store says a replica may report to lead without a quorum, in milliseconds.
+/// Milliseconds by which a leader without a quorum may exceed the contact timeout.
 const TOUCH_SLACK_MS: u64 = 250;
-/// With everything well, a command that is waited for is decided within this time, in milliseconds.
+/// Milliseconds within which a healthy cluster must decide a pending command.
 const STALL_MS: u64 = 3_000;
 
-/// A fault that has begun.
+/// An active fault.
 struct Active {
     fault: Fault,
     until: u64,
 }
 
-/// See the module head.
+/// State of one simulation run.
 pub(super) struct World {
     settings: Settings,
     pub(super) now: u64,
@@ -44,19 +44,19 @@ pub(super) struct World {
     active: Vec<Active>,
     history: Vec<String>,
     next_fault: u64,
-    /// Since when nothing is wrong.
+    /// Since when no fault has been active.
     well_since: Option<u64>,
     pub(super) last_decision: u64,
     pub(super) voters: BTreeSet<u64>,
-    /// Members that an operator ordered to be removed.
+    /// Members whose removal an operator requested.
     pub(super) ordered_away: BTreeSet<u64>,
-    /// Whoever has been in a list of members that somebody applied.
+    /// Replicas that have been in any applied membership.
     pub(super) seated: BTreeSet<u64>,
     pub(super) report: Report,
     pub(super) dir: tempdir::Folder,
 }
 
-/// Where snapshots go in this run.
+/// Temporary directory for the snapshots of a run.
 mod tempdir {
     use std::path::PathBuf;
 
@@ -65,7 +65,7 @@ mod tempdir {
 
     impl Folder {
         pub(super) fn new() -> Folder {
-            // In memory if there is such a place: snapshots are synced, and that is not what is tested here.
+            // Prefer tmpfs: snapshots are synced, and real disk I/O is not under test here.
             let memory = PathBuf::from("/dev/shm");
             let base = if memory.is_dir() { memory } else { std::env::temp_dir() };
             Folder(base.join(format!("tepui-raft-simulation-{}", uuid::Uuid::new_v4())))
@@ -74,7 +74,7 @@ mod tempdir {
 
     impl Drop for Folder {
         fn drop(&mut self) {
-            // Left behind at worst.
+            // At worst the directory is left behind.
             drop(std::fs::remove_dir_all(&self.0));
         }
     }
@@ -132,7 +132,7 @@ impl World {
         }
     }
 
-    /// Starts all replicas, the first of which founds the cluster.
+    /// Starts all replicas and bootstraps the cluster on the first.
     pub(super) fn found(&mut self) -> Result<(), String> {
         let ids: Vec<u64> = self.replicas.keys().copied().collect();
         for id in &ids {
@@ -158,7 +158,7 @@ impl World {
         while !self.is_well() {
             if self.now > healed + self.settings.settle_ms {
                 return Err(format!(
-                    "not well {} ms after the last fault: {}",
+                    "not healthy {} ms after the last fault: {}",
                     self.settings.settle_ms,
                     self.sight()
                 ));
@@ -175,7 +175,7 @@ impl World {
         lock(&self.checks).broken.clone().map_or(Ok(()), Err)
     }
 
-    /// One millisecond of everything.
+    /// Advances the simulation by one millisecond.
     pub(super) fn step(&mut self) -> Result<(), String> {
         self.now += 1;
         self.restart()?;
@@ -198,7 +198,7 @@ impl World {
         lock(&self.checks).begun(id, life);
         let socket = self.network.connect(id, life, &peer(id).peer_addr);
         match replica.start(life, socket, &self.checks) {
-            Ok(()) if replica.disk.is_damaged() => Err(format!("replica {id} started on a damaged disk")),
+            Ok(()) if replica.disk.is_damaged() => Err(format!("replica {id} started on a corrupt disk")),
             Ok(()) => {
                 self.trace.note(now, "started", &[id, life]);
                 Ok(())
@@ -210,11 +210,11 @@ impl World {
                 self.report.damaged += 1;
                 Ok(())
             }
-            Err(e) => Err(format!("replica {id} does not start: {e}")),
+            Err(e) => Err(format!("replica {id} failed to start: {e}")),
         }
     }
 
-    /// Processes that are due are started again.
+    /// Restarts the processes whose downtime is over.
     fn restart(&mut self) -> Result<(), String> {
         let due: Vec<u64> = self
             .replicas
@@ -295,7 +295,7 @@ impl World {
         }
     }
 
-    /// Looks at every replica after a step.
+    /// Checks every replica after a step.
     fn look(&mut self) -> Result<(), String> {
         let leading = self.leading();
         let mut ended = Vec::new();
@@ -319,7 +319,7 @@ impl World {
                 let status = process.store.status();
                 let voters: Vec<u64> =
                     status.members.iter().filter(|(_, (_, votes))| *votes).map(|(id, _)| *id).collect();
-                // Where two lists count, the shorter way to a quorum of either is taken.
+                // During joint consensus, use the smaller quorum of the two voter sets.
                 let quorum = voters.len() / 2;
                 let limit = replica.contact_timeout_ms() + TOUCH_SLACK_MS;
                 let fresh = voters
@@ -331,7 +331,7 @@ impl World {
                 if fresh >= quorum || voters.len() != self.voters.len() {
                     replica.out_of_touch_since = None;
                 } else if self.now - *replica.out_of_touch_since.get_or_insert(self.now) > TOUCH_SLACK_MS {
-                    return Err(format!("replica {} reports to lead without a quorum", replica.id));
+                    return Err(format!("replica {} reports leadership without a quorum", replica.id));
                 }
             } else {
                 replica.out_of_touch_since = None;
@@ -343,7 +343,7 @@ impl World {
         }
         for (id, text) in ended {
             if self.has_no_place(id) && text.contains("was removed from its cluster") {
-                // As it should: the others told it.
+                // Expected: its peers reported the removal.
                 self.crash(id, 0);
                 if let Some(replica) = self.replicas.get_mut(&id) {
                     (replica.down_until, replica.refuses) = (None, Some(text));
@@ -355,7 +355,7 @@ impl World {
                 .iter()
                 .any(|a| matches!(a.fault, Fault::DiskError(hit) | Fault::DiskFull(hit) if hit == id));
             if !excused {
-                return Err(format!("replica {id} cannot go on: {text}"));
+                return Err(format!("replica {id} hit a fatal error: {text}"));
             }
             let down = self.dice.between(200, 1_500);
             self.crash(id, down);
@@ -374,7 +374,7 @@ impl World {
             && lock(&self.orders).under_way == 0
     }
 
-    /// Somebody may lead, and a majority has room for what comes. Others are left to themselves.
+    /// Returns whether one voter has enough disk space to lead and a majority has enough for new entries.
     fn has_enough_room(&self) -> bool {
         let with = |bytes: u64| {
             let room = |id: &&u64| self.replicas.get(id).is_some_and(|replica| replica.room >= bytes);
@@ -391,12 +391,12 @@ impl World {
         let since = *self.well_since.get_or_insert(self.now);
         let quiet = self.now - since.max(self.last_decision);
         if quiet > STALL_MS && self.clients.waiting() > 0 {
-            return Err(format!("nothing was decided for {quiet} ms although all is well: {}", self.sight()));
+            return Err(format!("nothing was decided for {quiet} ms without any fault: {}", self.sight()));
         }
         Ok(())
     }
 
-    /// Ends what is over and begins what is due.
+    /// Ends expired faults and starts the next one if it is due.
     fn fate(&mut self) {
         let over: Vec<Fault> = self.active.iter().filter(|a| a.until <= self.now).map(|a| a.fault).collect();
         self.active.retain(|a| a.until > self.now);
@@ -407,7 +407,7 @@ impl World {
             return;
         }
         self.next_fault = self.now + self.dice.between(1, 2 * self.settings.fault_interval_ms);
-        // Time to recover now and then, so that there is something to break again.
+        // Occasionally leave time to recover, so that later faults hit a working cluster.
         if self.dice.percent(4) {
             self.next_fault += 4_000;
         }
@@ -505,7 +505,7 @@ impl World {
         }
     }
 
-    /// Everything that can be mended is.
+    /// Ends all faults that are not permanent.
     fn heal(&mut self) {
         for active in std::mem::take(&mut self.active) {
             self.end(active.fault);
@@ -524,7 +524,7 @@ impl World {
         }
     }
 
-    /// One leads, and everybody who can has everything.
+    /// Returns whether there is exactly one leader and all usable voters have caught up.
     pub(super) fn is_well(&self) -> bool {
         let checks = lock(&self.checks);
         let since = self.now.saturating_sub(500);
@@ -537,7 +537,7 @@ impl World {
         self.is_calm() && self.leading().len() == 1 && self.last_decision > since && all_have
     }
 
-    /// All logs agree where they meet, as far as something was applied; what took effect did so in the term it was meant for.
+    /// Checks that applied entries match across all logs, and that each took effect in its own term.
     fn compare_logs(&self) -> Result<(), String> {
         let mut common: BTreeMap<u64, (u64, Vec<u8>)> = BTreeMap::new();
         for replica in self.replicas.values() {
@@ -559,7 +559,7 @@ impl World {
         Ok(())
     }
 
-    /// For people who look for the cause.
+    /// Describes all replicas, for failure messages.
     fn sight(&self) -> String {
         let checks = lock(&self.checks);
         let one = |r: &Replica| match &r.process {

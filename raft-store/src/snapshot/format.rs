@@ -1,7 +1,7 @@
-//! The bytes of a snapshot file: a header that says what it is, checksummed blocks of the body, a trailer that closes it.
+//! Snapshot file format: a header, the body in checksummed blocks, and a trailer.
 //!
-//! Owns writing and reading of that form over any stream. A reader hands out only bytes whose block has been verified, and
-//! reports the place of what is wrong. Knows nothing of files or of what the body means.
+//! The reader and writer work on any stream and treat the body as opaque. The reader returns only bytes from verified
+//! blocks, and its errors give the location of the corruption.
 //!
 //! ```text
 //! magic 8 | version 1 | header length u32 | header (postcard) | crc32c of all before
@@ -17,21 +17,21 @@ use crate::codec::{self, LogIdRecord, PlainStoredMembershipRecord, StoredMembers
 
 const MAGIC: [u8; 8] = *b"TEPUISNP";
 const END: [u8; 8] = *b"SNPEND\r\n";
-/// The length of what follows the last block.
+/// Size of the trailer in bytes.
 pub(super) const TRAILER: usize = 24;
 const BLOCK: usize = 256 << 10;
-/// What is written today …
+/// Current format version.
 const FORMAT: u8 = 2;
-/// … and what was written before members were bound to folders, and is until they are.
+/// Legacy format version, without incarnations. Still written until the members are bound to their data directories.
 const PLAIN_FORMAT: u8 = 1;
-/// A header is a membership and a few numbers.
+/// Maximum header size. A header holds a membership and a few numbers.
 const MAX_HEADER: u32 = 1 << 20;
 
-/// What a snapshot is of.
+/// Snapshot metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Header {
     pub(crate) cluster_id: String,
-    /// The last entry whose effect is contained; none if nothing was ever applied.
+    /// Last entry included in the snapshot; `None` if nothing was ever applied.
     pub(crate) last: Option<LogIdRecord>,
     pub(crate) membership: StoredMembershipRecord,
 }
@@ -45,7 +45,7 @@ struct PlainHeader {
 }
 
 impl PlainHeader {
-    /// If the members are not bound.
+    /// Returns the legacy form of `header`, if its members are not bound yet.
     fn of(header: &Header) -> Option<PlainHeader> {
         let membership = header.membership.plain()?;
         Some(PlainHeader { cluster_id: header.cluster_id.clone(), last: header.last, membership })
@@ -64,7 +64,8 @@ impl Header {
     }
 }
 
-/// Writes a snapshot: header at once, body through [`Write`], trailer with [`finish`](Self::finish).
+/// Snapshot writer: writes the header on creation, the body through [`Write`], and the trailer in
+/// [`finish`](Self::finish).
 pub(super) struct SnapshotWriter<W> {
     out: W,
     block: Vec<u8>,
@@ -127,12 +128,13 @@ impl<W: Write> Write for SnapshotWriter<W> {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        // Blocks are written when full or at the end; a short block in the middle would only cost space.
+        // Blocks are written when full or at the end; a short block in the middle would only waste space.
         Ok(())
     }
 }
 
-/// Reads a snapshot: header at once, body through [`Read`]. The end of the body is reported only after the trailer verified.
+/// Snapshot reader: reads the header on creation and the body through [`Read`]. Reports the end of the body only after
+/// verifying the trailer.
 pub(super) struct SnapshotReader<R> {
     input: R,
     block: Vec<u8>,
@@ -147,7 +149,7 @@ impl<R: Read> SnapshotReader<R> {
         let mut head = vec![0; 13];
         fill(&mut input, &mut head, "header")?;
         if head[..8] != MAGIC {
-            return Err(wrong("it is not a snapshot: the first bytes are not its mark"));
+            return Err(wrong("it is not a snapshot: wrong magic number"));
         }
         let version = head[8];
         if ![FORMAT, PLAIN_FORMAT].contains(&version) {
@@ -155,7 +157,7 @@ impl<R: Read> SnapshotReader<R> {
         }
         let length = u32_at(&head[9..]);
         if length > MAX_HEADER {
-            return Err(wrong(format!("header of {length} bytes")));
+            return Err(wrong(format!("header of {length} bytes is too large")));
         }
         head.resize(13 + length as usize, 0);
         fill(&mut input, &mut head[13..], "header")?;
@@ -183,7 +185,7 @@ impl<R: Read> SnapshotReader<R> {
         }
         let at = self.body;
         if length as usize > BLOCK {
-            return Err(wrong(format!("block of {length} bytes at byte {at} of the body")));
+            return Err(wrong(format!("oversized block of {length} bytes at byte {at} of the body")));
         }
         let mut sum = [0; 4];
         fill(&mut self.input, &mut sum, "block")?;
@@ -210,10 +212,10 @@ impl<R: Read> SnapshotReader<R> {
             return Err(wrong("checksum of the trailer does not match"));
         }
         if trailer[12..] != END {
-            return Err(wrong("the end mark is missing"));
+            return Err(wrong("the end marker is missing"));
         }
         if self.input.read(&mut [0])? != 0 {
-            return Err(wrong("something follows the end mark"));
+            return Err(wrong("unexpected data after the end marker"));
         }
         self.block.clear();
         self.used = 0;
@@ -258,7 +260,7 @@ mod tests {
     use crate::seat::Seat;
     use crate::types::{Membership, StoredMembership, log_id};
 
-    /// Of one member, `newest` being the highest number that was ever given.
+    /// Returns a header with one member. `newest` is the highest node ID ever assigned.
     fn header_of(newest: u64) -> Header {
         let peer = Peer { peer_addr: "a:1".to_owned(), api_addr: "a:2".to_owned() };
         let nodes = BTreeMap::from([(1, Seat { newest, ..Seat::plain(peer) })]);
@@ -292,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn bodies_of_all_sizes_survive() {
+    fn bodies_of_all_sizes_round_trip() {
         for size in [0, 1, BLOCK - 1, BLOCK, BLOCK + 1, 3 * BLOCK] {
             let body: Vec<u8> = (0..size).map(|i| (i % 251) as u8).collect();
             let (head, got) = read(&write(&body)).unwrap();
@@ -302,15 +304,15 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_noticed() {
+    fn every_flipped_bit_and_every_truncation_is_detected() {
         let good = write(b"a registry of some kind");
         for byte in 0..good.len() {
             for bit in 0..8 {
                 let mut bad = good.clone();
                 bad[byte] ^= 1 << bit;
-                assert!(read(&bad).is_err(), "byte {byte} bit {bit} went unnoticed");
+                assert!(read(&bad).is_err(), "byte {byte} bit {bit} was not detected");
             }
-            assert!(read(&good[..byte]).is_err(), "cut at {byte} went unnoticed");
+            assert!(read(&good[..byte]).is_err(), "truncation at {byte} was not detected");
         }
         let mut longer = good;
         longer.push(0);
@@ -318,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_written_as_earlier_builds_read_it_as_long_as_it_has_nothing_else_to_say() {
+    fn the_legacy_format_is_written_until_members_are_bound() {
         for (newest, format) in [(0, PLAIN_FORMAT), (1, FORMAT)] {
             let bytes = write_of(&header_of(newest), b"state");
             assert_eq!(bytes[8], format);
@@ -327,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_version_is_named() {
+    fn an_unknown_version_is_reported() {
         let mut bytes = write(b"");
         bytes[8] = 7;
         assert_eq!(read(&bytes).unwrap_err().to_string(), "unknown format version 7");

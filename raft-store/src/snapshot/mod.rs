@@ -1,7 +1,8 @@
-//! Snapshot files: written beside, synced, renamed into place; verified before anybody relies on them.
+//! Snapshot store: manages the snapshot directory and tracks the current snapshot.
 //!
-//! Owns the folder of snapshots, their names, and which one is current. Keeps the newest two. Refuses to start on a damaged
-//! one rather than fall back to an older: the log behind it is gone.
+//! A snapshot is written to a temporary file, synced, verified and renamed into place. The latest two are kept. If the
+//! latest is corrupt, startup fails instead of falling back to the older one, because the log entries between them have
+//! been purged.
 
 mod format;
 mod paced;
@@ -49,18 +50,18 @@ impl SnapshotFile {
         Ok(SnapshotFile { path: path.to_owned(), header, file: Arc::new(file) })
     }
 
-    /// The body, verified block by block while it is read.
+    /// Returns a reader for the body, which verifies each block as it is read.
     pub(crate) fn body(&self) -> io::Result<impl Read + use<>> {
         let whole = BufReader::new(FromStart { file: Arc::clone(&self.file), at: 0 });
         SnapshotReader::new(whole).map(|(_, body)| body)
     }
 
-    /// The file as it is from this byte on, for sending; does not move anybody else's position.
+    /// Returns a reader for the raw file from offset `from`, for sending. Each reader has its own position.
     pub(crate) fn raw(&self, from: u64) -> impl Read + Send + use<> {
         FromStart { file: Arc::clone(&self.file), at: from }
     }
 
-    /// Its last bytes, which seal all of it.
+    /// Returns the trailer, whose checksum covers the whole file.
     pub(crate) fn trailer(&self) -> io::Result<[u8; format::TRAILER]> {
         let mut bytes = [0; format::TRAILER];
         let at = self.size().saturating_sub(format::TRAILER as u64);
@@ -68,22 +69,23 @@ impl SnapshotFile {
         Ok(bytes)
     }
 
-    /// Length of the whole file.
+    /// Returns the file size in bytes.
     pub(crate) fn bytes(&self) -> io::Result<u64> {
         self.file.metadata().map(|metadata| metadata.len())
     }
 
-    /// Its length in bytes.
+    /// Returns the file size in bytes, or 0 on error.
     pub(crate) fn size(&self) -> u64 {
         self.file.metadata().map_or(0, |meta| meta.len())
     }
 
-    /// How long ago it was written or received.
+    /// Returns the time since the file was written or received.
     pub(crate) fn age(&self) -> Option<std::time::Duration> {
         self.file.metadata().ok()?.modified().ok()?.elapsed().ok()
     }
 
-    /// Stands for a snapshot that was not written, where raft wants one: it is of nothing and older than any other.
+    /// Returns a placeholder for a snapshot that was not written, where openraft requires one. It covers no entries and
+    /// is older than any real snapshot.
     fn none(dir: &Path) -> io::Result<SnapshotFile> {
         let membership = (&StoredMembership::default()).into();
         let header = Header { cluster_id: String::new(), last: None, membership };
@@ -109,7 +111,7 @@ impl Read for FromStart {
     }
 }
 
-/// The folder of snapshots. All clones are the same folder.
+/// The snapshot store. Clones share state.
 #[derive(Clone)]
 pub(crate) struct Snapshots {
     shared: Arc<Shared>,
@@ -118,22 +120,23 @@ pub(crate) struct Snapshots {
 struct Shared {
     dir: PathBuf,
     current: Mutex<Option<SnapshotFile>>,
-    /// Held by whoever changes what is in the folder.
+    /// Held while the directory's contents are changed.
     keeping: Mutex<()>,
     temporary: AtomicU64,
     floor: Floor,
-    /// How many were not written for want of room, and why the last of them was not.
+    /// Number of snapshots skipped for lack of disk space, and the latest error.
     refused: watch::Sender<(u64, String)>,
     works: Works,
 }
 
 impl Snapshots {
-    /// Opens the folder where room is none of its concerns.
+    /// Opens the directory without a free space limit.
     pub(crate) fn open(dir: &Path) -> Result<Snapshots, OpenError> {
         Self::open_above(dir, Floor::default())
     }
 
-    /// Opens the folder, removes what was never finished, and verifies the newest snapshot. What is written leaves room for others.
+    /// Opens the directory, removes temporary files and verifies the latest snapshot. Later writes leave at least
+    /// `floor` free.
     pub(crate) fn open_above(dir: &Path, floor: Floor) -> Result<Snapshots, OpenError> {
         let io_error = |source| OpenError::Io { what: dir.display().to_string(), source };
         fs::create_dir_all(dir).map_err(io_error)?;
@@ -166,46 +169,46 @@ impl Snapshots {
         let damaged = |reason: String| OpenError::Damaged { file: path.to_owned(), reason };
         let file = SnapshotFile::verify(path).map_err(|e| damaged(e.to_string()))?;
         if path.file_name().and_then(|n| n.to_str()) != Some(&file_name(file.header.last)) {
-            return Err(damaged(format!("its name does not fit its last entry {:?}", file.header.last)));
+            return Err(damaged(format!("its name does not match its last entry {:?}", file.header.last)));
         }
         file.meta().map_err(|e| damaged(e.to_string()))?;
         Ok(file)
     }
 
-    /// The newest snapshot.
+    /// Returns the latest snapshot.
     pub(crate) fn current(&self) -> Option<SnapshotFile> {
         self.lock().clone()
     }
 
-    /// A name for a file that is being received or written.
+    /// Returns a new temporary path for a snapshot that is being received or written.
     pub(crate) fn temporary(&self) -> PathBuf {
         let n = self.shared.temporary.fetch_add(1, Ordering::Relaxed);
         self.shared.dir.join(format!("{n:06}.{TEMPORARY}"))
     }
 
-    /// What must be left free.
+    /// Returns the free space that snapshots must leave.
     pub(crate) fn floor(&self) -> &Floor {
         &self.shared.floor
     }
 
-    /// How many were refused for want of room, and why the last one was.
+    /// Watches the number of snapshots skipped for lack of disk space, and the latest error.
     pub(crate) fn refused(&self) -> watch::Receiver<(u64, String)> {
         self.shared.refused.subscribe()
     }
 
-    /// Writes a frozen copy and makes it current, or says that there is no room: then nothing is left of it, and `None` is what it
-    /// was not. Blocks.
+    /// Writes a frozen copy and makes it current. If disk space is short, leaves no file and returns a placeholder as
+    /// the inner `Err`. Blocks.
     pub(crate) fn write_if_it_fits(
         &self,
         header: &Header,
         frozen: Frozen,
     ) -> io::Result<Result<SnapshotFile, SnapshotFile>> {
-        // As large as the last one, more or less.
+        // Assume about the size of the previous snapshot.
         let likely = self.current().map_or(Ok(0), |last| last.bytes())?;
         match self.shared.floor.check_for(likely).and_then(|()| self.write(header, frozen)) {
             Ok(file) => Ok(Ok(file)),
             Err(error) if is_full(&error) => {
-                tracing::warn!(%error, "no room for a snapshot: it is taken when there is some");
+                tracing::warn!(%error, "not enough disk space for a snapshot; will retry later");
                 self.shared.refused.send_modify(|(count, why)| {
                     *count += 1;
                     *why = error.to_string();
@@ -216,7 +219,7 @@ impl Snapshots {
         }
     }
 
-    /// Breaks off what is being written and waits until nobody changes anything in the folder any more.
+    /// Aborts running writes and waits until nothing modifies the directory.
     pub(crate) async fn close(&self) {
         self.shared.works.close().await;
     }
@@ -234,7 +237,7 @@ impl Snapshots {
         });
         let kept = written.and_then(|()| self.keep(SnapshotFile::verify(&path)?));
         if kept.is_err() {
-            // It stays behind at worst and is removed at the next start.
+            // If this fails, the file is removed at the next start.
             drop(fs::remove_file(&path));
         }
         kept
@@ -251,7 +254,7 @@ impl Snapshots {
         let path = self.shared.dir.join(file_name(file.header.last));
         let mut source = file.path.clone();
         if source.parent() != Some(&self.shared.dir) {
-            // From another folder: bring it here first, renaming must stay within one file system.
+            // Copy a file from another directory first, because a rename cannot cross file systems.
             source = self.temporary();
             fs::copy(&file.path, &source)?;
             File::open(&source)?.sync_all()?;
@@ -260,7 +263,7 @@ impl Snapshots {
         fs::rename(&source, &path)?;
         File::open(&self.shared.dir)?.sync_all()?;
         let file = SnapshotFile { path, ..file };
-        // Not held while the disk works: raft asks for it on the threads that keep its heartbeats.
+        // Do not hold this lock during disk I/O: openraft takes it on the threads that send heartbeats.
         let mut current = self.lock();
         if current.as_ref().is_none_or(|c| c.header.last_index() <= file.header.last_index()) {
             *current = Some(file.clone());
@@ -288,7 +291,7 @@ impl Snapshots {
     }
 }
 
-/// Sorts like the log.
+/// Returns the file name of a snapshot. Names sort in log order.
 fn file_name(last: Option<LogIdRecord>) -> String {
     let last = last.unwrap_or(LogIdRecord { term: 0, node: 0, index: 0 });
     format!("{:020}-{:020}-{:020}.{SUFFIX}", last.index, last.term, last.node)

@@ -1,8 +1,8 @@
-//! Writing a large file beside a log whose syncs somebody waits for: in small portions, each synced, and not faster than the disk
-//! bears.
+//! Rate-limited, blocking file writer for snapshots. It syncs in small chunks, because one fsync of hundreds of
+//! megabytes would delay the log's syncs.
 //!
-//! Owns the portions, and looks before each whether the disk has room to spare for it, so that a snapshot alone never makes a disk count as
-//! full, and whether the folder is still ours. One sync of hundreds of megabytes at the end would hold up every sync of the log behind it. Blocks.
+//! Before each chunk it checks that the store is still open and that there is enough free space, so that a snapshot
+//! alone never makes the disk count as full.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 use super::works::Works;
 use crate::space::Floor;
 
-/// Synced whenever so many bytes were written.
+/// Bytes between syncs.
 const PORTION: u64 = 4 << 20;
-/// Not more than so many bytes a second.
+/// Maximum write rate in bytes per second.
 const RATE: u64 = 150 << 20;
 
-/// See the module head.
+/// A rate-limited writer that syncs after every chunk.
 pub(super) struct Paced {
     file: File,
     floor: Floor,
@@ -29,13 +29,13 @@ pub(super) struct Paced {
 
 impl Paced {
     /// # Errors
-    /// When there is no room to spare now.
+    /// Fails if there is not enough free space for the first chunk.
     pub(super) fn new(file: File, floor: Floor, works: Works) -> io::Result<Paced> {
         floor.check_for(PORTION)?;
         Ok(Paced { file, floor, works, began: Instant::now(), written: 0, synced: 0 })
     }
 
-    /// Makes everything durable.
+    /// Syncs the whole file.
     pub(super) fn finish(self) -> io::Result<()> {
         self.file.sync_all()
     }
@@ -52,7 +52,7 @@ impl Paced {
     }
 }
 
-/// How long so many bytes should take at least.
+/// Returns the minimum time that writing `bytes` may take.
 pub(crate) fn due(bytes: u64) -> Duration {
     Duration::from_micros(bytes.saturating_mul(1_000_000) / RATE)
 }
@@ -81,7 +81,7 @@ mod tests {
     use crate::space::is_full;
 
     #[test]
-    fn it_ends_as_soon_as_there_is_no_room_to_spare() {
+    fn writing_fails_as_soon_as_free_space_is_too_low() {
         let dir = tempfile::tempdir().unwrap();
         let told = dir.path().join("faults");
         let free = |bytes: u64| std::fs::write(&told, format!("free {bytes}")).unwrap();
@@ -94,12 +94,12 @@ mod tests {
         paced.write_all(&[0; 9]).unwrap();
         let refused = paced.write_all(&vec![0; 2 * PORTION as usize]).unwrap_err();
         assert!(is_full(&refused), "{refused}");
-        assert_eq!(paced.written, PORTION, "nothing of the portion for which there is no room");
+        assert_eq!(paced.written, PORTION, "the chunk that does not fit is not started");
         assert!(Paced::new(file(), floor, Works::default()).is_err_and(|refused| is_full(&refused)));
     }
 
     #[test]
-    fn everything_arrives_in_synced_portions() {
+    fn all_data_is_written_in_synced_chunks() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         let mut paced = Paced::new(File::create(&path).unwrap(), Floor::default(), Works::default()).unwrap();

@@ -1,4 +1,4 @@
-//! Tests of the folder: what survives a start, what is refused, what is kept.
+//! Tests of the snapshot store: restarts, retention and rejection of corrupt files.
 
 use super::*;
 
@@ -29,7 +29,7 @@ fn names(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn the_newest_is_found_again() {
+fn the_latest_snapshot_is_loaded_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = Snapshots::open(dir.path()).unwrap();
     assert!(snapshots.current().is_none());
@@ -54,7 +54,7 @@ fn two_are_kept_and_an_open_one_stays_readable() {
 }
 
 #[test]
-fn a_damaged_snapshot_is_refused_by_name() {
+fn a_corrupt_snapshot_is_rejected_with_its_path() {
     let dir = tempfile::tempdir().unwrap();
     let path = write(&Snapshots::open(dir.path()).unwrap(), 5).path;
     let good = fs::read(&path).unwrap();

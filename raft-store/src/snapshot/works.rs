@@ -1,7 +1,8 @@
-//! What is still being done in the folder of snapshots, so that closing can wait for it.
+//! Tracker of running operations in the snapshot directory, so that shutdown can wait for them.
 //!
-//! Owns the end: work that has not begun by then is refused, long work is told to break off. Writing goes on on threads of its own,
-//! which outlive whoever asked for it; a file that came into place after the folder was let go would be somebody else's.
+//! Once closed, it rejects new operations and signals long ones to abort. Snapshots are written on threads that outlive
+//! their callers, and a file renamed into place after shutdown would end up in a directory that may already have a new
+//! owner.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-/// See the module head. All clones are the same.
+/// Tracker of running operations. Clones share state.
 #[derive(Clone, Default)]
 pub(super) struct Works {
     under_way: TaskTracker,
@@ -17,26 +18,26 @@ pub(super) struct Works {
 }
 
 impl Works {
-    /// Until this is dropped, closing waits.
+    /// Registers an operation. `close` waits until the returned token is dropped.
     ///
     /// # Errors
-    /// When the folder is being closed.
+    /// Fails if the store is closing.
     pub(super) fn begin(&self) -> io::Result<TaskTrackerToken> {
-        // Counted while the lock is held: whoever closes either is seen here or sees this.
+        // Take the token under the lock: either this call sees the close, or the close sees the token.
         let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
         if *ended { Err(closed()) } else { Ok(self.under_way.token()) }
     }
 
-    /// For work that takes long, now and then.
+    /// Cancellation check that long operations call periodically.
     ///
     /// # Errors
-    /// When the folder is being closed.
+    /// Fails if the store is closing.
     pub(super) fn go_on(&self) -> io::Result<()> {
         let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
         if *ended { Err(closed()) } else { Ok(()) }
     }
 
-    /// Returns when nothing is being done and nothing will be.
+    /// Rejects new operations and waits for the running ones.
     pub(super) async fn close(&self) {
         *self.ended.lock().unwrap_or_else(PoisonError::into_inner) = true;
         self.under_way.close();
@@ -45,7 +46,7 @@ impl Works {
 }
 
 fn closed() -> io::Error {
-    io::Error::other("the folder of snapshots is being closed")
+    io::Error::other("the snapshot store is shutting down")
 }
 
 #[cfg(test)]
@@ -55,12 +56,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn closing_waits_for_what_began_and_refuses_the_rest() {
+    async fn closing_waits_for_running_operations_and_rejects_new_ones() {
         let works = Works::default();
         let first = works.begin().unwrap();
         works.go_on().unwrap();
         let mut closing = Box::pin(works.close());
-        assert!(closing.as_mut().now_or_never().is_none(), "something is being done");
+        assert!(closing.as_mut().now_or_never().is_none(), "an operation is still running");
         assert!(works.begin().is_err() && works.go_on().is_err());
         drop(first);
         closing.await;

@@ -1,4 +1,5 @@
-//! Damaged files of one replica: it says what is wrong and stays out, and the others go on.
+//! Corruption tests: a replica with corrupt files fails to start with a precise error, and the rest of the cluster
+//! continues.
 
 use std::path::{Path, PathBuf};
 
@@ -21,7 +22,7 @@ async fn refused(cluster: &mut Cluster, id: u64) -> (PathBuf, String) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_with_damaged_files_stays_out_and_the_cluster_goes_on() {
+async fn a_replica_with_corrupt_files_fails_to_start_and_the_cluster_continues() {
     let mut cluster = Cluster::started(3, |config| config.keep_entries = 0).await;
     let mut expected = texts(0..40);
     for text in &expected {
@@ -61,7 +62,7 @@ async fn a_replica_with_damaged_files_stays_out_and_the_cluster_goes_on() {
     cluster.write("meanwhile").await;
     cluster.all_have(&expected).await;
 
-    // Repaired by hand, it is welcome again.
+    // Once the file is restored, the replica rejoins.
     std::fs::write(&newest, &whole).unwrap();
     cluster.start(victim).await;
     cluster.all_have(&expected).await;

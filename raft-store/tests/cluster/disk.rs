@@ -1,5 +1,5 @@
-//! Disks that fill up, slow down or fail: the leadership goes to a replica with a better one, reads go on, writes are refused in clear
-//! words, and everything recovers with the disk.
+//! Tests with full, slow and failing disks: leadership moves to a healthy replica, reads continue, writes are rejected
+//! with a clear error, and the cluster recovers when the disk does.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -10,13 +10,13 @@ use tepui_raft_store::{Config, DiskLevel, DiskLimits, ProposeError};
 
 use crate::harness::{Cluster, PATIENCE, texts, until};
 
-/// Each replica is told by a file beside its folder how its disk should behave.
+/// Enables fault injection through a control file next to each replica's data directory.
 fn faulty(config: &mut Config) {
     config.faults = Some(told(config));
     config.disk = DiskLimits {
         low_bytes: 1000,
         full_bytes: 500,
-        // No disk under other people's load is that slow for two seconds on end.
+        // High enough that a real disk under unrelated load does not reach it for two seconds in a row.
         slow_sync: Duration::from_millis(200),
         slow_for: Duration::from_secs(2),
     };
@@ -36,11 +36,11 @@ fn tell(cluster: &Cluster, id: u64, text: &str) {
 }
 
 async fn level(cluster: &Cluster, id: u64, wanted: DiskLevel) {
-    until("the level of the disk", || (cluster.store(id).storage().level == wanted).then_some(())).await;
+    until("the disk level", || (cluster.store(id).storage().level == wanted).then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_disk_fills_up_gives_the_leadership_away() {
+async fn a_leader_whose_disk_fills_up_transfers_leadership() {
     let cluster = Cluster::started(3, faulty).await;
     cluster.write("first").await;
     let (leader, _) = cluster.leader().await;
@@ -49,29 +49,29 @@ async fn a_leader_whose_disk_fills_up_gives_the_leadership_away() {
     until("another leader", || cluster.leading().filter(|(id, _)| *id != leader)).await;
     cluster.write("second").await;
 
-    // It goes to one that is fit, never to one that is not, and stays where it is as long as nobody is.
+    // Leadership moves only to a healthy replica, and stays put while there is none.
     let (next, _) = cluster.leader().await;
     let third = (1..=3).find(|id| ![leader, next].contains(id)).unwrap();
     tell(&cluster, third, "free 900");
-    until("both to be known", || (cluster.store(next).storage().unfit_members.len() == 2).then_some(()))
+    until("both unfit members", || (cluster.store(next).storage().unfit_members.len() == 2).then_some(()))
         .await;
     tell(&cluster, next, "free 900");
     level(&cluster, next, DiskLevel::Low).await;
     cluster.write("third").await;
     assert_eq!(cluster.leader().await.0, next);
     tell(&cluster, leader, "");
-    until("the first one", || cluster.leading().filter(|(id, _)| *id == leader)).await;
+    until("the first leader", || cluster.leading().filter(|(id, _)| *id == leader)).await;
     cluster.write("fourth").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hand_over_to_nobody_ends_in_an_election() {
+async fn a_transfer_to_a_dead_successor_ends_in_an_election() {
     nobody_takes_over(Duration::from_millis(300)).await;
 }
 
-/// However long the caller would wait, the others do not.
+/// The election does not wait for the caller's timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_patient_hand_over_to_nobody_ends_in_an_election_as_soon() {
+async fn a_long_transfer_timeout_does_not_delay_the_election() {
     nobody_takes_over(10 * PATIENCE).await;
 }
 
@@ -80,8 +80,8 @@ async fn nobody_takes_over(within: Duration) {
     cluster.write("first").await;
     cluster.all_have(&["first".to_owned()]).await;
     let (leader, lead) = cluster.leader().await;
-    // The members' folders are in the log and nothing is on its way: the two others are equally far, so the first is chosen.
-    until("quiet", || {
+    // All members are bound and nothing is in flight, so both followers are equally up to date and the first is chosen.
+    until("replication to be idle", || {
         let store = cluster.store(leader);
         let bound = store.members().borrow().bound;
         let status = store.status();
@@ -89,7 +89,7 @@ async fn nobody_takes_over(within: Duration) {
         (bound && quiet).then_some(())
     })
     .await;
-    // It answered a moment ago, and is gone; the other one goes on hearing the leader.
+    // The successor responded a moment ago but is now dead. The other follower still gets heartbeats.
     let successor = cluster.others(leader)[0];
     cluster.kill(successor);
     let store = cluster.store(leader).clone();
@@ -104,7 +104,7 @@ async fn nobody_takes_over(within: Duration) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn full_disks_refuse_commands_and_recover_with_the_room() {
+async fn full_disks_reject_commands_until_space_is_freed() {
     let cluster = Cluster::started(3, faulty).await;
     let mut expected = texts(0..3);
     for text in &expected {
@@ -116,8 +116,8 @@ async fn full_disks_refuse_commands_and_recover_with_the_room() {
     for id in 1..=3 {
         level(&cluster, id, DiskLevel::Full).await;
     }
-    // The first command of a lead passes, the others do not.
-    let free = until("a refusal", || {
+    // The first command of a leadership is accepted; later ones are not.
+    let free = until("a rejection", || {
         let (id, lead) = cluster.leading()?;
         let proposed = cluster.store(id).propose(&lead, Bytes::from_static(b"full"));
         match futures::FutureExt::now_or_never(proposed) {
@@ -133,8 +133,8 @@ async fn full_disks_refuse_commands_and_recover_with_the_room() {
         if cluster.store(id).read_barrier(&lead).await.is_ok() {
             break;
         }
-        // It may be trying to give the leadership away.
-        assert!(Instant::now() < deadline, "nobody reads");
+        // The leader may be attempting a leadership transfer.
+        assert!(Instant::now() < deadline, "no leader serves reads");
     }
     for id in 1..=3 {
         tell(&cluster, id, "");
@@ -146,12 +146,12 @@ async fn full_disks_refuse_commands_and_recover_with_the_room() {
     cluster.write("room again").await;
     let last = |id| cluster.seen(id).last().map(|(_, text)| text.clone());
     for id in 1..=3 {
-        until("the last one", || (last(id).as_ref() == expected.last()).then_some(())).await;
+        until("the last command", || (last(id).as_ref() == expected.last()).then_some(())).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_without_any_room_stays_up_and_catches_up() {
+async fn a_follower_without_disk_space_stays_up_and_catches_up() {
     let cluster = Cluster::started(3, faulty).await;
     cluster.write("before").await;
     cluster.all_have(&["before".to_owned()]).await;
@@ -165,14 +165,14 @@ async fn a_follower_without_any_room_stays_up_and_catches_up() {
         expected.push(text);
     }
     cluster.has(healthy, &expected).await;
-    assert_eq!(cluster.seen(poor).len(), 1, "it took entries without room");
+    assert_eq!(cluster.seen(poor).len(), 1, "it accepted entries without disk space");
     tell(&cluster, poor, "");
     cluster.all_have(&expected).await;
     assert!(cluster.store(poor).fatal().borrow().is_none());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_on_a_slow_disk_gives_the_leadership_away_and_is_given_none() {
+async fn a_leader_on_a_slow_disk_transfers_leadership_to_a_healthy_replica() {
     let cluster = Cluster::started(3, faulty).await;
     cluster.write("first").await;
     let (leader, _) = cluster.leader().await;
@@ -183,7 +183,7 @@ async fn a_leader_on_a_slow_disk_gives_the_leadership_away_and_is_given_none() {
         if id != leader {
             break id;
         }
-        // Its outcome may be unknown when the leadership moves.
+        // The outcome may be unknown if leadership moves.
         drop(cluster.store(id).propose(&lead, Bytes::from_static(b"slow")).await);
         assert!(Instant::now() < deadline, "it kept the leadership");
     };
@@ -193,7 +193,7 @@ async fn a_leader_on_a_slow_disk_gives_the_leadership_away_and_is_given_none() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_sync_is_the_end_of_a_replica_and_not_of_the_cluster() {
+async fn a_failed_sync_stops_the_replica_but_not_the_cluster() {
     let mut cluster = Cluster::started(3, faulty).await;
     cluster.write("first").await;
     let (leader, _) = cluster.leader().await;
@@ -202,8 +202,8 @@ async fn a_failed_sync_is_the_end_of_a_replica_and_not_of_the_cluster() {
     cluster.write("second").await;
     let mut fatal = cluster.store(victim).fatal();
     let text = fatal.wait_for(Option::is_some).await.unwrap().clone().unwrap();
-    assert!(text.contains("told to fail"), "{text}");
-    // The disk is well again, but what it holds is unknown until it is read anew.
+    assert!(text.contains("injected fsync failure"), "{text}");
+    // The disk works again, but its contents are unknown until a restart re-reads them.
     tell(&cluster, victim, "");
     cluster.write("third").await;
     assert!(cluster.seen(victim).iter().all(|(_, text)| text != "third"));
@@ -212,11 +212,11 @@ async fn a_failed_sync_is_the_end_of_a_replica_and_not_of_the_cluster() {
     cluster.all_have(&["first", "second", "third"].map(str::to_owned)).await;
 }
 
-/// A file system of its own, of a few mebibytes.
+/// A small tmpfs mount.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// `None` where this process may not mount.
+    /// Returns `None` if this process is not allowed to mount.
     fn mount(at: PathBuf, mebibytes: u32) -> Option<SmallDisk> {
         std::fs::create_dir_all(&at).unwrap();
         let size = format!("size={mebibytes}m");
@@ -227,13 +227,13 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // At worst it stays mounted until the machine is restarted.
+        // At worst it stays mounted until the next reboot.
         drop(Command::new("umount").arg("-l").arg(&self.0).output());
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_real_disk_that_fills_up_refuses_and_recovers() {
+async fn a_real_full_disk_rejects_commands_and_recovers() {
     let mut cluster = Cluster::with(1, |config| {
         config.disk = DiskLimits { low_bytes: 24 << 20, full_bytes: 16 << 20, ..DiskLimits::default() };
     });
@@ -248,7 +248,7 @@ async fn a_real_disk_that_fills_up_refuses_and_recovers() {
     let ballast = disk.0.join("ballast");
     std::fs::write(&ballast, vec![1; 44 << 20]).unwrap();
     level(&cluster, 1, DiskLevel::Full).await;
-    until("a refusal", || {
+    until("a rejection", || {
         let (_, lead) = cluster.leading()?;
         let proposed = cluster.store(1).propose(&lead, Bytes::from_static(b"full"));
         matches!(futures::FutureExt::now_or_never(proposed), Some(Err(ProposeError::DiskFull { .. })))
@@ -262,7 +262,7 @@ async fn a_real_disk_that_fills_up_refuses_and_recovers() {
     drop(disk);
 }
 
-/// A replica on a disk of 64 MiB whose state is larger than what is free.
+/// Starts a replica on a 64 MiB disk that has less free space than the size of the state.
 async fn crowded(adjust: fn(&mut Config)) -> Option<(Cluster, SmallDisk)> {
     let mut cluster = Cluster::with(1, adjust);
     let Some(disk) = SmallDisk::mount(cluster.folder(1), 64) else {
@@ -277,18 +277,18 @@ async fn crowded(adjust: fn(&mut Config)) -> Option<(Cluster, SmallDisk)> {
     level(&cluster, 1, DiskLevel::Enough).await;
     let found = rustix::fs::statvfs(&disk.0).unwrap();
     let free = found.f_bavail * found.f_frsize;
-    let ballast = usize::try_from(free).unwrap().checked_sub(10 << 20).expect("room for the state");
+    let ballast = usize::try_from(free).unwrap().checked_sub(10 << 20).expect("space for the state");
     std::fs::write(disk.0.join("ballast"), vec![1; ballast]).unwrap();
     Some((cluster, disk))
 }
 
-/// Whoever fills it up between two looks, there is no snapshot, and nothing else happens.
+/// Asserts that a disk that fills up between two checks only fails the snapshot, until space is freed.
 async fn is_refused_until_there_is_room(cluster: &mut Cluster, disk: &SmallDisk, words: &str) {
     let refused = cluster.store(1).trigger_snapshot().await.unwrap_err().to_string();
     assert!(refused.contains(words), "{refused}");
     assert!(cluster.store(1).fatal().borrow().is_none());
     let snapshots = cluster.folder(1).join("snapshots");
-    assert_eq!(std::fs::read_dir(&snapshots).unwrap().count(), 0, "something is left of it");
+    assert_eq!(std::fs::read_dir(&snapshots).unwrap().count(), 0, "a partial snapshot remains");
     cluster.write("in between").await;
     std::fs::remove_file(disk.0.join("ballast")).unwrap();
     let taken = cluster.store(1).trigger_snapshot().await.unwrap();
@@ -296,21 +296,21 @@ async fn is_refused_until_there_is_room(cluster: &mut Cluster, disk: &SmallDisk,
     cluster.write("after").await;
     cluster.shutdown(1).await;
     cluster.start(1).await;
-    until("the last one", || (cluster.seen(1).last()?.1 == "after").then_some(())).await;
+    until("the last command", || (cluster.seen(1).last()?.1 == "after").then_some(())).await;
     cluster.shutdown(1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_that_would_take_the_logs_last_room_is_refused() {
+async fn a_snapshot_that_would_use_the_space_reserved_for_the_log_is_rejected() {
     let limits = |config: &mut Config| {
         config.disk = DiskLimits { low_bytes: 4 << 20, full_bytes: 4 << 20, ..DiskLimits::default() };
     };
     let Some((mut cluster, disk)) = crowded(limits).await else { return };
-    is_refused_until_there_is_room(&mut cluster, &disk, "are left to the log").await;
+    is_refused_until_there_is_room(&mut cluster, &disk, "are reserved for the log").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_that_is_full_before_a_snapshot_is_written_refuses_it() {
+async fn a_disk_that_fills_up_during_a_snapshot_fails_only_the_snapshot() {
     let nobody_looks = |config: &mut Config| config.disk.low_bytes = 0;
     let Some((mut cluster, disk)) = crowded(nobody_looks).await else { return };
     is_refused_until_there_is_room(&mut cluster, &disk, "No space left").await;

@@ -1,4 +1,4 @@
-//! A leader out of reach of its peers, and leaders that die under load.
+//! Fault tests: a leader that loses its quorum, and leaders that die under load.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,7 +10,7 @@ use tepui_raft_store::{Leadership, ProposeError};
 use crate::harness::{Cluster, texts, until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_without_its_quorum_stops_leading_and_begins_anew_when_it_is_back() {
+async fn a_leader_without_a_quorum_steps_down_and_the_cluster_recovers_with_it() {
     let mut cluster = Cluster::started(3, |_| {}).await;
     cluster.write("before").await;
     let (leader, lead) = cluster.leader().await;
@@ -26,7 +26,7 @@ async fn a_leader_without_its_quorum_stops_leading_and_begins_anew_when_it_is_ba
     let outcome = stuck.await;
     assert!(
         matches!(outcome, Err(ProposeError::Unknown(_) | ProposeError::NotLeading { .. })),
-        "answered when the lead ended: {outcome:?}"
+        "resolved when the leadership ended: {outcome:?}"
     );
     let refused = store.propose(&lead, Bytes::from_static(b"late")).await;
     assert!(matches!(refused, Err(ProposeError::NotLeading { .. })), "{refused:?}");
@@ -44,10 +44,10 @@ async fn a_leader_without_its_quorum_stops_leading_and_begins_anew_when_it_is_ba
         until("the last command", || (cluster.seen(*id).last()?.0 == last.index).then_some(())).await;
     }
     let seen = cluster.seen(leader);
-    assert!(!seen.iter().any(|(_, text)| text == "late"), "refused means never applied: {seen:?}");
+    assert!(!seen.iter().any(|(_, text)| text == "late"), "a rejected command was applied: {seen:?}");
 }
 
-/// Writes one command after the other until told to stop; returns what was acknowledged and what was surely refused.
+/// Writes commands one at a time until stopped. Returns the acknowledged and the rejected commands.
 async fn writer(
     cluster: Arc<tokio::sync::RwLock<Cluster>>,
     name: u32,
@@ -75,7 +75,7 @@ async fn writer(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_acknowledged_survives_every_leader_and_what_was_refused_never_appears() {
+async fn acknowledged_commands_survive_failovers_and_rejected_ones_never_apply() {
     let cluster = Cluster::started(3, |config| {
         config.timing =
             tepui_raft_store::Timing { heartbeat_ms: 50, election_min_ms: 250, election_max_ms: 500 };
@@ -122,12 +122,12 @@ async fn what_was_acknowledged_survives_every_leader_and_what_was_refused_never_
             assert_eq!(all.get(text.as_str()), Some(&1), "{text} was acknowledged");
         }
         for text in refused {
-            assert_eq!(all.get(text.as_str()), None, "{text} was refused");
+            assert_eq!(all.get(text.as_str()), None, "{text} was rejected");
         }
     }
 }
 
-/// The transport contract: after every change of leader a write commits soon, again and again.
+/// Checks that a write commits promptly after each of many leadership transfers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commits_never_stall_after_a_change_of_leader() {
     let cluster = Cluster::started(3, |config| {

@@ -1,4 +1,4 @@
-//! Who may speak to a replica, and who is turned away with which words.
+//! Peer authentication tests: which requests a replica rejects, and with which error.
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ impl Knock {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_are_turned_away_with_the_reason() {
+async fn invalid_peer_requests_are_rejected_with_the_reason() {
     let cluster = Cluster::started(1, |config| config.secret = Some("s3cret".to_owned())).await;
     let (_, lead) = cluster.leader().await;
     let id = cluster.store(1).cluster_id().unwrap();
@@ -50,12 +50,12 @@ async fn strangers_are_turned_away_with_the_reason() {
         (knock(&id, "2", "1", Some("wrong")), "secret"),
         (knock(&id, "2", "1", None), "secret"),
         (knock(&id, "2", "7", Some("s3cret")), "this is replica 1, not 7"),
-        (knock(&id, "1", "1", Some("s3cret")), "this very replica"),
+        (knock(&id, "1", "1", Some("s3cret")), "same node ID as this replica"),
         (knock(&id, "two", "1", Some("s3cret")), "no sender"),
     ] {
         let (status, text) = knock.at(&cluster, 1, "/raft/v1/vote", Vec::new()).await;
         assert_eq!(status, 403, "{text}");
-        assert!(text.contains(words), "{text:?} does not say {words:?}");
+        assert!(text.contains(words), "{text:?} does not contain {words:?}");
     }
     for path in ["append", "vote", "pre_vote", "transfer", "snapshot"] {
         for body in [Vec::new(), vec![1], vec![9; 40], vec![1; 100_000]] {
@@ -64,16 +64,16 @@ async fn strangers_are_turned_away_with_the_reason() {
             assert_eq!(status, 400, "{path}: {text}");
         }
     }
-    assert_eq!(cluster.leader().await.1, lead, "nothing happened to it");
+    assert_eq!(cluster.leader().await.1, lead, "the leadership is unaffected");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_of_another_cluster_is_not_taken_in() {
+async fn a_replica_of_another_cluster_cannot_be_added() {
     let mut first = Cluster::started(1, |_| {}).await;
     let mut second = Cluster::started(1, |_| {}).await;
     first.write("first").await;
     second.write("second").await;
-    // The first cluster tries to take in a replica that belongs to the second.
+    // The first cluster tries to add a replica that belongs to the second.
     let peer = first.add_peer(2);
     second.shutdown(1).await;
     let mut config = second.config(1);
@@ -89,7 +89,7 @@ async fn a_replica_of_another_cluster_is_not_taken_in() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replicas_with_different_secrets_do_not_find_each_other() {
+async fn a_replica_with_another_secret_does_not_join() {
     let mut cluster = Cluster::with(3, |config| {
         config.secret = Some(if config.node_id == 3 { "other" } else { "same" }.to_owned());
     });
@@ -101,7 +101,7 @@ async fn replicas_with_different_secrets_do_not_find_each_other() {
     let (leader, _) = cluster.leader().await;
     assert_ne!(leader, 3);
     until("replica 2", || (cluster.seen(2).len() == 1).then_some(())).await;
-    assert_eq!(cluster.store(3).cluster_id(), None, "it was never properly greeted");
+    assert_eq!(cluster.store(3).cluster_id(), None, "it accepted no peer request");
     assert!(cluster.seen(3).is_empty());
     assert!(matches!(&*cluster.store(3).leadership().borrow(), Leadership::Following { leader: None }));
 }

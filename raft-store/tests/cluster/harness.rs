@@ -1,4 +1,4 @@
-//! What the tests of this folder share: a state machine, replicas that can be killed and opened again, and waiting.
+//! Harness of the cluster tests: a state machine, replicas that can be killed and restarted, and polling helpers.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -14,13 +14,13 @@ use tepui_raft_store::{
     StateMachine, Timing,
 };
 
-/// Generous: only a hang fails a test by time.
+/// Test timeout, generous enough that only a hang reaches it.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
-/// What a replica applied, seen from outside.
+/// Shared view of the commands that a replica has applied.
 pub(crate) type Seen = Arc<Mutex<Vec<(u64, String)>>>;
 
-/// Keeps all commands; answers with their number.
+/// State machine that records every command and responds with the count so far.
 pub(crate) struct Journal {
     seen: Seen,
 }
@@ -63,21 +63,24 @@ impl StateMachine for Journal {
         seen.clear();
         for line in text.lines() {
             let (index, command) =
-                line.split_once(' ').ok_or_else(|| anyhow::anyhow!("line without a blank"))?;
+                line.split_once(' ').ok_or_else(|| anyhow::anyhow!("line without a space"))?;
             seen.push((index.parse()?, command.to_owned()));
         }
-        anyhow::ensure!(seen.last().is_none_or(|(index, _)| *index <= last_index), "newer than its name");
+        anyhow::ensure!(
+            seen.last().is_none_or(|(index, _)| *index <= last_index),
+            "the snapshot has entries after its last index"
+        );
         Ok(())
     }
 }
 
-/// One replica that is running.
+/// A running replica.
 pub(crate) struct Running {
     pub(crate) store: RaftStore,
     pub(crate) seen: Seen,
 }
 
-/// Replicas, running or not, each with a folder and an address that stay.
+/// A set of replicas, running or stopped, each with a fixed data directory and address.
 pub(crate) struct Cluster {
     dir: TempDir,
     peers: BTreeMap<NodeId, Peer>,
@@ -99,7 +102,7 @@ impl Cluster {
         }
     }
 
-    /// All replicas running as one cluster.
+    /// Starts `count` replicas and bootstraps them as one cluster.
     pub(crate) async fn started(count: u64, adjust: fn(&mut Config)) -> Cluster {
         let mut cluster = Cluster::with(count, adjust);
         for id in 1..=count {
@@ -142,7 +145,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts a replica; waits for a former self to let go of folder and port.
+    /// Starts a replica, retrying until its previous instance has released the directory and the port.
     pub(crate) async fn start(&mut self, id: NodeId) {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -156,18 +159,18 @@ impl Cluster {
         }
     }
 
-    /// Ends a replica without any farewell.
+    /// Stops a replica abruptly, like a crash.
     pub(crate) fn kill(&mut self, id: NodeId) {
         self.running.remove(&id);
     }
 
-    /// Starts a replica on an empty folder that asks replica `contact` for its number.
+    /// Starts a replica with an empty directory, which requests its node ID from replica `contact`.
     pub(crate) async fn join(&mut self, contact: NodeId, vote: bool) -> NodeId {
         let (folder, peer) = (self.dir.path().join("joining"), free_peer(0));
         let contacts = [self.peers[&contact].peer_addr.clone()];
         let claim = || RaftStore::claim(&folder, peer.clone(), &contacts, None, PATIENCE);
         let id = claim().await.unwrap();
-        assert_eq!(claim().await.unwrap(), id, "the same folder asks again");
+        assert_eq!(claim().await.unwrap(), id, "a repeated request gets the same node ID");
         std::fs::rename(&folder, self.folder(id)).unwrap();
         self.peers.insert(id, peer);
         self.joins.insert(id, Join { contacts: contacts.to_vec(), vote });
@@ -175,25 +178,25 @@ impl Cluster {
         id
     }
 
-    /// Empties the folder of a replica that does not run.
+    /// Deletes the data directory of a stopped replica.
     pub(crate) fn wipe(&self, id: NodeId) {
         assert!(!self.running.contains_key(&id));
         std::fs::remove_dir_all(self.folder(id)).unwrap();
     }
 
-    /// Gives a replica that does not run another address.
+    /// Assigns a new address to a stopped replica.
     pub(crate) fn move_away(&mut self, id: NodeId) -> Peer {
         assert!(!self.running.contains_key(&id));
         self.add_peer(id)
     }
 
-    /// Who votes, as far as this replica knows for certain.
+    /// Returns the voters in the replica's committed membership.
     pub(crate) fn voters(&self, id: NodeId) -> Vec<NodeId> {
         let members = self.store(id).members().borrow().clone();
         members.list.into_iter().filter(|(_, member)| member.voter).map(|(id, _)| id).collect()
     }
 
-    /// Waits until all running replicas agree on who votes.
+    /// Waits until all running replicas have committed the expected voters.
     pub(crate) async fn all_know_voters(&self, expected: &[NodeId]) {
         for id in self.running.keys() {
             until(&format!("replica {id} to know the voters {expected:?}"), || {
@@ -217,7 +220,7 @@ impl Cluster {
         self.running[&id].seen.lock().unwrap().clone()
     }
 
-    /// The replica that reports to lead.
+    /// Returns the replica that reports itself as the leader, if any.
     pub(crate) fn leading(&self) -> Option<(NodeId, Lead)> {
         self.running.iter().find_map(|(id, running)| match &*running.store.leadership().borrow() {
             Leadership::Leading(lead) => Some((*id, lead.clone())),
@@ -225,12 +228,12 @@ impl Cluster {
         })
     }
 
-    /// The replica that reports to lead, as soon as there is one.
+    /// Waits for a leader and returns it.
     pub(crate) async fn leader(&self) -> (NodeId, Lead) {
         until("a leader", || self.leading()).await
     }
 
-    /// Proposes wherever the leader is until somebody accepts it for sure.
+    /// Proposes a command on the current leader, retrying until it is acknowledged.
     pub(crate) async fn write(&self, text: &str) -> Applied {
         let deadline = Instant::now() + PATIENCE;
         while Instant::now() < deadline {
@@ -270,14 +273,14 @@ fn free_peer(id: NodeId) -> Peer {
     Peer { peer_addr: format!("127.0.0.1:{}", tepui_testkit::reserve_port()), api_addr: format!("api-{id}") }
 }
 
-/// Waits for something, with a deadline that only a hang reaches.
+/// Polls `look` until it returns a value. Only a hang reaches the deadline.
 pub(crate) async fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + PATIENCE;
     loop {
         if let Some(found) = look() {
             return found;
         }
-        assert!(Instant::now() < deadline, "waited in vain for {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

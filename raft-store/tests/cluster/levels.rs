@@ -1,4 +1,4 @@
-//! What builds can do is told by every replica, and known to whoever leads.
+//! Feature level test: every replica reports its level, and the leader knows all of them.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ fn level_of_id(config: &mut Config) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leader_knows_the_level_of_everybody_that_lives() {
+async fn the_leader_knows_the_level_of_every_live_replica() {
     let mut cluster = Cluster::started(3, level_of_id).await;
     let (leader, _) = cluster.leader().await;
     let all = BTreeMap::from([(1, 11), (2, 12), (3, 13)]);

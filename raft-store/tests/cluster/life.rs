@@ -1,4 +1,4 @@
-//! The ordinary life of a cluster: electing, replicating, restarting, handing over, changing members.
+//! Tests of normal operation: elections, replication, restarts, leadership transfer and membership changes.
 
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
@@ -37,7 +37,10 @@ async fn three_replicas_elect_replicate_and_survive_the_death_of_their_leader() 
     cluster.start(old).await;
     cluster.all_have(&expected).await;
     let places = cluster.seen(new);
-    assert!(cluster.running.keys().all(|id| cluster.seen(*id) == places), "same commands at the same places");
+    assert!(
+        cluster.running.keys().all(|id| cluster.seen(*id) == places),
+        "same commands at the same indexes"
+    );
 }
 
 fn knows(cluster: &Cluster, id: u64, leader: u64) -> bool {
@@ -47,10 +50,10 @@ fn knows(cluster: &Cluster, id: u64, leader: u64) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lone_replica_keeps_everything_over_restarts() {
+async fn a_single_replica_keeps_its_state_across_restarts() {
     let mut cluster = Cluster::started(1, |_| {}).await;
     let mode = std::fs::metadata(cluster.folder(1)).unwrap().permissions().mode();
-    assert_eq!(mode & 0o077, 0, "the log is the owner's alone");
+    assert_eq!(mode & 0o077, 0, "only the owner may access the data directory");
     let expected = texts(0..20);
     for text in &expected[..10] {
         cluster.write(text).await;
@@ -62,13 +65,13 @@ async fn a_lone_replica_keeps_everything_over_restarts() {
         cluster.write(text).await;
     }
     cluster.shutdown(1).await;
-    // Closed in order: the folder is free at once.
+    // A graceful shutdown releases the directory immediately.
     cluster.try_start(1).await.unwrap();
     cluster.all_have(&expected).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_is_created_once() {
+async fn a_cluster_is_bootstrapped_once() {
     let mut cluster = Cluster::with(3, |_| {});
     for id in 1..=3 {
         cluster.start(id).await;
@@ -87,7 +90,7 @@ async fn a_cluster_is_created_once() {
     }
     cluster.shutdown(2).await;
     cluster.start(2).await;
-    assert_eq!(cluster.store(2).cluster_id(), Some(id), "remembered");
+    assert_eq!(cluster.store(2).cluster_id(), Some(id), "the cluster ID survives a restart");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -97,7 +100,7 @@ async fn proposals_keep_the_order_in_which_they_were_made() {
     let expected = texts(0..3000);
     let all: Vec<_> =
         expected.iter().map(|text| cluster.store(id).propose(&lead, Bytes::from(text.clone()))).collect();
-    // Awaited backwards: the order is that of the calls.
+    // Await in reverse, to show that the log order is the call order.
     let mut indexes = Vec::new();
     for proposal in all.into_iter().rev() {
         indexes.push(proposal.await.unwrap().index);
@@ -107,7 +110,7 @@ async fn proposals_keep_the_order_in_which_they_were_made() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_are_refused_where_they_cannot_succeed() {
+async fn oversized_stale_and_follower_proposals_are_rejected() {
     let cluster = Cluster::started(3, |config| config.max_command_bytes = 1000).await;
     let (id, lead) = cluster.leader().await;
     let big = Bytes::from(vec![b'x'; 1001]);
@@ -131,7 +134,7 @@ async fn commands_are_refused_where_they_cannot_succeed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leadership_is_handed_over_without_losing_a_command() {
+async fn leadership_is_transferred_without_losing_a_command() {
     let cluster = Cluster::started(3, |_| {}).await;
     let mut expected = Vec::new();
     let mut serials = Vec::new();
@@ -157,7 +160,7 @@ async fn the_leadership_is_handed_over_without_losing_a_command() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_alone_has_nobody_to_hand_over_to() {
+async fn a_single_replica_cannot_transfer_leadership() {
     let cluster = Cluster::started(1, |_| {}).await;
     let (_, lead) = cluster.leader().await;
     assert!(matches!(cluster.store(1).hand_over(PATIENCE).await, Err(HandOverError::NoCandidate)));
@@ -165,7 +168,7 @@ async fn a_replica_alone_has_nobody_to_hand_over_to() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_come_and_go() {
+async fn members_can_be_added_and_removed() {
     let mut cluster = Cluster::started(3, |_| {}).await;
     let mut expected = texts(0..10);
     for text in &expected {
@@ -200,11 +203,11 @@ async fn members_come_and_go() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_status_tells_what_is_going_on() {
+async fn the_status_reports_role_progress_and_members() {
     let cluster = Cluster::started(3, |_| {}).await;
     let applied = cluster.write("x").await;
     let (id, lead) = cluster.leader().await;
-    let status = until("the others to have it", || {
+    let status = until("the followers to catch up", || {
         let status = cluster.store(id).status();
         let all = status.replication.values().all(|matched| *matched >= Some(applied.index));
         (all && status.replication.len() == 3 && status.applied_index >= Some(applied.index))
@@ -225,7 +228,7 @@ async fn the_status_tells_what_is_going_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_closed_store_answers_with_errors() {
+async fn a_closed_store_returns_errors() {
     let cluster = Cluster::started(1, |_| {}).await;
     let (_, lead) = cluster.leader().await;
     let store = cluster.store(1).clone();
@@ -236,12 +239,12 @@ async fn a_closed_store_answers_with_errors() {
     assert!(store.trigger_snapshot().await.is_err());
     assert!(store.hand_over(Duration::from_millis(10)).await.is_err());
     assert!(store.bootstrap(cluster.peers()).await.is_err());
-    assert_eq!(*store.fatal().borrow(), None, "closing is no fault");
+    assert_eq!(*store.fatal().borrow(), None, "shutdown is not a fatal error");
     assert!(matches!(&*store.leadership().borrow(), Leadership::Following { .. }));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_work_is_refused_at_the_start() {
+async fn open_rejects_invalid_timers_a_locked_directory_and_a_used_port() {
     let mut cluster = Cluster::with(2, |config| config.timing.heartbeat_ms = 400);
     assert!(matches!(cluster.try_start(1).await, Err(OpenError::Config(_))));
     let mut cluster = Cluster::with(2, |_| {});
@@ -254,7 +257,7 @@ async fn what_cannot_work_is_refused_at_the_start() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_replica_can_tell_when_it_misses_nothing() {
+async fn every_replica_serves_linearizable_reads_and_reports_staleness() {
     let mut cluster = Cluster::started(3, |_| {}).await;
     let (leader, _) = cluster.leader().await;
     for number in 0..20 {
@@ -266,21 +269,21 @@ async fn any_replica_can_tell_when_it_misses_nothing() {
         }
     }
     let current = |id| cluster.store(id).age().is_some_and(|age| age < PATIENCE);
-    until("all are current", || (1..=3).all(current).then_some(())).await;
+    until("all replicas to be up to date", || (1..=3).all(current).then_some(())).await;
 
     let (survivor, other) = (cluster.others(leader)[0], cluster.others(leader)[1]);
     cluster.kill(leader);
     cluster.kill(other);
-    assert!(cluster.store(survivor).settle().await.is_err(), "nobody leads");
+    assert!(cluster.store(survivor).settle().await.is_err(), "there is no leader");
     let age = cluster.store(survivor).age();
-    until("it grows old", || (cluster.store(survivor).age() > age).then_some(())).await;
+    until("the staleness to grow", || (cluster.store(survivor).age() > age).then_some(())).await;
     cluster.start(other).await;
     cluster.leader().await;
-    until("it is current again", || (cluster.store(survivor).age() < age).then_some(())).await;
+    until("the staleness to drop", || (cluster.store(survivor).age() < age).then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_answers_the_questions_of_another_and_of_nobody_else() {
+async fn a_replica_serves_only_peer_queries_addressed_to_it() {
     let mut cluster = Cluster::started(3, |_| {}).await;
     let expected = texts(0..3);
     for text in &expected {
@@ -293,7 +296,7 @@ async fn a_replica_answers_the_questions_of_another_and_of_nobody_else() {
         let asked = cluster.store(from).ask(to, peers[&to].clone(), question.clone(), PATIENCE).await;
         assert_eq!(asked.unwrap(), "how many after 3");
     }
-    // What is meant for somebody else is refused, and whoever is gone does not answer.
+    // A query addressed to another replica is rejected, and a query to a dead replica fails.
     let mistaken = cluster.store(1).ask(3, peers[&2].clone(), question.clone(), PATIENCE).await;
     assert!(mistaken.unwrap_err().to_string().contains("403"));
     cluster.kill(2);

@@ -1,4 +1,4 @@
-//! State machines that misbehave: the replica ends with a reason, the process does not.
+//! Tests with faulty state machines: the replica reports a fatal error, and the process does not crash.
 
 use std::io::{Read, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,7 +25,7 @@ impl StateMachine for Wicked {
 
     fn apply(&mut self, entries: Vec<Entry>) -> Vec<Bytes> {
         let vice = *self.0.lock().unwrap();
-        assert_ne!(vice, Vice::Panic, "as told");
+        assert_ne!(vice, Vice::Panic, "injected panic");
         let skipped = usize::from(vice == Vice::TooFewAnswers);
         entries.iter().skip(skipped).map(|_| Bytes::new()).collect()
     }
@@ -35,7 +35,7 @@ impl StateMachine for Wicked {
     }
 
     fn write_snapshot(vice: &Vice, _out: &mut dyn Write) -> std::io::Result<()> {
-        if *vice == Vice::SnapshotFails { Err(std::io::Error::other("no ink")) } else { Ok(()) }
+        if *vice == Vice::SnapshotFails { Err(std::io::Error::other("injected write error")) } else { Ok(()) }
     }
 
     fn install(&mut self, _input: &mut dyn Read, _last_index: u64) -> Result<(), anyhow::Error> {
@@ -44,7 +44,7 @@ impl StateMachine for Wicked {
     }
 }
 
-/// A cluster of one on a wicked state machine, leading.
+/// Opens a single-replica cluster with a faulty state machine, bootstrapping it if needed.
 async fn started(cluster: &Cluster, vice: &Arc<Mutex<Vice>>) -> RaftStore {
     let store = RaftStore::open(cluster.config(1), Wicked(Arc::clone(vice))).await.unwrap();
     if store.cluster_id().is_none() {
@@ -58,7 +58,7 @@ async fn propose(store: &RaftStore) -> bool {
     let leading = leadership.wait_for(|l| matches!(l, Leadership::Leading(_)));
     let Leadership::Leading(lead) = tokio::time::timeout(PATIENCE, leading).await.unwrap().unwrap().clone()
     else {
-        unreachable!("it was waited for")
+        unreachable!("`wait_for` returned a leader")
     };
     tokio::time::timeout(PATIENCE, store.propose(&lead, Bytes::from_static(b"x"))).await.unwrap().is_ok()
 }
@@ -70,8 +70,8 @@ async fn fault(store: &RaftStore) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_faulty_apply_is_fatal_and_answers_nobody() {
-    for (vice, words) in [(Vice::Panic, "panicked"), (Vice::TooFewAnswers, "0 answers to 1 commands")] {
+async fn a_faulty_apply_is_fatal_and_acknowledges_nothing() {
+    for (vice, words) in [(Vice::Panic, "panicked"), (Vice::TooFewAnswers, "0 responses for 1 commands")] {
         let cluster = Cluster::with(1, |_| {});
         let told = Arc::new(Mutex::new(Vice::None));
         let store = started(&cluster, &told).await;
@@ -90,11 +90,11 @@ async fn a_snapshot_that_cannot_be_written_is_fatal() {
     let store = started(&cluster, &Arc::new(Mutex::new(Vice::SnapshotFails))).await;
     assert!(propose(&store).await);
     assert!(store.trigger_snapshot().await.is_err());
-    assert!(fault(&store).await.contains("no ink"));
+    assert!(fault(&store).await.contains("injected write error"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_that_is_not_understood_keeps_the_replica_out() {
+async fn a_snapshot_that_cannot_be_installed_fails_the_open() {
     let cluster = Cluster::with(1, |_| {});
     let told = Arc::new(Mutex::new(Vice::None));
     let store = started(&cluster, &told).await;
@@ -110,11 +110,11 @@ async fn a_snapshot_that_is_not_understood_keeps_the_replica_out() {
         other => panic!("{other:?}"),
     }
     *told.lock().unwrap() = Vice::None;
-    // The folder was let go.
+    // The failed open released the directory.
     started(&cluster, &told).await.shutdown().await;
 }
 
-/// Has much to say, and tells whether it is saying it.
+/// State machine that writes a large snapshot, and sets a flag while it is writing.
 struct Verbose(Arc<AtomicBool>);
 
 impl StateMachine for Verbose {
@@ -141,18 +141,18 @@ impl StateMachine for Verbose {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn shutting_down_breaks_off_a_snapshot_and_leaves_the_folder_alone() {
+async fn shutdown_aborts_a_snapshot_and_leaves_no_file() {
     let cluster = Cluster::with(1, |_| {});
     let writing = Arc::new(AtomicBool::new(false));
     let store = RaftStore::open(cluster.config(1), Verbose(Arc::clone(&writing))).await.unwrap();
     store.bootstrap(cluster.peers()).await.unwrap();
     assert!(propose(&store).await);
     tokio::select! {
-        taken = store.trigger_snapshot() => panic!("it ended at once: {taken:?}"),
-        () = until("it to begin", || writing.load(Ordering::SeqCst).then_some(())) => {}
+        taken = store.trigger_snapshot() => panic!("the snapshot finished immediately: {taken:?}"),
+        () = until("the snapshot to start", || writing.load(Ordering::SeqCst).then_some(())) => {}
     }
     store.shutdown().await;
-    assert!(!writing.load(Ordering::SeqCst), "somebody still writes to the folder");
+    assert!(!writing.load(Ordering::SeqCst), "the snapshot is still being written");
     let left: Vec<_> = std::fs::read_dir(cluster.folder(1).join("snapshots")).unwrap().collect();
     assert!(left.is_empty(), "{left:?}");
 }

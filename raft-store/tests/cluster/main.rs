@@ -1,4 +1,4 @@
-//! Whole clusters of replicas in one process, over loopback, through the public surface only.
+//! Integration tests that run whole clusters in one process, over loopback, through the public API only.
 
 #[cfg(test)]
 mod damage;

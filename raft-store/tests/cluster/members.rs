@@ -1,4 +1,4 @@
-//! Who belongs to a cluster and who does not any more: joining, leaving, moving, lost folders, and leaders that die in between.
+//! Membership tests: joining, removal, address changes, lost data directories, and leaders that die during a change.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use tepui_raft_store::{
 
 use crate::harness::{Cluster, PATIENCE, texts, until};
 
-/// Waits until a replica ends, and returns why.
+/// Waits for a replica's fatal error and returns the reason.
 async fn end(cluster: &Cluster, id: u64) -> (Option<Expelled>, String) {
     let mut fatal = cluster.store(id).fatal();
     let told = tokio::time::timeout(PATIENCE, fatal.wait_for(Option::is_some)).await;
-    let text = told.unwrap_or_else(|_| panic!("replica {id} goes on")).unwrap().clone().unwrap();
+    let text = told.unwrap_or_else(|_| panic!("replica {id} did not stop")).unwrap().clone().unwrap();
     (cluster.store(id).expelled(), text)
 }
 
@@ -23,22 +23,23 @@ fn refusal(outcome: Result<(), MembershipError>) -> String {
     }
 }
 
-/// Removes a member at whoever leads, as often as it takes.
+/// Removes a member through the current leader, retrying as needed.
 async fn remove(cluster: &Cluster, id: u64) {
     loop {
         let (leader, _) = cluster.leader().await;
         match cluster.store(leader).remove_member(id, PATIENCE).await {
             Ok(()) => return,
             Err(MembershipError::Busy(_) | MembershipError::NotLeading { .. }) => {}
-            // What a leader left half done was finished meanwhile.
-            Err(MembershipError::Refused(text)) if text.contains("no member any more") => return,
+            // An interrupted removal was completed meanwhile.
+            Err(MembershipError::Refused(text)) if text.contains("not a member any more") => return,
             Err(e) => panic!("{e}"),
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// Writes once though leaders may go meanwhile: before it writes again it looks up what became of the first attempt.
+/// Writes a command exactly once across leader changes: after an unknown outcome, checks whether it was applied before
+/// retrying.
 async fn write_surely(cluster: &Cluster, text: &str) {
     loop {
         let (leader, lead) = cluster.leader().await;
@@ -48,7 +49,7 @@ async fn write_surely(cluster: &Cluster, text: &str) {
             Err(ProposeError::Unknown(_)) => {}
             Err(e) => panic!("{text}: {e}"),
         }
-        // Whoever answers a read has decided everything that was proposed to leaders before it.
+        // Once a leader serves a read, all proposals to earlier leaders are decided.
         let decided = loop {
             let (now, _) = cluster.leader().await;
             if cluster.store(now).settle().await.is_ok() {
@@ -62,7 +63,7 @@ async fn write_surely(cluster: &Cluster, text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replicas_join_get_numbers_of_their_own_and_none_twice() {
+async fn joining_replicas_get_node_ids_that_are_never_reused() {
     let mut cluster = Cluster::started(3, |config| config.keep_entries = 0).await;
     let mut expected = texts(0..20);
     for text in &expected {
@@ -70,12 +71,12 @@ async fn replicas_join_get_numbers_of_their_own_and_none_twice() {
     }
     let (leader, _) = cluster.leader().await;
     let follower = cluster.others(leader)[0];
-    assert_eq!(cluster.join(follower, true).await, 4, "a follower tells who leads");
+    assert_eq!(cluster.join(follower, true).await, 4, "a follower redirects to the leader");
     assert_eq!(cluster.join(leader, true).await, 5);
     cluster.all_know_voters(&[1, 2, 3, 4, 5]).await;
     cluster.all_have(&expected).await;
 
-    // Started again as it was started first, it goes on.
+    // A restart with the same join configuration resumes normally.
     cluster.kill(5);
     cluster.start(5).await;
     cluster.all_have(&expected).await;
@@ -90,7 +91,7 @@ async fn replicas_join_get_numbers_of_their_own_and_none_twice() {
         refusal(cluster.store(leader).add_member(id, peer, PATIENCE).await);
     }
 
-    // The numbers that were given are remembered in snapshots, and by those who only have the snapshot.
+    // Used node IDs are stored in snapshots, so a replica that has only the snapshot knows them too.
     for id in 1..=4 {
         cluster.store(id).trigger_snapshot().await.unwrap();
         cluster.shutdown(id).await;
@@ -102,14 +103,14 @@ async fn replicas_join_get_numbers_of_their_own_and_none_twice() {
     cluster.write("again").await;
     cluster.all_have(&expected).await;
     let (leader, _) = cluster.leader().await;
-    assert_eq!(cluster.join(leader, true).await, 6, "5 was given before");
+    assert_eq!(cluster.join(leader, true).await, 6, "node ID 5 is not reused");
     cluster.all_know_voters(&[1, 2, 3, 4, 6]).await;
     cluster.all_have(&expected).await;
     assert_eq!(cluster.store(6).members().borrow().newest, 6);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_may_follow_without_a_vote_until_it_is_given_one() {
+async fn a_replica_stays_a_learner_until_it_is_promoted() {
     let mut cluster = Cluster::started(1, |_| {}).await;
     let id = cluster.join(1, false).await;
     let expected = texts(0..10);
@@ -120,12 +121,12 @@ async fn a_replica_may_follow_without_a_vote_until_it_is_given_one() {
     cluster.all_know_voters(&[1]).await;
     cluster.store(1).promote_member(id, PATIENCE).await.unwrap();
     cluster.all_know_voters(&[1, id]).await;
-    assert!(refusal(cluster.store(1).promote_member(id, PATIENCE).await).contains("votes already"));
-    assert!(refusal(cluster.store(1).promote_member(9, PATIENCE).await).contains("no member"));
+    assert!(refusal(cluster.store(1).promote_member(id, PATIENCE).await).contains("already a voter"));
+    assert!(refusal(cluster.store(1).promote_member(9, PATIENCE).await).contains("not a member"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_lost_its_folder_is_not_let_back_under_its_number() {
+async fn a_replica_that_lost_its_directory_cannot_reuse_its_node_id() {
     let mut cluster = Cluster::started(3, |_| {}).await;
     let mut expected = texts(0..10);
     for text in &expected {
@@ -134,8 +135,8 @@ async fn a_replica_that_lost_its_folder_is_not_let_back_under_its_number() {
     cluster.all_have(&expected).await;
     let (leader, _) = cluster.leader().await;
     let victim = cluster.others(leader)[0];
-    // Whichever leads afterwards knows the folders from the log.
-    until("the folders to be known", || bound(&cluster, leader).then_some(())).await;
+    // Any later leader then knows the incarnations from the log.
+    until("the members to be bound", || bound(&cluster, leader).then_some(())).await;
     cluster.shutdown(victim).await;
     cluster.wipe(victim);
     cluster.start(victim).await;
@@ -143,10 +144,10 @@ async fn a_replica_that_lost_its_folder_is_not_let_back_under_its_number() {
     assert_eq!(why, Some(Expelled::OtherFolder), "{text}");
     assert!(text.contains(&format!("replica {victim}")) && text.contains("lost"), "{text}");
     assert!(cluster.seen(victim).is_empty());
-    assert_eq!(cluster.store(victim).cluster_id(), None, "nothing was written into the new folder");
+    assert_eq!(cluster.store(victim).cluster_id(), None, "the wiped replica adopted no cluster ID");
     cluster.shutdown(victim).await;
 
-    // The other one is gone: what the empty folder would have said counts for nothing, so there is no majority.
+    // With the other follower down, the wiped replica must not count towards a majority.
     let other = cluster.others(leader)[0];
     cluster.kill(other);
     cluster.start(victim).await;
@@ -154,7 +155,7 @@ async fn a_replica_that_lost_its_folder_is_not_let_back_under_its_number() {
     cluster.shutdown(victim).await;
     cluster.start(other).await;
 
-    // It comes back under another number.
+    // It rejoins with a new node ID.
     remove(&cluster, victim).await;
     let id = cluster.join(other, true).await;
     assert_eq!(id, 4);
@@ -163,13 +164,13 @@ async fn a_replica_that_lost_its_folder_is_not_let_back_under_its_number() {
     cluster.all_have(&expected).await;
 }
 
-/// Whether the log names the folder of every member: the keeper then has nothing to do.
+/// Returns whether the log records every member's incarnation, so that the reconciler is idle.
 fn bound(cluster: &Cluster, leader: u64) -> bool {
     cluster.store(leader).members().borrow().bound
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_lost_its_folder_founds_no_second_cluster() {
+async fn a_replica_that_lost_its_directory_cannot_bootstrap_a_second_cluster() {
     let mut cluster = Cluster::started(3, |_| {}).await;
     cluster.write("x").await;
     cluster.shutdown(1).await;
@@ -180,7 +181,7 @@ async fn a_replica_that_lost_its_folder_founds_no_second_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_replica_that_comes_back_ends_and_disturbs_nobody() {
+async fn a_removed_replica_that_restarts_stops_without_disrupting_the_leader() {
     let mut cluster = Cluster::started(4, |_| {}).await;
     cluster.write("x").await;
     let (leader, lead) = cluster.leader().await;
@@ -194,20 +195,20 @@ async fn a_removed_replica_that_comes_back_ends_and_disturbs_nobody() {
     assert!(text.contains("was removed"), "{text}");
     cluster.shutdown(away).await;
     cluster.write("y").await;
-    assert_eq!(cluster.leader().await, (leader, lead), "nobody was disturbed");
+    assert_eq!(cluster.leader().await, (leader, lead), "the leadership is unaffected");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn changes_that_would_leave_no_majority_are_refused() {
+async fn changes_that_would_leave_no_majority_are_rejected() {
     let mut cluster = Cluster::started(3, |_| {}).await;
     cluster.write("x").await;
     let (leader, _) = cluster.leader().await;
     let [dead, alive] = cluster.others(leader)[..] else { panic!() };
     cluster.kill(dead);
     let store = cluster.store(leader).clone();
-    until("its silence to be noticed", || (store.status().silent == [dead]).then_some(())).await;
+    until("it to be reported as unreachable", || (store.status().silent == [dead]).then_some(())).await;
     let text = refusal(store.remove_member(alive, PATIENCE).await);
-    assert!(text.contains("no majority") && text.contains(&format!("silent: {dead}")), "{text}");
+    assert!(text.contains("no majority") && text.contains(&format!("unreachable: {dead}")), "{text}");
     store.remove_member(dead, PATIENCE).await.unwrap();
     store.remove_member(alive, PATIENCE).await.unwrap();
     let text = refusal(store.remove_member(leader, PATIENCE).await);
@@ -216,7 +217,7 @@ async fn changes_that_would_leave_no_majority_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leadership_goes_to_the_one_that_is_named() {
+async fn leadership_is_transferred_to_the_requested_voter() {
     let mut cluster = Cluster::started(3, |_| {}).await;
     let learner = cluster.join(1, false).await;
     for _ in 0..3 {
@@ -231,7 +232,7 @@ async fn the_leadership_goes_to_the_one_that_is_named() {
         }
     }
     let (leader, lead) = cluster.leader().await;
-    for (to, words) in [(leader, "leads already"), (learner, "no vote"), (77, "no member")] {
+    for (to, words) in [(leader, "already the leader"), (learner, "no vote"), (77, "not a member")] {
         match cluster.store(leader).hand_over_to(to, PATIENCE).await {
             Err(HandOverError::Unfit { to: named, reason }) => {
                 assert!(named == to && reason.contains(words), "{reason}");
@@ -243,7 +244,7 @@ async fn the_leadership_goes_to_the_one_that_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_may_move() {
+async fn a_replica_can_change_its_address() {
     let mut cluster = Cluster::started(3, |_| {}).await;
     let mut expected = texts(0..5);
     for text in &expected {
@@ -262,7 +263,7 @@ async fn a_replica_may_move() {
     expected.push("moved".to_owned());
     cluster.write("moved").await;
     cluster.all_have(&expected).await;
-    // Everybody knows, also after all were started again.
+    // All replicas keep the new address across a full restart.
     for id in 1..=3 {
         cluster.shutdown(id).await;
     }
@@ -278,7 +279,7 @@ async fn a_replica_may_move() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_address_that_is_taken_is_refused_with_what_to_do() {
+async fn a_duplicate_address_is_rejected_with_a_hint() {
     let cluster = Cluster::started(1, |_| {}).await;
     cluster.write("x").await;
     let folder = tempfile::tempdir().unwrap();
@@ -295,26 +296,26 @@ async fn an_address_that_is_taken_is_refused_with_what_to_do() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_that_a_dead_leader_left_half_done_is_finished() {
+async fn a_change_interrupted_by_the_leaders_death_is_completed() {
     let mut cluster = Cluster::started(4, |_| {}).await;
     cluster.write("x").await;
-    // Until then the founding list itself is a change that lasts, and the witness would testify to that.
+    // Until then the initial membership counts as a change in progress, which the witness would report.
     cluster.all_know_voters(&[1, 2, 3, 4]).await;
     let (leader, _) = cluster.leader().await;
     let [witness, second, leaving] = cluster.others(leader)[..] else { panic!() };
-    // Still counted as there for a moment, two of four are gone: the first half of the change reaches one other log only.
+    // Two of four die but briefly still count as reachable, so the joint membership reaches only one other log.
     cluster.kill(second);
     cluster.kill(leaving);
     let store = cluster.store(leader).clone();
     let mut changing = tokio::task::JoinSet::new();
     changing.spawn(async move { store.remove_member(leaving, PATIENCE).await });
-    until("half of the change", || cluster.store(witness).status().changing.then_some(())).await;
+    until("joint consensus", || cluster.store(witness).status().changing.then_some(())).await;
     cluster.kill(leader);
     changing.shutdown().await;
     cluster.start(second).await;
     cluster.start(leaving).await;
     let rest: Vec<u64> = [leader, witness, second].into_iter().collect();
-    until("a leader that has it", || cluster.leading().filter(|(id, _)| *id == witness)).await;
+    until("the witness to become the leader", || cluster.leading().filter(|(id, _)| *id == witness)).await;
     assert_eq!(end(&cluster, leaving).await.0, Some(Expelled::Removed));
     cluster.shutdown(leaving).await;
     cluster.start(leader).await;
@@ -324,9 +325,10 @@ async fn a_change_that_a_dead_leader_left_half_done_is_finished() {
     cluster.write("whole").await;
 }
 
-/// Leaders die at every moment of a change, over and over: the members are the old ones or the new ones, never half.
+/// Kills leaders at varying points of a membership change. The result is always the old or the new membership, never
+/// the joint one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leaders_that_die_while_members_change_leave_nothing_half_done() {
+async fn membership_changes_are_atomic_across_leader_crashes() {
     let mut cluster = Cluster::started(5, |config| {
         config.timing =
             tepui_raft_store::Timing { heartbeat_ms: 50, election_min_ms: 250, election_max_ms: 500 };
@@ -344,8 +346,8 @@ async fn leaders_that_die_while_members_change_leave_nothing_half_done() {
         if leader == leaving {
             let to = cluster.others(leader)[0];
             if let Err(error) = cluster.store(leader).hand_over_to(to, PATIENCE).await {
-                // It had the change itself to finish, that of a leader before it.
-                assert!(error.to_string().contains("removed meanwhile"), "{error}");
+                // It completed its own removal, which an earlier leader had started.
+                assert!(error.to_string().contains("removed during the transfer"), "{error}");
                 let removed =
                     || cluster.leading().filter(|(now, _)| !cluster.voters(*now).contains(&leaving));
                 until("a leader without it", removed).await;
@@ -355,15 +357,15 @@ async fn leaders_that_die_while_members_change_leave_nothing_half_done() {
         let store = cluster.store(leader).clone();
         let mut changing = tokio::task::JoinSet::new();
         changing.spawn(async move { store.remove_member(leaving, PATIENCE).await });
-        // From before the first entry of the change to behind its last.
+        // The delay ranges from before the first entry of the change to after its last.
         tokio::time::sleep(Duration::from_millis(round * 2)).await;
         cluster.kill(leader);
         changing.shutdown().await;
         cluster.leader().await;
         cluster.start(leader).await;
-        // Whatever is left of it is finished without being asked, and if nothing is, it can be made anew.
+        // A partial change is completed automatically. If nothing of it survived, it can be repeated.
         let (now, _) = cluster.leader().await;
-        until("the change to be whole", || (!cluster.store(now).status().changing).then_some(())).await;
+        until("the change to complete", || (!cluster.store(now).status().changing).then_some(())).await;
         let (now, _) = cluster.leader().await;
         if cluster.voters(now).contains(&leaving) {
             if now == leaving {

@@ -1,4 +1,5 @@
-//! Copies of the state, and clusters that begin with one: nothing of the former cluster may speak to them.
+//! Backup and disaster recovery tests. A cluster bootstrapped from a recovered state rejects the replicas of the old
+//! cluster.
 
 use std::io::Read;
 use std::path::Path;
@@ -32,7 +33,7 @@ fn text(path: &Path) -> Result<(tepui_raft_store::BackupInfo, String), OpenError
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_gives_a_copy_that_proves_itself() {
+async fn a_follower_produces_a_verifiable_backup() {
     let mut cluster = Cluster::started(3, |_| {}).await;
     for word in ["a", "b", "c"] {
         cluster.write(word).await;
@@ -44,7 +45,7 @@ async fn a_follower_gives_a_copy_that_proves_itself() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("copy");
     save(&backup, &path);
-    // Newer snapshots do not take it away from whoever is still reading.
+    // The backup stays readable after newer snapshots replace it.
     for round in 0..4 {
         cluster.write(&format!("later {round}")).await;
         cluster.store(follower).trigger_snapshot().await.unwrap();
@@ -72,14 +73,14 @@ async fn a_follower_gives_a_copy_that_proves_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_survivor_founds_a_cluster_that_the_others_are_strangers_to() {
+async fn a_cluster_recovered_from_one_replica_is_isolated_from_the_old_one() {
     let mut cluster = Cluster::started(3, |_| {}).await;
     for word in ["a", "b", "c"] {
         cluster.write(word).await;
     }
     let (leader, _) = cluster.leader().await;
     cluster.store(leader).trigger_snapshot().await.unwrap();
-    // Behind the snapshot, so that log and snapshot both have to be read.
+    // Written after the snapshot, so that both the snapshot and the log must be read.
     cluster.write("d").await;
     let former = cluster.store(leader).cluster_id().unwrap();
     let running = survive(&cluster.folder(leader), Journal::new(&Seen::default())).await.map(|_| ());
@@ -96,7 +97,7 @@ async fn a_survivor_founds_a_cluster_that_the_others_are_strangers_to() {
     assert!(survivor.snapshot.unwrap() < last && survivor.committed.unwrap() <= last, "{survivor:?}");
     drop(machine);
 
-    // Somewhere else, under the same number.
+    // Bootstrap in another directory, with the same node ID.
     let dir = tempfile::tempdir().unwrap();
     let folder = dir.path().join("new");
     let founding = Founding {
@@ -112,7 +113,7 @@ async fn a_survivor_founds_a_cluster_that_the_others_are_strangers_to() {
     let again = found(&folder, founding, move |out| out.write_all(lines.as_bytes())).await;
     assert!(matches!(again, Err(OpenError::Foreign { .. })), "{again:?}");
 
-    // One that had joined is started as ever, and there is nobody to ask.
+    // A replica configured to join starts as usual, with no member to contact.
     let claimed =
         RaftStore::claim(&folder, cluster.peers()[&leader].clone(), &[], None, std::time::Duration::ZERO)
             .await;
@@ -124,7 +125,7 @@ async fn a_survivor_founds_a_cluster_that_the_others_are_strangers_to() {
     let store = RaftStore::open(config, Journal::new(&reborn)).await.unwrap();
     assert_eq!(store.cluster_id().as_deref(), Some("new-cluster"));
     assert_eq!(reborn.lock().unwrap().len(), 4);
-    let lead = until("a lead", || match &*store.leadership().borrow() {
+    let lead = until("a leader", || match &*store.leadership().borrow() {
         Leadership::Leading(lead) => Some(lead.clone()),
         Leadership::Following { .. } => None,
     })
@@ -132,7 +133,7 @@ async fn a_survivor_founds_a_cluster_that_the_others_are_strangers_to() {
     assert!(lead.term > survivor.term.max(last.term), "{lead:?}");
     let applied = store.propose(&lead, "e".into()).await.unwrap();
     assert!(applied.index > last.index + 1, "{applied:?}");
-    // The others come back, and are a cluster of their own that does not disturb the new one.
+    // The old replicas restart as a separate cluster that does not affect the new one.
     for id in (1..=3).filter(|id| *id != leader) {
         cluster.start(id).await;
     }
@@ -144,7 +145,7 @@ async fn a_survivor_founds_a_cluster_that_the_others_are_strangers_to() {
     store.shutdown().await;
     shutdown(&mut cluster).await;
 
-    // What was founded can be read and opened again like any other.
+    // The new cluster's directory can be read like any other.
     let seen = Seen::default();
     let (survivor, _) = survive(&folder, Journal::new(&seen)).await.unwrap();
     assert_eq!(survivor.cluster_id.as_deref(), Some("new-cluster"));
@@ -153,11 +154,11 @@ async fn a_survivor_founds_a_cluster_that_the_others_are_strangers_to() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_folder_without_a_replica_survives_nothing() {
+async fn reading_a_directory_without_a_replica_fails() {
     let dir = tempfile::tempdir().unwrap();
     for folder in [dir.path().to_owned(), dir.path().join("missing")] {
         let error = survive(&folder, Journal::new(&Seen::default())).await.map(|_| ()).unwrap_err();
         assert!(matches!(error, OpenError::Foreign { .. }), "{error}");
-        assert!(!dir.path().join("log.redb").exists(), "nothing is made by looking");
+        assert!(!dir.path().join("log.redb").exists(), "reading creates no files");
     }
 }

@@ -1,4 +1,4 @@
-//! Snapshots: taken by themselves and on demand, survived by the log behind them, sent to whoever fell too far behind.
+//! Snapshot tests: automatic and on-demand snapshots, restarts from a snapshot, and transfers to lagging replicas.
 
 use crate::harness::{Cluster, texts, until};
 
@@ -8,7 +8,7 @@ fn small_log(config: &mut tepui_raft_store::Config) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_was_away_for_long_gets_a_snapshot() {
+async fn a_lagging_replica_gets_a_snapshot() {
     let mut cluster = Cluster::started(3, small_log).await;
     let expected = texts(0..400);
     cluster.write(&expected[0]).await;
@@ -25,12 +25,12 @@ async fn a_replica_that_was_away_for_long_gets_a_snapshot() {
     cluster.start(away).await;
     cluster.all_have(&expected).await;
     until("its snapshot", || cluster.store(away).status().snapshot_index.filter(|index| *index > 300)).await;
-    // And it starts from that snapshot the next time.
+    // It restarts from the received snapshot.
     cluster.kill(away);
     cluster.start(away).await;
     cluster.all_have(&expected).await;
     let last = cluster.write("last").await;
-    until("the last one", || (cluster.seen(away).last()?.0 == last.index).then_some(())).await;
+    until("the last command", || (cluster.seen(away).last()?.0 == last.index).then_some(())).await;
 }
 
 fn files(cluster: &Cluster, id: u64) -> usize {
