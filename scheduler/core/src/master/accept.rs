@@ -1,4 +1,6 @@
-//! ACCEPT: uses offers of one agent, operation by operation; what is left goes back with the filter.
+//! Handler of the ACCEPT call: applies its operations, in order, to offers from one agent.
+//!
+//! Unused resources return to the allocator with the call's decline filter.
 
 use std::collections::BTreeSet;
 
@@ -23,27 +25,27 @@ mod group;
 
 const NAMED_LAUNCH: &str = "'id' of an operation must not be set for LAUNCH and LAUNCH_GROUP";
 
-/// The fold over the operations of one ACCEPT.
+/// State accumulated while processing the operations of one ACCEPT.
 pub(super) struct Fold {
     pub(super) framework: FrameworkId,
     pub(super) record: std::sync::Arc<FrameworkRecord>,
     pub(super) agent: AgentId,
     pub(super) role: std::sync::Arc<str>,
-    /// Allocated to the role.
+    /// Offered resources that no operation has used yet, allocated to the role.
     pub(super) remaining: Resources,
-    /// What the agent has in all after the conversions so far, without allocation.
+    /// The agent's total resources after the conversions so far, without allocation info.
     pub(super) total: Resources,
     pub(super) entries: Vec<Entry>,
     pub(super) tasks: Vec<PendingTask>,
-    /// What each task is charged, without allocation.
+    /// Resources charged for each task, without allocation info.
     amounts: Vec<Resources>,
-    /// Custom executors that come with these tasks.
+    /// Custom executors that these tasks start.
     brings: BTreeSet<ExecutorId>,
     pub(super) operations: Vec<PendingOperation>,
 }
 
 impl Fold {
-    /// The executor of this task, if it has one, is paid for here.
+    /// Records that this ACCEPT is charged for the task's executor, if it has one.
     fn bring_executor(&mut self, checked: &CheckedTask) {
         let executor = checked.info.executor.as_ref();
         self.brings.extend(executor.map(|executor| ids::of::<_, ExecutorId>(executor.executor_id.as_ref())));
@@ -55,7 +57,7 @@ impl Master {
         match self.take_offers(id, &accept.offer_ids) {
             Ok(offers) => self.use_offers(id, &offers, accept),
             Err(reason) => {
-                self.warn(format!("'accept.offer_ids' cannot be used, so nothing is done: {reason}"));
+                self.warn(format!("'accept.offer_ids' is invalid, so no operation is performed: {reason}"));
                 self.refuse_accept(id, &accept, &reason);
             }
         }
@@ -83,7 +85,7 @@ impl Master {
             self.fold_operation(&mut fold, operation);
         }
         let amounts = offered.saturating_sub(&fold.remaining.unallocated());
-        // What was converted and not used nobody has refused.
+        // The decline filter does not cover resources that were converted and then left unused.
         let left = offered.saturating_sub(&amounts);
         self.refuse(id, &fold.role, &fold.agent, &left, accept.filters.as_ref());
         if !fold.entries.is_empty() {
@@ -102,7 +104,7 @@ impl Master {
                 request: None,
                 tag: None,
             };
-            // Each is paid for with its first task.
+            // Each executor is charged with its first task.
             launch.brings = launch.executors().into_keys().filter(|id| brings.remove(id)).collect();
             launch
         };
@@ -119,7 +121,8 @@ impl Master {
             }
             return;
         }
-        // What is left comes back together with what was converted and not used, when that is committed: in one offer, not in two.
+        // Unused resources are held until the commit, so that they are offered again together with the unused converted
+        // ones: in one offer, not two.
         for part in steps::parts(id, &fold.agent, fold.entries, fold.tasks, fold.operations, &offered) {
             let pending = pending(part.amounts, part.tasks, part.operations);
             self.propose(Operation::Operate(part.operate), Pending::Launch(pending));
@@ -128,7 +131,7 @@ impl Master {
 
     fn fold_operation(&mut self, fold: &mut Fold, operation: v1::offer::Operation) {
         use operation::Type;
-        // An id asks for reports of an operation; a launch reports by the states of its tasks.
+        // An operation ID requests operation feedback, but a launch reports through task status updates.
         let named = operation.id.is_some();
         match operation.r#type() {
             Type::Launch => {
@@ -187,7 +190,7 @@ impl Master {
         self.fold_checked(fold, checked, 0);
     }
 
-    /// Adds a task that may be launched; `group` is 0 for one that stands alone.
+    /// Adds a validated task. `group` is 0 for a task outside any task group.
     fn fold_checked(&mut self, fold: &mut Fold, checked: CheckedTask, group: u32) {
         fold.remaining = fold.remaining.less(&checked.resources);
         fold.amounts.push(checked.resources.unallocated());
@@ -209,7 +212,7 @@ impl Master {
         fold.tasks.push(PendingTask { key, info, killed: false, group });
     }
 
-    /// Returns the executor of this task's executor id, if it runs on the agent or an earlier task brings it.
+    /// Returns the executor with this task's executor ID, if it runs on the agent or an earlier task starts it.
     fn live_executor(&self, fold: &Fold, task: &TaskInfo) -> Option<ExecutorInfo> {
         let wanted: ExecutorId = ids::of(task.executor.as_ref()?.executor_id.as_ref());
         let same =
@@ -220,7 +223,7 @@ impl Master {
             .launches_on(&fold.agent)
             .filter(|launch| launch.framework == fold.framework)
             .flat_map(|launch| launch.tasks.iter().filter_map(|task| task.info.executor.clone()));
-        // Also one without tasks: it lives until its agent says otherwise.
+        // Includes executors without tasks: an executor is alive until its agent reports that it exited.
         let running = self.registry.executors_on(&fold.agent);
         let running = running.filter(|(key, _)| key.framework == fold.framework);
         let running = running.filter_map(|(_, record)| record.info.clone());
@@ -242,8 +245,8 @@ impl Master {
         text: &str,
     ) {
         let Some(operation) = operation else {
-            // Without an id there is no other way to say so.
-            self.warn(format!("'accept.operations' has one without an id that failed: {text}"));
+            // An operation without an ID gets no status update, so only a warning can report the error.
+            self.warn(format!("an operation without an id in 'accept.operations' failed: {text}"));
             return;
         };
         let Some(connection) = self.live(framework) else { return };
@@ -257,7 +260,7 @@ impl Master {
         self.send_to_framework(connection, operation_event(status));
     }
 
-    /// One bad offer spoils the whole call: every task of it is lost, every operation with an id has failed.
+    /// Fails the whole call because of an invalid offer: drops every task and fails every operation that has an ID.
     fn refuse_accept(&mut self, id: &FrameworkId, accept: &call::Accept, reason: &str) {
         let aware = self.registry.frameworks.get(id).is_some_and(|record| record.partition_aware());
         let state = TaskState::TaskDropped.as_told(aware);

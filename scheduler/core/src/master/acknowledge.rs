@@ -1,4 +1,5 @@
-//! ACKNOWLEDGE: a framework has an update, so its agent may stop repeating it.
+//! Handler of the ACKNOWLEDGE call: forwards a framework's acknowledgement so that the agent stops retrying the status
+//! update.
 
 use bytes::Bytes;
 use tepui_proto::v1::TaskState;
@@ -27,11 +28,13 @@ impl Master {
         }
     }
 
-    /// Passes an acknowledgement on. That of a terminal update waits until the Registry holds the end: until then the agent
-    /// must keep the task, since it may be the only one who knows. Returns the stream on which the agent is told.
+    /// Forwards an acknowledgement to the agent and returns the agent stream that carries it.
+    ///
+    /// The acknowledgement of a terminal update is held until the registry has the terminal state. Until then the agent
+    /// must keep the task, because it may have the only record of that state.
     ///
     /// # Errors
-    /// Says why it is dropped.
+    /// Returns the reason why the acknowledgement is dropped.
     pub(super) fn acknowledge(
         &mut self,
         agent: &AgentId,
@@ -39,7 +42,7 @@ impl Master {
         uuid: Bytes,
     ) -> Result<ConnectionId, String> {
         let Some(stream) = self.agents.get(agent).and_then(AgentSession::registered) else {
-            // The agent will repeat the update when it is back.
+            // The agent retries the update after it re-registers.
             return Err(format!("'agent_id' names '{agent}', which is not registered now"));
         };
         let acknowledgement = Acknowledgement { agent: agent.clone(), task: key.clone(), uuid: uuid.clone() };
@@ -55,8 +58,8 @@ impl Master {
                 return Err("no update of the task was forwarded by this master".to_owned());
             }
             if self.newest_state(key).is_some_and(TaskState::is_terminal) {
-                // Of an update that an earlier leader forwarded and this one has not seen: it may be the end of the task, which
-                // nobody would know of if the agent forgot it now. The agent repeats what is still open.
+                // This may acknowledge a terminal update that an earlier leader forwarded and this one has not seen.
+                // That update would be lost if the agent forgot it now. The agent retries unacknowledged updates.
                 return Err("'uuid' is not that of the last update that was forwarded".to_owned());
             }
         }
@@ -68,7 +71,7 @@ impl Master {
         Ok(stream)
     }
 
-    /// Returns the newest state that the agent has named, whether or not the framework was told of it yet.
+    /// Returns the latest state that the agent reported, whether or not the framework has received it yet.
     fn newest_state(&self, key: &TaskKey) -> Option<TaskState> {
         match self.reports.seen(key) {
             Some(seen) => Some(seen.latest),

@@ -1,4 +1,6 @@
-//! Calls of agents other than REGISTER.
+//! Admission and dispatch of agent calls other than REGISTER and ATTACH.
+//!
+//! Also forwards the MESSAGE and SHUTDOWN calls of frameworks to agents.
 
 use tepui_proto::tepui::agent_link::{Call, Event, call::Type, event};
 use tepui_proto::v1;
@@ -14,7 +16,7 @@ use crate::validation;
 impl Master {
     pub(super) fn on_agent_call(&mut self, request: RequestId, stream_id: Option<&str>, mut call: Call) {
         if !self.serving() {
-            self.reject(request, 503, "this master does not lead");
+            self.reject(request, 503, "this master is not the leader");
             return;
         }
         match self.admit_agent_call(stream_id, &call) {
@@ -36,12 +38,12 @@ impl Master {
         }
     }
 
-    /// A 400 makes the agent register again.
+    /// Validates a call and returns the ID of its agent. A 400 response makes the agent re-register.
     fn admit_agent_call(&self, stream_id: Option<&str>, call: &Call) -> Result<AgentId, (u16, String)> {
         validation::agent_call(call).map_err(|rejection| (rejection.status, rejection.reason))?;
         if matches!(call.r#type(), Type::Register | Type::Attach) {
             let kind = call.r#type().as_str_name();
-            return Err((400, format!("{kind} opens a stream of its own")));
+            return Err((400, format!("{kind} is only valid as the call that opens a stream")));
         }
         let id: AgentId = ids::of(call.agent_id.as_ref());
         let Some(session) = self.agents.get(&id) else {
@@ -52,7 +54,8 @@ impl Master {
         }
         if call.r#type() == Type::Tell {
             let expected = session.has_to_tell.then_some(id);
-            return expected.ok_or_else(|| (400, "TELL answers TELL_ALL, which was not sent".to_owned()));
+            return expected
+                .ok_or_else(|| (400, "unexpected TELL: the master has not sent TELL_ALL".to_owned()));
         }
         if !session.registered {
             return Err((503, format!("the registration of agent {id} is not committed yet")));
@@ -102,7 +105,7 @@ impl Master {
         }
     }
 
-    /// MESSAGE of a framework: best effort.
+    /// Forwards a framework's MESSAGE to the agent. Delivery is best effort.
     pub(super) fn on_framework_message(&mut self, id: &FrameworkId, message: scheduler::call::Message) {
         let agent: AgentId = ids::of(message.agent_id.as_ref());
         self.warn_of_absence("message", id, &agent, message.executor_id.as_ref());
@@ -120,7 +123,8 @@ impl Master {
         );
     }
 
-    /// Says that nobody will get what is sent. It is sent all the same: the agent knows best who runs there.
+    /// Warns the framework if the agent is not registered or the executor is unknown. A call for an unknown executor is
+    /// still forwarded, because the agent is the authority on what runs there.
     fn warn_of_absence(
         &mut self,
         call: &str,
@@ -133,19 +137,17 @@ impl Master {
             return;
         }
         let wanted = executor.map_or("", v1::ExecutorId::value);
-        // A task without an executor is run by one of its own name.
+        // A command task runs under an executor whose ID is the task ID.
         let is_it = |row: &TaskRow| match row.executor_key() {
             Some(key) => key.executor.as_str() == wanted,
             None => row.key.task.as_str() == wanted,
         };
         if !self.registry.tasks_between(framework, agent).any(|record| is_it(record)) {
-            self.warn(format!(
-                "'{call}.executor_id' names '{wanted}', of which nothing is known on '{agent}'"
-            ));
+            self.warn(format!("'{call}.executor_id' names '{wanted}', which is unknown on agent '{agent}'"));
         }
     }
 
-    /// SHUTDOWN of a framework: one executor on one agent; an unknown agent is ignored.
+    /// Forwards a framework's SHUTDOWN of one executor to its agent. Has no effect if the agent is unknown.
     pub(super) fn on_shutdown_executor(&mut self, id: &FrameworkId, shutdown: scheduler::call::Shutdown) {
         let agent: AgentId = ids::of(shutdown.agent_id.as_ref());
         self.warn_of_absence("shutdown", id, &agent, shutdown.executor_id.as_ref());

@@ -1,8 +1,9 @@
-//! What agents are told for no other purpose than to show it: whether they are being drained, and the operations on their resources
-//! whose frameworks have not acknowledged what became of them.
+//! Display-only state sent to agents: their drain status, and the operations on their resources whose status the
+//! framework has not acknowledged.
 //!
-//! The Registry has both. An agent that comes back is told all of it anew, whatever it was told by whom; after that it hears of
-//! changes. So it shows what the Registry holds, but for what is under way, and for more operations than anybody would read.
+//! The registry is the source of both. A re-registering agent receives the full state, regardless of what any master
+//! sent it before, and only changes after that. An agent therefore shows what the registry holds, except for changes in
+//! flight and operations beyond `RESET_BYTES`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,22 +18,22 @@ use super::core::Master;
 use crate::ids::AgentId;
 use crate::registry::{DrainRecord, OperationKey, OperationRecord};
 
-/// Bytes of operations in one event, if not one alone is longer.
+/// Maximum bytes of operations in one event, unless a single operation is larger.
 const EVENT_BYTES: usize = 1 << 20;
-/// Bytes of operations that an agent is told of when it comes back: the first ones of its list.
+/// Maximum bytes of operations sent to a re-registering agent. The rest of its list is omitted.
 const RESET_BYTES: usize = 16 << 20;
 
-/// What is known of the Registry's operations by agent, and of whom agents have still to hear.
+/// Index of the registry's operations by agent, and the changes not yet sent to agents.
 #[derive(Debug, Default)]
 pub(super) struct News {
     seen: OrdMap<OperationKey, Arc<OperationRecord>>,
     by_agent: BTreeMap<AgentId, BTreeSet<OperationKey>>,
-    /// Of agents that are registered.
+    /// Changed operations not yet sent. Covers only registered agents.
     untold: BTreeMap<AgentId, BTreeSet<OperationKey>>,
 }
 
 impl News {
-    /// Takes a new version of the table in; returns where something changed.
+    /// Updates the index from a new version of the operations table and returns the changed entries.
     fn see(&mut self, now: &OrdMap<OperationKey, Arc<OperationRecord>>) -> Vec<(AgentId, OperationKey)> {
         let mut changed = Vec::new();
         let before = std::mem::replace(&mut self.seen, now.clone());
@@ -63,7 +64,7 @@ impl News {
 }
 
 impl Master {
-    /// Notices what a committed batch did to the operations.
+    /// Records which operations a committed batch changed.
     pub(super) fn see_operations(&mut self) {
         if self.news.seen.ptr_eq(&self.registry.operations) {
             return;
@@ -75,7 +76,7 @@ impl Master {
         }
     }
 
-    /// Tells agents what [`Self::see_operations`] noticed.
+    /// Sends agents the changes that [`Self::see_operations`] recorded.
     pub(super) fn tell_agents_of_operations(&mut self) {
         for (agent, keys) in std::mem::take(&mut self.news.untold) {
             let mut events = Events::default();
@@ -92,7 +93,7 @@ impl Master {
         }
     }
 
-    /// Tells an agent that is back all that it is to show.
+    /// Sends the full display state to an agent that has re-registered.
     pub(super) fn tell_agent_everything(&mut self, id: &AgentId) {
         self.news.untold.remove(id);
         let drain = self.unfinished_drain(id);
@@ -115,7 +116,7 @@ impl Master {
         }
     }
 
-    /// Tells an agent of the drain that it is in, unless it knows.
+    /// Sends an agent its drain status if that differs from the last one sent.
     pub(super) fn tell_agent_of_drain(&mut self, id: &AgentId) {
         let drain = self.unfinished_drain(id);
         let registered = self.agents.get(id).filter(|session| session.registered().is_some());
@@ -124,7 +125,8 @@ impl Master {
         }
     }
 
-    /// As in Mesos, an agent on which nothing is left does not call itself draining any more.
+    /// Returns the agent's drain unless it has completed. As in Mesos, a drained agent no longer reports that it is
+    /// draining.
     fn unfinished_drain(&self, id: &AgentId) -> Option<DrainRecord> {
         self.registry.agents.get(id)?.drain.clone().filter(|drain| !drain.drained)
     }
@@ -147,11 +149,11 @@ impl Master {
     }
 }
 
-/// News of operations, cut into events of a decent size.
+/// Operation updates, split into events of bounded size.
 #[derive(Default)]
 struct Events {
     done: Vec<event::UpdateOperations>,
-    /// Of the last one.
+    /// Size of the last event.
     bytes: usize,
 }
 
@@ -174,7 +176,7 @@ impl Events {
         }
     }
 
-    /// The event that has room for so many bytes.
+    /// Returns the last event, after starting a new one if `bytes` more would not fit.
     fn room(&mut self, bytes: usize) -> Option<&mut event::UpdateOperations> {
         if self.done.is_empty() || self.bytes + bytes > EVENT_BYTES {
             self.done.push(event::UpdateOperations::default());
@@ -190,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_news_are_told_in_several_events_and_nothing_is_left_out() {
+    fn large_updates_are_split_into_several_events_without_loss() {
         let mut events = Events::default();
         for number in 0..50_u32 {
             let id = v1::OperationId { value: Some(format!("{number}{}", "x".repeat(100_000))) };

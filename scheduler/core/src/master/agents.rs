@@ -1,4 +1,4 @@
-//! Agent sessions: streams, pings, and what happens when an agent goes silent.
+//! Agent sessions: event streams, pings, and the handling of disconnected and unreachable agents.
 
 use std::collections::BTreeSet;
 
@@ -15,26 +15,27 @@ use crate::registry::{
     DisconnectAgent, DrainRecord, MarkUnreachable, Operation, Outcome, RemoveAgent, Reregistered,
 };
 
-/// After a leader change, agents that did not come back are given up one after the other, this far apart.
+/// Interval at which agents that did not re-register after a leader change are marked unreachable, one at a time.
 const UNREACHABLE_SPACING_MS: u64 = 100;
-/// Those that wait for their turn are looked at again within so many turns, a part of them at each: whoever waits alone need not wait for
-/// those that have come back meanwhile.
+/// Number of intervals over which the timers of agents waiting to be marked unreachable are spread. Some are rechecked
+/// in every interval, so a remaining agent does not wait behind agents that have since re-registered.
 const TURNS_AHEAD: u64 = 100;
 
-/// What the leader knows of an agent beyond the Registry.
+/// Leader-local state of a connected agent.
 #[derive(Debug)]
 pub(super) struct AgentSession {
     pub(super) connection: ConnectionId,
     pub(super) stream_id: String,
-    /// Its registration is applied: it may be given orders.
+    /// Whether its registration has been applied, so that it may be sent commands.
     pub(super) registered: bool,
-    /// How its word differs from the Registry's, as far as it is committed before the registration is complete.
+    /// Differences between the agent's reported state and the registry, collected from the committed parts of an
+    /// incomplete registration.
     pub(super) difference: Reregistered,
-    /// It was asked for everything and has not told it yet.
+    /// Whether its full state was requested (TELL_ALL) and has not arrived yet.
     pub(super) has_to_tell: bool,
-    /// The drain that it was last told of; nothing if of none, or of its end.
+    /// The drain last sent to the agent. `None` if none was sent or the drain has ended.
     pub(super) told_drain: Option<DrainRecord>,
-    /// Pings since it last said anything.
+    /// Number of pings sent since the agent's last call.
     unanswered: u32,
 }
 
@@ -51,12 +52,12 @@ impl AgentSession {
         }
     }
 
-    /// Returns the stream, once orders may be sent on it.
+    /// Returns the agent's stream once commands may be sent on it.
     pub(super) fn registered(&self) -> Option<ConnectionId> {
         self.registered.then_some(self.connection)
     }
 
-    /// The agent said something.
+    /// Records that a call arrived from the agent.
     pub(super) fn heard(&mut self) {
         self.unanswered = 0;
     }
@@ -72,7 +73,8 @@ impl Master {
         let silent = session.unanswered >= self.config.agent_ping_timeouts;
         session.unanswered = session.unanswered.saturating_add(1);
         if silent {
-            // The silence was as long as an absence may be. Whoever has to wait for that may still answer.
+            // The agent has been silent for as long as it may stay disconnected. If its removal is queued by the rate
+            // limit, keep pinging: it may still respond.
             self.give_up(&id);
             if !self.waits_to_be_given_up(&id) {
                 return;
@@ -97,16 +99,16 @@ impl Master {
         let connected =
             self.registry.agents.get(id).is_some_and(|record| self.registry.agent_connected(record));
         if registered || connected {
-            // In the second case an older stream was registered, and this one came in its place.
+            // If only `connected` holds, this stream had replaced an older, registered one.
             self.agent_is_away(id);
         } else if has_to_tell {
-            // Nothing of it is on its way, and its deadline may have passed meanwhile.
+            // No proposal for the agent is in flight, and its deadline may have passed in the meantime.
             self.arm_agent_deadline(id);
         }
-        // In all other cases a registration is on its way, and its outcome will find the stream closed.
+        // Otherwise a registration is in flight, and its outcome handler finds the stream closed.
     }
 
-    /// Nothing of the agent is offered any more, and its absence is committed.
+    /// Stops offering the agent's resources and proposes its disconnection.
     pub(super) fn agent_is_away(&mut self, id: &AgentId) {
         self.attachments.connected.remove(id);
         self.withdraw_offers_of_agent(id);
@@ -120,10 +122,10 @@ impl Master {
         self.supervise(|supervisor, cx| supervisor.agent_lost(cx, id));
     }
 
-    /// Its absence is committed: what does not outlive a connection is lost.
+    /// Handles a committed disconnection: reports the tasks that do not survive it as lost.
     pub(super) fn agent_left(&mut self, id: &AgentId, outcome: Outcome) {
         let Outcome::Lost(statuses) = outcome else { return };
-        // Executors go without a word.
+        // Executors are removed without a status update.
         self.holdings.touch(id);
         for (framework, status) in statuses {
             let latest = status.state();
@@ -141,7 +143,8 @@ impl Master {
         }
     }
 
-    /// Cluster time at which an agent that is away is given up; nothing if it is here, or given up already.
+    /// Returns the cluster time at which a disconnected agent is marked unreachable, or `None` if it is connected or
+    /// already unreachable.
     fn agent_deadline_ms(&self, id: &AgentId) -> Option<u64> {
         let record = self.registry.agents.get(id)?;
         if self.registry.agent_connected(record) || record.unreachable_ms.is_some() {
@@ -152,7 +155,7 @@ impl Master {
         match record.disconnected_ms.filter(|left_ms| *left_ms >= since_ms) {
             Some(left_ms) => Some(left_ms.saturating_add(allowed_ms)),
             None if mutant!("no-grace") => Some(since_ms.saturating_add(allowed_ms)),
-            // Nobody can tell yet whether the agent or only its way to us was lost.
+            // It is not yet known whether the agent failed or only lost its connection to the leader.
             None => Some(since_ms.saturating_add(self.config.agent_grace_ms.max(allowed_ms))),
         }
     }
@@ -199,7 +202,8 @@ impl Master {
         self.propose(Operation::RemoveAgent(remove), Pending::AgentRemoval { agent: id.clone() });
     }
 
-    /// An agent was given up or has left for good: everybody is told, and its tasks' frameworks what became of them.
+    /// Handles an agent that was marked unreachable or removed: sends FAILURE to all frameworks, and status updates to
+    /// those with tasks on it.
     pub(super) fn agent_lost(&mut self, id: &AgentId, outcome: Outcome) {
         let statuses = match outcome {
             Outcome::Lost(statuses) => statuses,
@@ -242,7 +246,7 @@ impl Master {
         }
     }
 
-    /// Brings what the allocator knows of an agent up to date.
+    /// Updates the allocator's view of an agent.
     pub(super) fn tell_allocator_agent(&mut self, id: &AgentId) {
         let record = self.registry.agents.get(id).cloned();
         match record.filter(|record| record.unreachable_ms.is_none()) {
@@ -260,7 +264,7 @@ impl Master {
         }
     }
 
-    /// What the agent registered with is committed, so the Registry tells who it is.
+    /// Drops the pending boot ID of an agent whose registration is committed. The registry now maps it to the agent.
     pub(super) fn forget_boot(&mut self, id: &AgentId) {
         if let Some(record) = self.registry.agents.get(id)
             && self.boots.get(&record.boot_id) == Some(id)
@@ -269,7 +273,7 @@ impl Master {
         }
     }
 
-    /// An executor ended: its framework is told.
+    /// Records that an executor exited and notifies its framework.
     pub(super) fn executor_exited(
         &mut self,
         agent: &AgentId,

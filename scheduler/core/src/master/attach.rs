@@ -1,8 +1,11 @@
-//! ATTACH: an agent comes back and says with a digest that it stands as it is known. Many are confirmed with one log entry; one that
-//! stands otherwise is asked for everything, on the same stream.
+//! Fast agent re-registration by state digest (the ATTACH call).
 //!
-//! Owns how many are confirmed in one turn, and that what can wait does: after a change of leader they all come at once. Also the list of
-//! masters' addresses, which agents are told when they come, and when it changes.
+//! A returning agent sends a digest of its state. One log entry confirms many agents whose digests match the registry.
+//! An agent whose digest differs is asked for its full state on the same stream.
+//!
+//! After a leader change all agents re-register at once, so this module limits how many are handled per turn and
+//! postpones less urgent work. It also keeps the list of master addresses, which agents receive when they register and
+//! whenever it changes.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -19,47 +22,51 @@ use crate::ids::{self, AgentId};
 use crate::registry::{AttachAgent, AttachAgents, Operation, Outcome, Refusal};
 use crate::validation;
 
-/// Agents in one log entry: `apply` computes a digest for each.
+/// Maximum number of agents in one log entry. `apply` computes a digest for each.
 const AGENTS_PER_ENTRY: usize = 256;
 const MANY: usize = 64;
-/// While many more are missing, an entry waits so long to be full: each costs every master a write, and a copy of much of its table of agents,
-/// however many are in it.
+/// Time that a log entry waits to fill up while many more agents are missing. Whatever its size, an entry costs every
+/// master a write and a copy of much of its agent table.
 const GATHER_MS: u64 = 20;
-/// And then the next ones are expected within this, with which offers and answers wait for them.
+/// While many agents are missing, the next one is expected within this time. Offers and reconciliation responses wait
+/// for it.
 const NEXT_WITHIN_MS: u64 = 100;
-/// Agents that are welcomed, or told of something, in one turn.
+/// Maximum number of agents whose re-registration is completed, or that are sent the master list, in one turn.
 const AGENTS_PER_TURN: usize = 32;
-/// For so long after a change of leader at most, offers and answers wait for agents on their way back: there are many of both for each agent.
+/// Maximum time after a leader change for which offers and reconciliation responses yield to re-registering agents.
+/// Each agent causes many of both.
 const AGENTS_FIRST_MS: u64 = 5_000;
-/// An agent that was asked for everything has to tell it within this.
+/// Timeout for an agent to send its full state after TELL_ALL.
 const TELL_WITHIN_MS: u64 = 30_000;
 
-/// Agents on their way back.
+/// Re-registrations in progress.
 #[derive(Debug, Default)]
 pub(super) struct Attachments {
-    /// Compared, to be committed with the next entry.
+    /// Agents to be confirmed by the next log entry, with their state digests.
     open: Vec<(AgentId, ConnectionId, Bytes)>,
-    /// When the first of them came.
+    /// Arrival time of the first agent in `open`.
     open_since_ms: u64,
-    /// When the last agent came that was compared.
+    /// Arrival time of the last agent that was added to `open`.
     last_ms: u64,
-    /// Entries on their way. Those that come meanwhile share the next one, which leaves as soon as it is full.
+    /// Number of log entries in flight. Agents that arrive meanwhile share the next entry, which is proposed early if
+    /// it fills up.
     in_flight: usize,
-    /// Committed, to be welcomed.
+    /// Agents whose re-registration is committed and that wait for REGISTERED.
     back: VecDeque<(AgentId, ConnectionId)>,
-    /// To be told where the masters are.
+    /// Agents that have not been sent the new master list yet.
     untold: VecDeque<AgentId>,
     armed: bool,
-    /// All that are registered with this leader.
+    /// All agents registered with this leader.
     pub(super) connected: BTreeSet<AgentId>,
-    /// Those that may have tasks which were lost while their end was asked for; nothing before the first agent has come.
+    /// Agents that may have tasks which were reported lost while a kill was pending. `None` until the first agent
+    /// registers.
     pub(super) may_have_lost: Option<BTreeSet<AgentId>>,
     /// `host:port` of all masters.
     pub(super) masters: Vec<String>,
 }
 
 impl Master {
-    /// An agent opened its stream with ATTACH.
+    /// Handles an agent that opened its stream with ATTACH.
     pub(super) fn on_agent_attach(&mut self, connection: ConnectionId, stream_id: String, call: Call) {
         if !self.serving() {
             self.close(connection);
@@ -67,7 +74,11 @@ impl Master {
         }
         let id: AgentId = ids::of(call.agent_id.as_ref());
         if let Err(reason) = self.attach(connection, stream_id, call) {
-            self.note(Level::Warn, "agent refused", vec![("agent_id", id.to_string()), ("reason", reason)]);
+            self.note(
+                Level::Warn,
+                "agent registration rejected",
+                vec![("agent_id", id.to_string()), ("reason", reason)],
+            );
             self.close(connection);
         }
     }
@@ -89,19 +100,20 @@ impl Master {
         }
         self.connections.insert(connection, Party::Agent(id.clone()));
         if let Some(old) = self.agents.insert(id.clone(), AgentSession::new(connection, stream_id)) {
-            // The agent itself has given up its older stream.
+            // The agent has abandoned its previous stream.
             self.close(old.connection);
         }
         let standing = told.standing.unwrap_or_default();
         let stands = || self.registry.standing(&id).is_some_and(|known| known == standing);
-        // `apply` compares in any case. To do it here as well spares an agent that differs one entry, and costs all of them that time again.
+        // `apply` always compares the digests. Comparing here too saves one log entry for an agent that differs, but
+        // doubles the cost for every agent.
         let is_expected =
             self.many_are_missing() && record.is_some_and(|known| known.accepted_launch_seq == accepted);
         if !self.digests_are_known() || !(is_expected || stands()) {
             self.ask_for_everything(&id, connection);
             return Ok(());
         }
-        // It has taken them: a new leader may not have heard.
+        // The agent has accepted these launches, which a new leader may not know yet.
         self.note_accepted(&id, accepted);
         self.attachments.last_ms = self.now.cluster_ms;
         if self.attachments.open.is_empty() {
@@ -112,10 +124,10 @@ impl Master {
         Ok(())
     }
 
-    /// The agent stands otherwise than it is known here.
+    /// Requests the full state of an agent whose state digest cannot be confirmed.
     fn ask_for_everything(&mut self, id: &AgentId, connection: ConnectionId) {
         let Some(session) = self.agents.get_mut(id).filter(|session| session.connection == connection) else {
-            // It has left since.
+            // The agent's stream has closed since.
             self.registration_failed(id, connection);
             return;
         };
@@ -125,18 +137,22 @@ impl Master {
         self.timers.arm(self.now.cluster_ms + TELL_WITHIN_MS, Timer::Untold(connection));
     }
 
-    /// An agent was asked for everything a while ago.
+    /// Closes the stream of an agent that did not send its full state in time.
     pub(super) fn untold(&mut self, connection: ConnectionId) {
         let Some(Party::Agent(id)) = self.connections.get(&connection).cloned() else { return };
         if self.agents.get(&id).is_some_and(|one| one.connection == connection && one.has_to_tell) {
-            self.note(Level::Warn, "agent did not tell of its tasks", vec![("agent_id", id.to_string())]);
+            self.note(
+                Level::Warn,
+                "agent did not send its full state in time",
+                vec![("agent_id", id.to_string())],
+            );
             self.close(connection);
             self.agent_stream_ended(&id, connection);
         }
     }
 
-    /// Whether a new leader has agents to welcome before it does what can wait. Where many are missing, it has in the short gaps between
-    /// them as well: what is done there keeps the next ones from coming.
+    /// Returns whether a new leader should postpone other work for re-registering agents. While many are missing, this
+    /// also holds in the short gaps between arrivals, because work done there delays the next agents.
     pub(super) fn agents_come_first(&self) -> bool {
         let now_ms = self.now.cluster_ms;
         if now_ms >= self.lead_since_ms().saturating_add(AGENTS_FIRST_MS) {
@@ -151,7 +167,7 @@ impl Master {
         self.timers.agents_awaited_count() > MANY
     }
 
-    /// Has those that were compared confirmed, if their entry is full or need not wait for others.
+    /// Proposes the waiting agents if their log entry is full or need not wait for more.
     pub(super) fn propose_attachments(&mut self) {
         let Attachments { open, in_flight, open_since_ms, .. } = &self.attachments;
         let is_full = open.len() >= AGENTS_PER_ENTRY;
@@ -167,7 +183,7 @@ impl Master {
         attachments.in_flight += 1;
         let count = attachments.open.len().min(AGENTS_PER_ENTRY);
         let mut taken: Vec<_> = attachments.open.drain(..count).collect();
-        // Neighbours in this order are neighbours in every table.
+        // Agents that are adjacent in this order are adjacent in every table.
         taken.sort_by(|one, other| one.0.cmp(&other.0));
         let agents = taken.iter().map(|(id, _, standing)| AttachAgent {
             agent_id: id.as_str().to_owned(),
@@ -208,7 +224,7 @@ impl Master {
         self.propose_attachments();
     }
 
-    /// Goes on with those that wait, as many as one turn takes, unless another turn is to do that.
+    /// Processes one turn's share of the waiting agents, unless a timer is already armed for that.
     fn welcome_more(&mut self) {
         if self.attachments.armed {
             return;
@@ -234,12 +250,12 @@ impl Master {
         self.welcome_more();
     }
 
-    /// The masters are these, from now on.
+    /// Replaces the list of master addresses and sends it to the agents.
     pub(super) fn on_masters(&mut self, masters: Vec<String>) {
         if masters == self.attachments.masters {
             return;
         }
-        // Also what drivers are told when they are started.
+        // Drivers also receive this list at launch.
         self.config.masters = masters.join(",");
         self.attachments.masters = masters;
         if self.serving() {

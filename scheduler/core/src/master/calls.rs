@@ -1,6 +1,6 @@
-//! Calls of frameworks other than SUBSCRIBE: who may call, and where each call goes.
+//! Admission and dispatch of scheduler API calls other than SUBSCRIBE.
 //!
-//! The order of the checks is a part of the protocol: the first that fails decides the status.
+//! The order of the checks is part of the protocol: the first one that fails determines the HTTP status.
 
 use tepui_proto::v1::allocator::inverse_offer_status::Status;
 use tepui_proto::v1::scheduler::{Call, call, call::Type};
@@ -22,7 +22,7 @@ impl Master {
         principal: Option<&str>,
     ) {
         if !self.serving() {
-            self.reject(request, 503, "this master does not lead");
+            self.reject(request, 503, "this master is not the leader");
             return;
         }
         match self.admit_call(stream_id, &call, principal) {
@@ -31,7 +31,7 @@ impl Master {
                 self.waiting.insert(request);
                 let mut update = call.update_framework.unwrap_or_default();
                 if let (Some(own), Some(info)) = (principal, &mut update.framework_info) {
-                    // As with SUBSCRIBE: it was filled in there.
+                    // SUBSCRIBE filled in the principal in the same way.
                     info.principal.get_or_insert_with(|| own.to_owned());
                 }
                 self.on_update_framework(request, &framework, update);
@@ -40,7 +40,7 @@ impl Master {
                 self.warnings = Warnings::default();
                 let at = self.out.len();
                 self.dispatch_call(&framework, call);
-                // Only now it is known what was in vain; but the answer goes out before what the call brings about.
+                // The warnings are known only now, but the response must precede the effects of the call.
                 let reply = self.accepted();
                 self.waiting.remove(&request);
                 self.out.insert(at, Effect::Reply { request, reply });

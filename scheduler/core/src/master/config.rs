@@ -1,57 +1,60 @@
-//! The settings of the core: every timer and limit is one, so that tests can run them fast.
+//! Configuration of the master core. Every timer and limit is a setting, so that tests can shorten it.
 
 use std::collections::BTreeSet;
 
 use crate::allocator::Options;
 
-/// Settings of the core; all times in milliseconds of cluster time. See `targets.md`, *Defaults*, for the reasons.
+/// Settings of the master core. All times are in milliseconds of cluster time.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
-    /// Between heartbeats on a framework's stream.
+    /// Interval between heartbeats on a framework's stream.
     pub heartbeat_interval_ms: u64,
     pub agent_ping_interval_ms: u64,
-    /// Pings without an answer until an agent counts as disconnected; times the interval: until it is unreachable.
+    /// Number of unanswered pings after which an agent counts as disconnected. Multiplied by the ping interval, it is
+    /// also the time after which a disconnected agent is unreachable.
     pub agent_ping_timeouts: u32,
-    /// Grace of agents after a leader change; never below the time until unreachable.
+    /// Time for agents to re-register after a leader change. The time until an agent is unreachable applies if that is
+    /// longer.
     pub agent_grace_ms: u64,
-    /// Grace of a framework that was connected when its leader was lost; its failover timeout if that is longer.
+    /// Time to resubscribe for a framework that was connected when the leader was lost. Its failover timeout applies if
+    /// that is longer.
     pub framework_grace_ms: u64,
-    /// Least time that a framework held as disconnected has after a leader change.
+    /// Minimum time to resubscribe after a leader change for a framework that was already disconnected.
     pub framework_min_grace_ms: u64,
-    /// Longest wait of a reported status until it is proposed.
+    /// Maximum delay before a reported task status is proposed.
     pub observe_interval_ms: u64,
-    /// Wait between a change and the allocation that it causes, so that several changes share one.
+    /// Delay between a change and the allocation that it triggers, so that several changes share one allocation.
     pub allocation_delay_ms: u64,
-    /// Least life of a decline filter.
+    /// Minimum duration of a decline filter.
     pub allocation_interval_ms: u64,
     pub offer_timeout_ms: u64,
-    /// Longest wait for agents after a leader change before anything is offered, if some role has a quota.
+    /// Maximum time that offers wait for agents to re-register after a leader change, if any role has a quota.
     pub quota_recovery_ms: u64,
     pub allocator: Options,
-    /// First and longest pause before an operation's status is repeated that nobody acknowledged.
+    /// Initial and maximum backoff for resending an unacknowledged operation status.
     pub operation_retry_min_ms: u64,
     pub operation_retry_max_ms: u64,
-    /// Lease of a driver whose spec names none.
+    /// Lease duration of a driver whose spec sets none.
     pub driver_lease_ms: u64,
-    /// `host:port` of every master's API, comma separated: told to drivers.
+    /// Comma-separated `host:port` of every master's API, passed to drivers.
     pub masters: String,
-    /// The roles that can be used; without a list, all can. `*` always can.
+    /// Allowed roles, or `None` to allow all. `*` is always allowed.
     pub roles: Option<BTreeSet<String>>,
     /// Whether frameworks may run as `root`.
     pub root_submissions: bool,
-    /// Whether agents without a domain are refused.
+    /// Whether agents without a fault domain are rejected.
     pub require_agent_domain: bool,
-    /// A TaskInfo above this size does not enter the log.
+    /// Maximum size of a `TaskInfo` that is written to the log.
     pub max_logged_task_bytes: usize,
-    /// Least time between two agents that are given up for their silence; 0 sets no limit.
+    /// Minimum interval between marking two unresponsive agents unreachable. 0 disables the limit.
     pub agent_removal_interval_ms: u64,
-    /// After a change of leader, no agent is given up while more than so many of a hundred are missing.
+    /// After a leader change, no agent is marked unreachable while more than this percentage of agents is missing.
     pub recovery_agent_removal_limit_percent: u32,
-    /// Between two looks for agents to be forgotten.
+    /// Interval between garbage collections of unreachable and gone agents.
     pub registry_gc_interval_ms: u64,
-    /// Agents that were unreachable or gone for longer are forgotten …
+    /// Agents that have been unreachable or gone for longer than this are pruned from the registry.
     pub registry_max_agent_age_ms: u64,
-    /// … and the oldest beyond this number of each kind.
+    /// Maximum number of unreachable agents, and of gone agents, in the registry. The oldest are pruned first.
     pub registry_max_agent_count: usize,
 }
 

@@ -1,4 +1,6 @@
-//! The core of a master: its state, its one entrance, and the small things that every part of it needs.
+//! The `Master` state machine: its state, its single entry point `handle`, and helpers for emitting effects.
+//!
+//! One call of `handle` is a *turn*. Long work is split across turns to keep their latency low.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,17 +33,17 @@ use crate::allocator::Allocator;
 use crate::ids::{AgentId, FrameworkId, TaskKey};
 use crate::registry::{OperationKey, Registry};
 
-/// Timers that one turn handles: thousands may be due at once.
+/// Maximum number of timers handled in one turn. Thousands may be due at once.
 const TIMERS_PER_TURN: usize = 512;
 
-/// Whose stream it is.
+/// The client at the other end of an event stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Party {
     Framework(FrameworkId),
     Agent(AgentId),
 }
 
-/// The core of a master.
+/// The master's state machine, free of I/O.
 #[derive(Debug)]
 pub struct Master {
     pub(super) config: Config,
@@ -56,44 +58,45 @@ pub struct Master {
     pub(super) connections: BTreeMap<ConnectionId, Party>,
     pub(super) frameworks: BTreeMap<FrameworkId, FrameworkSession>,
     pub(super) agents: BTreeMap<AgentId, AgentSession>,
-    /// Agents on their way back, and where the masters are.
+    /// Agent re-registrations in progress, and the master addresses.
     pub(super) attachments: Attachments,
-    /// Tasks that frameworks have asked for.
+    /// Pending reconciliation requests.
     pub(super) questions: Questions,
-    /// Which agents register with a boot id, until that is committed, so that one that does not hear of it is not admitted twice.
+    /// Agent IDs by boot ID for uncommitted registrations, so that an agent that misses the response is not admitted
+    /// twice.
     pub(super) boots: BTreeMap<String, AgentId>,
-    /// After a leader change agents are given up one by one: not before this.
+    /// Earliest time to mark the next agent unreachable. After a leader change agents are marked one at a time.
     pub(super) next_give_up_ms: u64,
-    /// So many have been told since to wait for another turn.
+    /// Number of agents postponed since `next_give_up_ms` was last set.
     pub(super) awaiting_turns: u64,
     pub(super) offers: Book,
     pub(super) allocator: Allocator,
     pub(super) warm: Warm,
     pub(super) settings: Told,
-    /// Offers are made although some role has a quota: most agents were back once.
+    /// Whether the wait for agents that quotas require after a leader change is over, so that offers can be made.
     pub(super) quota_recovered: bool,
     pub(super) holdings: Holdings,
     pub(super) reports: Reports,
     pub(super) timers: Timers,
     pub(super) supervisor: Supervisor,
-    /// What the call in hand asks for in vain.
+    /// Warnings about the parts of the current call that have no effect.
     pub(super) warnings: Warnings,
     pub(super) fleet: Fleet,
     /// Requests that wait for a commit.
     pub(super) waiting: BTreeSet<RequestId>,
-    /// Tasks too large for the log, until their agent has them.
+    /// Tasks too large for the log, kept until their agent has accepted them.
     pub(super) large_tasks: BTreeMap<TaskKey, v1::TaskInfo>,
     pub(super) view: LocalView,
-    /// Pause after which each told operation was last repeated.
+    /// Current retry backoff of each operation status that was sent and not acknowledged.
     pub(super) operation_pauses: BTreeMap<OperationKey, u64>,
-    /// What agents are told so that they can show it.
+    /// Display-only state sent to agents.
     pub(super) news: News,
     pub(super) allocation_armed: bool,
     pub(super) run: Run,
     pub(super) reports_armed: bool,
-    /// Agents that said farewell, until that is committed.
+    /// Agents that sent UNREGISTER and whose removal is not committed yet.
     pub(super) leaving: BTreeSet<AgentId>,
-    /// The outcome of some proposal of this leadership is unknown.
+    /// Whether the outcome of any proposal of this leadership is unknown.
     pub(super) in_doubt: bool,
     woken_at_ms: Option<u64>,
     pub(super) out: Vec<Effect>,
@@ -146,9 +149,9 @@ impl Master {
         }
     }
 
-    /// Takes in what happened and appends to `effects` what is to be done, in order.
+    /// Processes one input and appends the resulting effects to `effects`, in the order to perform them.
     pub fn handle(&mut self, now: Now, input: Input, effects: &mut Vec<Effect>) {
-        // Within a leadership time never goes back, whatever the caller's clock does.
+        // Cluster time is monotonic within a leadership, even if the caller's clock is not.
         let cluster_ms = match input {
             Input::Elected { .. } => now.cluster_ms,
             _ => self.now.cluster_ms.max(now.cluster_ms),
@@ -163,17 +166,17 @@ impl Master {
         effects.append(&mut self.out);
     }
 
-    /// Whether this master leads and its `TakeLead` has been applied.
+    /// Returns whether this master is the leader and its `TakeLead` has been applied.
     pub fn serving(&self) -> bool {
         self.phase == Phase::Serving
     }
 
-    /// Returns what only the leader knows, in constant time.
+    /// Returns a snapshot of the leader-local state, in constant time.
     pub fn local_view(&self) -> LocalView {
         self.view.clone()
     }
 
-    /// Returns the Registry that this master decides on.
+    /// Returns the registry on which this master bases its decisions.
     pub fn registry(&self) -> &Registry {
         &self.registry
     }
@@ -230,7 +233,7 @@ impl Master {
     }
 
     fn run_timers(&mut self) {
-        // The rest is still due, so that the next turn follows at once.
+        // Timers beyond the limit stay due, so the next turn follows immediately.
         for _ in 0..TIMERS_PER_TURN {
             let Some(timer) = self.timers.pop(self.now.cluster_ms) else { return };
             match timer {
@@ -257,7 +260,7 @@ impl Master {
         }
     }
 
-    /// What follows from every input: amounts told to the allocator, timers armed.
+    /// Runs after every input: updates the allocator's accounting and arms timers.
     fn settle(&mut self) {
         if !self.serving() {
             return;
@@ -284,7 +287,7 @@ impl Master {
         self.out.push(Effect::ToFramework { connection, event });
     }
 
-    /// Sends an order to an agent, stamped with format and epoch, if the agent is registered here.
+    /// Sends an event to an agent, stamped with the link format and epoch, if the agent is registered with this master.
     pub(super) fn send_to_agent(&mut self, agent: &AgentId, event: agent_link::Event) {
         if let Some(connection) = self.agents.get(agent).and_then(AgentSession::registered) {
             self.send_on_agent_stream(connection, event);

@@ -1,20 +1,20 @@
-//! The supervisor of drivers: a framework inside the core, with a fixed id, without connection or failover timer.
+//! Driver supervisor: a framework built into the core, with a fixed ID and no connection or failover timer.
 //!
 //! ```text
 //!             ┌────────────────── lost with its agent ─────────────────┐
 //!             ▼                                                        │
-//! submit ─► QUEUED ─ place: LaunchDriver ─► STAGING ─► RUNNING ── end ─┼─► BACKOFF ─ deadline ─► QUEUED
+//! submit ─► QUEUED ─ place: LaunchDriver ─► STAGING ─► RUNNING ─ exit ─┼─► BACKOFF ─ deadline ─► QUEUED
 //!             ▲                                │          │            └─► FINISHED · FAILED · KILLED
-//!             └── (a terminal update comes) ── UNREACHABLE ◄── lease over, agent unreachable
+//!             └─── terminal update arrives ─── UNREACHABLE ◄── lease expired, agent unreachable
 //!                                                  └─ place: LaunchDriver with the next generation
 //! ```
 //!
-//! Owns the decision when a driver is launched, and everything about leases and tokens. All state that matters is in the
-//! Registry; here is only what a new leader can do without. Each look at a driver starts from the Registry, whatever the
-//! occasion, so that a new leader goes on where the old one stopped. Refuses to touch a driver while a proposal about it is
-//! in flight.
+//! The supervisor decides when drivers are launched and manages their leases and tokens. All durable state is in the
+//! registry; this module keeps only state that a new leader does not need. Every review of a driver starts from the
+//! registry, whatever triggered it, so a new leader resumes where the old one stopped. No decision is made about a
+//! driver while a proposal for it is in flight.
 //!
-//! `Master` owns one `Supervisor`, lends it a `Context` at each call and performs the `Request`s in order.
+//! `Master` owns one `Supervisor`, passes it a `Context` on each call and performs the resulting `Request`s in order.
 
 mod calls;
 mod fate;
@@ -48,20 +48,21 @@ use crate::digest::sha256;
 use crate::ids::{AgentId, FrameworkId, TaskKey};
 use crate::registry::{DriverRecord, Operation, Outcome, Refusal, Registry};
 
-/// Wait after a launch that was refused when it was applied, milliseconds.
+/// Delay before retrying a launch that was rejected when it was applied.
 const RETRY_MS: u64 = 1_000;
 
-/// A driver that waited for so long may have offers taken back from frameworks that sit on them, milliseconds.
+/// Time that a driver waits for resources before outstanding offers may be rescinded for it.
 const PATIENCE_MS: u64 = 1_000;
 
-/// So long a driver that fell silent, or keeps failing, is wanted on any agent but the one where it did, milliseconds: it may be the host.
+/// Time for which a driver that became unresponsive or keeps failing avoids its last agent, because the host may be at
+/// fault.
 const ELSEWHERE_MS: u64 = 5_000;
 
-/// What drivers need where they run, or ran last, by agent and role. Nobody else is offered that between two runs: on a full cluster a
-/// driver that has crashed would never find room again.
+/// Resources held for drivers on the agent where they run or last ran, by agent and role. They are not offered between
+/// two runs, because on a full cluster a crashed driver would otherwise never find resources again.
 pub(crate) type Places = BTreeMap<AgentId, BTreeMap<Arc<str>, Resources>>;
 
-/// What the supervisor may look at, and where it says what it wants.
+/// The master state that the supervisor may read, and the output list for its requests.
 pub(crate) struct Context<'a> {
     pub(crate) now: Now,
     pub(crate) registry: &'a Registry,
@@ -70,12 +71,12 @@ pub(crate) struct Context<'a> {
     pub(crate) requests: &'a mut Vec<Request>,
 }
 
-/// Something that `Master` does for the supervisor.
+/// An action that `Master` performs for the supervisor.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "requests are few and performed at once")]
+#[expect(clippy::large_enum_variant, reason = "requests are few and are performed immediately")]
 pub(crate) enum Request {
-    /// Comes back through `outcome` or `failed` with the same tag. A `LaunchDriver` is charged until then, and its task is
-    /// sent to the agent by `Master` once it is applied.
+    /// Proposes an operation. The result arrives through `outcome` or `failed` with the same tag. The resources of a
+    /// `LaunchDriver` are charged until then, and `Master` sends its task to the agent once it is applied.
     Propose {
         operation: Operation,
         tag: Tag,
@@ -84,26 +85,26 @@ pub(crate) enum Request {
         request: RequestId,
         reply: Reply,
     },
-    /// ERROR with this message, then the end of the framework's stream, if it has one.
+    /// Sends ERROR with this message and closes the framework's stream, if it has one.
     CloseFramework {
         framework_id: FrameworkId,
         message: String,
     },
-    /// Ends the framework like a TEARDOWN.
+    /// Removes the framework, like TEARDOWN.
     RemoveFramework {
         framework_id: FrameworkId,
         reason: String,
     },
-    /// Kills a task of the drivers' framework: marker committed, agent told (again).
+    /// Kills a task of the drivers' framework: commits a kill marker and sends or resends the kill to the agent.
     KillTask {
         task: TaskKey,
         kill_policy: Option<v1::KillPolicy>,
     },
-    /// Takes back offers of one agent, if that makes room for this.
+    /// Rescinds the offers of one agent if that frees enough resources for the demand.
     MakeRoom {
         demand: Demand,
     },
-    /// Ends the agent's retries of an update.
+    /// Acknowledges a status update so that the agent stops retrying it.
     Acknowledge {
         agent_id: AgentId,
         task: TaskKey,
@@ -112,7 +113,7 @@ pub(crate) enum Request {
     Note(Note),
 }
 
-/// What a proposal of the supervisor was for; its own business.
+/// The purpose of a supervisor proposal. Opaque to `Master`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Tag {
     Submit { request: RequestId, name: String },
@@ -126,32 +127,32 @@ pub(crate) enum Tag {
 #[derive(Debug, Default)]
 pub(crate) struct Supervisor {
     leases: Leases,
-    /// Drivers with a decision in flight: nothing more is decided about them.
+    /// Drivers with a proposal in flight. No further decision is made about them.
     busy: BTreeSet<String>,
-    /// Drivers whose last launch was refused: not before this cluster time.
+    /// Earliest cluster time of the next attempt for drivers whose last launch was rejected.
     retry_at_ms: BTreeMap<String, u64>,
-    /// Terminal updates of current tasks that came in before their `Observe` was applied.
+    /// Terminal updates of current tasks, received before their `Observe` was applied.
     ended: BTreeMap<TaskKey, (v1::TaskState, String)>,
-    /// Tasks that this leader has asked to be killed, and when.
+    /// Tasks whose kill this leader has requested, with the time of the request.
     killed: BTreeMap<TaskKey, u64>,
     demands: Arc<[Demand]>,
     places: Arc<Places>,
-    /// Waiting drivers, and when more room is to be made for them.
+    /// For each waiting driver, the next time to rescind offers for it.
     room_at_ms: BTreeMap<String, u64>,
-    /// Drivers that fell silent or keep failing, and until when they are wanted on another agent.
+    /// For drivers that became unresponsive or keep failing, the time until which they avoid their last agent.
     elsewhere_until_ms: BTreeMap<String, u64>,
     next_deadline: Option<u64>,
     seen: OrdMap<Arc<str>, Arc<DriverRecord>>,
 }
 
 impl Supervisor {
-    /// A leadership began: `TakeLead` is applied, leases start in full.
+    /// Resets the supervisor after `TakeLead` is applied. Every driver gets a full lease.
     pub(crate) fn take_lead(&mut self, cx: &mut Context<'_>) {
         *self = Supervisor::default();
         self.review_all(cx);
     }
 
-    /// The Registry advanced. Called once for each batch, after all outcomes and before resources are planned.
+    /// Reacts to a new registry version. Called once per batch, after all outcomes and before allocation.
     pub(crate) fn applied(&mut self, cx: &mut Context<'_>) {
         if !self.seen.ptr_eq(&cx.registry.drivers) || !self.ended.is_empty() {
             self.review_all(cx);
@@ -192,7 +193,7 @@ impl Supervisor {
                 let reply = Reply::Rejected { status: 503, reason: format!("{end}: {reason}") };
                 cx.requests.push(Request::Reply { request, reply });
             }
-            // Should it have been committed after all: a second one carries the same generation, and is refused.
+            // Retrying is safe even if the proposal was committed: a duplicate has the same generation and is rejected.
             Tag::Launch { name, .. } | Tag::Observe { name } => {
                 self.busy.remove(&name);
                 self.retry_at_ms.insert(name, cx.now.cluster_ms.saturating_add(RETRY_MS));
@@ -201,9 +202,10 @@ impl Supervisor {
         }
     }
 
-    /// An update about a task of the drivers' framework: from its agent, or from the master about an agent it lost.
+    /// Handles a status update for a task of the drivers' framework, sent by its agent or generated by the master for a
+    /// lost agent.
     ///
-    /// That of an older generation is acknowledged and changes nothing.
+    /// An update for an older generation is acknowledged and otherwise ignored.
     pub(crate) fn status(
         &mut self,
         cx: &mut Context<'_>,
@@ -214,7 +216,7 @@ impl Supervisor {
         if let (Some(uuid), Some(agent_id)) =
             (status.uuid.clone().filter(|uuid| !uuid.is_empty()), &status.agent_id)
         {
-            // What becomes of the driver can still be told when the task has left the table: from its history.
+            // Safe to acknowledge now: after the task leaves the task table, the history still has its result.
             let agent_id = AgentId::from(agent_id);
             cx.requests.push(Request::Acknowledge { agent_id, task: task.clone(), uuid });
         }
@@ -233,29 +235,29 @@ impl Supervisor {
         self.plan_ahead(cx);
     }
 
-    /// An agent's stream ended, or it was marked unreachable or removed (its tasks' updates come through `status`).
+    /// Handles an agent that disconnected, became unreachable or was removed. Its task updates arrive through `status`.
     ///
-    /// Nothing follows at once: the lease decides.
+    /// This has no immediate effect: the lease decides when a driver is replaced.
     pub(crate) fn agent_lost(&mut self, cx: &mut Context<'_>, _agent_id: &AgentId) {
         self.tick(cx);
     }
 
-    /// Cluster time of the next deadline that only the supervisor knows.
+    /// Returns the cluster time of the supervisor's next deadline.
     pub(crate) fn next_deadline(&self, _registry: &Registry) -> Option<u64> {
         self.next_deadline
     }
 
-    /// What waiting drivers want. The same allocation as before if nothing changed.
+    /// Returns the resource demands of waiting drivers. Returns the same `Arc` as before if nothing changed.
     pub(crate) fn demands(&self, _registry: &Registry, _now: Now) -> Arc<[Demand]> {
         self.demands.clone()
     }
 
-    /// What is kept for drivers. The same allocation as before if nothing changed.
+    /// Returns the resources held for drivers. Returns the same `Arc` as before if nothing changed.
     pub(crate) fn places(&self) -> &Arc<Places> {
         &self.places
     }
 
-    /// Resources were found for a demand.
+    /// Proposes the launch of a driver on the agent where the allocator found resources for it.
     pub(crate) fn place(
         &mut self,
         cx: &mut Context<'_>,
@@ -281,7 +283,8 @@ impl Supervisor {
     fn launched(&mut self, cx: &mut Context<'_>, name: &str, generation: u64, outcome: &Outcome) {
         match outcome {
             Outcome::Launched(results) if results.iter().all(Result::is_ok) => {
-                // Whoever holds the stream now is of an older generation: the new one has not been sent yet.
+                // Any current subscriber is an older generation, because the new one has not been sent to its agent
+                // yet.
                 if let Some(driver) = cx.registry.driver(name) {
                     cx.requests.push(Request::CloseFramework {
                         framework_id: FrameworkId::from(driver.framework_id.as_str()),

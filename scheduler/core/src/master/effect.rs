@@ -1,4 +1,4 @@
-//! Everything that the core wants done.
+//! Effects: the outputs of the master core, which the runtime performs.
 
 use tepui_proto::tepui::{agent_link, operator};
 use tepui_proto::v1;
@@ -7,10 +7,10 @@ use super::input::{ConnectionId, ProposalId, RequestId};
 use crate::ids::{AgentId, FrameworkId};
 use crate::registry::Envelope;
 
-/// To be performed in order.
+/// An action for the runtime. Effects must be performed in order.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// Commit this, after all that was proposed before.
+    /// Appends the envelope to the Raft log, after all earlier proposals.
     Propose {
         proposal: ProposalId,
         /// Boxed, or every effect would be as large as the largest operation.
@@ -24,44 +24,44 @@ pub enum Effect {
         connection: ConnectionId,
         event: agent_link::Event,
     },
-    /// Close the stream after all that was sent to it before. No `ConnectionClosed` is expected for it, none does harm.
+    /// Closes the stream after delivering all earlier events. A `ConnectionClosed` for it is optional and harmless.
     Close {
         connection: ConnectionId,
     },
-    /// Exactly one for each request.
+    /// Responds to a request. Every request gets exactly one reply.
     Reply {
         request: RequestId,
         reply: Reply,
     },
-    /// A `Tick` is wanted at this cluster time; replaces an earlier wish.
+    /// Requests a `Tick` at this cluster time. Replaces any earlier request.
     WakeAt {
         cluster_ms: u64,
     },
-    /// Something that only the leader knows changed: offers, connections.
+    /// Signals a change of leader-local state: offers or connections.
     Changed(LocalChange),
-    /// Something an operator may want to read.
+    /// Writes a log line for operators.
     Log(Note),
 }
 
 #[expect(
     clippy::large_enum_variant,
-    reason = "moved a few times and never kept in bulk: a box would only cost an allocation"
+    reason = "replies are moved a few times and never stored in bulk, so boxing would only add an allocation"
 )]
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
-    /// 202, empty.
+    /// 202 with an empty body.
     Accepted,
-    /// 202, empty, with a header that says what Mesos would have ignored in silence.
+    /// 202 with an empty body and a warning header that lists what Mesos would have silently ignored.
     Warned(String),
-    /// 200, empty.
+    /// 200 with an empty body.
     Ok,
     /// 200 with this body.
     Operator(operator::Response),
-    /// The caller's fault, or nobody's: this status and text.
+    /// An error status and its message, for a client error or a temporary condition.
     Rejected { status: u16, reason: String },
 }
 
-/// What changed in the leader's own state: look it up in the `LocalView`.
+/// Identifies the leader-local state that changed. The new value is in the `LocalView`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LocalChange {
     /// Connection or offers of a framework.
@@ -70,11 +70,11 @@ pub enum LocalChange {
     Agent(AgentId),
 }
 
-/// One line for the log, with fields.
+/// A structured log line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
     pub level: Level,
-    /// Lowercase fragment.
+    /// A lowercase fragment.
     pub message: &'static str,
     pub fields: Vec<(&'static str, String)>,
 }

@@ -1,4 +1,5 @@
-//! Why a framework is not getting offers: what the allocator says of it, with what became of the offers that it had.
+//! Handler of EXPLAIN_OFFERS: reports why a framework gets no offers, from the allocator's diagnosis and the
+//! framework's offer counters.
 
 use tepui_proto::tepui::operator::response::ExplainOffers;
 use tepui_proto::tepui::operator::{OfferObstacle, Response, RoleOffers, response};
@@ -32,7 +33,7 @@ impl Master {
         self.reply(request, Reply::Operator(response));
     }
 
-    /// Says why nothing of an agent is offered to anybody: who is away, is away whatever operators want of it.
+    /// Returns why an agent is offered to no framework. Disconnection takes precedence over drain and deactivation.
     fn why_inactive(&self, id: &AgentId) -> Reason {
         let is_here = self.agents.get(id).is_some_and(|session| session.registered().is_some());
         let record = self.registry.agents.get(id).filter(|_| is_here);

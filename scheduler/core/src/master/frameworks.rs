@@ -1,4 +1,4 @@
-//! Framework sessions: streams, heartbeats, and what happens when a stream ends.
+//! Framework sessions: event streams, heartbeats, disconnection and the failover timeout.
 
 use tepui_proto::v1::scheduler::{Event, event};
 use tepui_proto::v1::{self, TaskState};
@@ -12,16 +12,16 @@ use super::unread::Unread;
 use crate::ids::{AgentId, DRIVERS_FRAMEWORK, FrameworkId};
 use crate::registry::{DisconnectFramework, Operation, failover_timeout_ms};
 
-/// What the leader knows of a framework beyond the Registry.
+/// Leader-local state of a framework.
 #[derive(Debug, Default)]
 pub(super) struct FrameworkSession {
-    /// The one live stream.
+    /// The current event stream. A framework has at most one.
     pub(super) live: Option<Live>,
-    /// Of that stream.
+    /// Filter for duplicate status updates on that stream.
     pub(super) unread: Unread,
-    /// Subscriptions that are proposed and not applied.
+    /// Number of subscriptions that are proposed but not applied yet.
     pub(super) subscribing: usize,
-    /// Its removal is proposed.
+    /// Whether the framework's removal has been proposed.
     pub(super) removing: bool,
 }
 
@@ -37,7 +37,7 @@ impl Master {
         Some(self.frameworks.get(id)?.live.as_ref()?.connection)
     }
 
-    /// Tells a framework the state of one of its tasks: on its stream, or to the supervisor if it is the masters' own.
+    /// Delivers a status update to the framework's stream, or to the supervisor for the drivers' framework.
     pub(super) fn tell(&mut self, id: &FrameworkId, status: v1::TaskStatus, latest: TaskState) {
         if id.as_str() == DRIVERS_FRAMEWORK {
             let task = crate::ids::of::<_, crate::ids::TaskId>(status.task_id.as_ref());
@@ -72,7 +72,7 @@ impl Master {
         self.timers.arm(at_ms, Timer::Heartbeat(connection));
     }
 
-    /// Ends a stream with an ERROR, which tells the framework not to try again like this.
+    /// Sends ERROR and closes the stream. ERROR signals that the framework should not retry the same subscription.
     pub(super) fn refuse_stream(&mut self, connection: ConnectionId, message: impl Into<String>) {
         let error = event::Error { message: Some(message.into()) };
         let event =
@@ -88,7 +88,7 @@ impl Master {
         }
     }
 
-    /// The live stream is no more: offers return, nothing is offered. Says nothing to the Registry.
+    /// Clears the framework's stream, recovers its offers and stops offering to it. Does not change the registry.
     pub(super) fn part_from(&mut self, id: &FrameworkId) {
         if let Some(session) = self.frameworks.get_mut(id) {
             session.live = None;
@@ -100,7 +100,7 @@ impl Master {
         self.changed(LocalChange::Framework(id.clone()));
     }
 
-    /// Commits that a framework is away, unless it is about to be back or to be removed.
+    /// Proposes the framework's disconnection, unless it is resubscribing or being removed.
     pub(super) fn framework_is_away(&mut self, id: &FrameworkId) {
         if !self.serving() {
             return;
@@ -110,7 +110,7 @@ impl Master {
             return;
         }
         let Some(record) = self.registry.frameworks.get(id) else { return };
-        // A driver's framework outlives each of its processes, whatever these say of themselves.
+        // A driver's framework outlives each of its processes, whatever failover timeout they set.
         let timeout_ms = record
             .info
             .as_ref()
@@ -147,7 +147,7 @@ impl Master {
         }
     }
 
-    /// Brings what the allocator knows of a framework up to date.
+    /// Updates the allocator's view of a framework.
     pub(super) fn tell_allocator_framework(&mut self, id: &FrameworkId) {
         let removing = self.frameworks.get(id).is_some_and(|session| session.removing);
         match self.registry.frameworks.get(id).cloned() {
@@ -163,7 +163,7 @@ impl Master {
     }
 }
 
-/// Wraps an UPDATE.
+/// Wraps an update in an UPDATE event.
 pub(super) fn event_of(update: event::Update) -> Event {
     Event { r#type: Some(event::Type::Update as i32), update: Some(update), ..Default::default() }
 }

@@ -1,8 +1,9 @@
-//! Who holds what on each agent: tasks in the Registry, launches in flight, offers, drivers between two runs. The allocator is told the differences.
+//! Resource accounting per agent: tasks in the registry, launches in flight, offers, and resources held for drivers
+//! between runs.
 //!
-//! One function computes the truth of an agent from its sources, so that no path can charge or recover twice: whatever happens,
-//! the agent is touched, and at the end of the turn the difference goes to the allocator. An offer that became a launch, or a
-//! launch that became a task, makes no difference.
+//! A single function recomputes an agent's usage from these sources, so no code path can charge or recover resources
+//! twice. Every change marks the agent as touched, and at the end of the turn the allocator receives the difference. An
+//! offer that becomes a launch, or a launch that becomes a task, produces no difference.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,35 +16,35 @@ use crate::allocator::Allocation;
 use crate::ids::{AgentId, DRIVERS_FRAMEWORK, ExecutorId, FrameworkId};
 use crate::registry::{Client, unallocated};
 
-/// Amounts by framework and role, without allocation.
+/// Resources by framework and role, without allocation info.
 pub(super) type Held = BTreeMap<Client, Resources>;
 
 #[derive(Debug, Default)]
 pub(super) struct Holdings {
     /// Agents that the allocator knows.
     known: BTreeSet<AgentId>,
-    /// What the allocator was told is held on them.
+    /// Usage of each agent as last reported to the allocator.
     told: BTreeMap<AgentId, Held>,
     touched: BTreeSet<AgentId>,
-    /// As the supervisor had them when the allocator was told.
+    /// The resources held for drivers, as last reported to the allocator.
     places: Arc<Places>,
 }
 
 impl Holdings {
-    /// Something on this agent may have changed.
+    /// Marks an agent whose usage may have changed.
     pub(super) fn touch(&mut self, agent: &AgentId) {
         if !self.touched.contains(agent) {
             self.touched.insert(agent.clone());
         }
     }
 
-    /// Agents on which this framework holds something, as far as the allocator was told.
+    /// Returns the agents on which the framework holds resources, as last reported to the allocator.
     pub(super) fn agents_of(&self, framework: &FrameworkId) -> Vec<AgentId> {
         let holds = |held: &Held| held.keys().any(|(holder, _)| holder == framework);
         self.told.iter().filter(|(_, held)| holds(held)).map(|(agent, _)| agent.clone()).collect()
     }
 
-    /// The allocator has this agent now.
+    /// Records that the agent has been added to the allocator.
     pub(super) fn know(&mut self, agent: &AgentId) {
         if self.known.insert(agent.clone()) {
             self.touch(agent);
@@ -59,7 +60,8 @@ impl Holdings {
         self.known.contains(agent)
     }
 
-    /// The allocator gave this to somebody and counts it as held; whether it is, shows when the agent is settled.
+    /// Records an allocation that the allocator already counts as used. Settling the agent recovers it if it was not
+    /// used.
     pub(super) fn given(&mut self, one: &Allocation) {
         let held = self.told.entry(one.agent.clone()).or_default();
         add(held, &one.framework, &one.role, &one.resources);
@@ -80,7 +82,7 @@ impl Holdings {
 }
 
 impl Master {
-    /// Tells the allocator what changed on the agents that were touched.
+    /// Reports the usage changes of all touched agents to the allocator.
     pub(super) fn settle_holdings(&mut self) {
         self.holdings.keep(self.supervisor.places());
         for agent in std::mem::take(&mut self.holdings.touched) {
@@ -120,14 +122,14 @@ impl Master {
         }
     }
 
-    /// The agent counts no longer: it leaves the allocator with everything held there.
+    /// Removes the agent and all its usage from the allocator.
     pub(super) fn forget_holdings(&mut self, agent: &AgentId) {
         self.holdings.known.remove(agent);
         self.holdings.told.remove(agent);
         self.allocator.remove_agent(agent);
     }
 
-    /// Computes what is held on an agent; nothing on one that does not count.
+    /// Computes the usage of an agent. It is empty for an unknown or unreachable agent.
     pub(super) fn held_on(&self, agent: &AgentId) -> Held {
         let counts = self.registry.agents.get(agent).filter(|record| record.unreachable_ms.is_none());
         let Some(record) = counts else { return Held::new() };
@@ -138,7 +140,7 @@ impl Master {
             add(&mut held, &offered.framework, &offered.role, &offered.resources);
         }
         for ((framework, role), kept) in vacant {
-            // The agent may have shrunk, or the driver grown.
+            // The resources may no longer fit, if the agent shrank or the driver grew.
             if unallocated(record.total()).covers(&held.values().chain([&kept]).sum()) {
                 add(&mut held, &framework, &role, &kept);
             }
@@ -146,7 +148,7 @@ impl Master {
         held
     }
 
-    /// Returns what of the drivers' places on an agent none of their tasks has.
+    /// Returns the resources held for drivers on an agent that no driver task is using.
     fn vacant_places(&self, agent: &AgentId, tasks: &Held) -> Held {
         let mut vacant = Held::new();
         for (role, wanted) in self.holdings.places.get(agent).into_iter().flatten() {
@@ -157,8 +159,8 @@ impl Master {
         vacant
     }
 
-    /// Adds what launches in flight hold. Whichever of them are committed, and in whatever way the others end, each of their
-    /// executors is held once: by the Registry, by the launch that brings it, or else by one that relies on it.
+    /// Adds the resources of launches in flight. Whichever of them commit or fail, each executor is counted exactly
+    /// once: in the registry, in the launch that starts it, or else in a launch that depends on it.
     fn add_pending(&self, agent: &AgentId, held: &mut Held) {
         if mutant!("launch-in-flight-not-charged") {
             return;

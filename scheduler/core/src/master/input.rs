@@ -1,4 +1,4 @@
-//! Everything that can happen to the core.
+//! Inputs: the events that the runtime feeds into the master core.
 
 use std::collections::BTreeSet;
 
@@ -9,14 +9,14 @@ use super::fleet::FleetCall;
 use crate::ids::{AgentId, FrameworkId};
 use crate::registry::{Checkpoint, Outcome, Registry};
 
-/// Number of an event stream; drawn by the shell, never reused while it runs.
+/// ID of an event stream. The runtime assigns it and never reuses it within one process.
 pub type ConnectionId = u64;
-/// Number of a request that waits for a reply; drawn by the shell.
+/// ID of a request that waits for a reply. The runtime assigns it.
 pub type RequestId = u64;
-/// Number of a proposal; drawn by the core, unique within one leadership.
+/// ID of a proposal. The core assigns it, and it is unique within one leadership.
 pub type ProposalId = u64;
 
-/// The time, as the shell measured it.
+/// The current time, as measured by the runtime.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
     /// `registry.cluster_ms` at the election plus this leader's monotonic milliseconds since.
@@ -25,50 +25,50 @@ pub struct Now {
     pub wall_ms: u64,
 }
 
-/// Who this master is.
+/// Identity and address of this master.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MasterIdentity {
-    /// UUID text, drawn anew for each leadership.
+    /// A UUID in text form, generated for each leadership.
     pub master_id: String,
     pub node_id: u64,
     pub hostname: String,
-    /// Text form.
+    /// IP address in text form.
     pub ip: String,
     pub port: u16,
-    /// Three numbers, as clients of Mesos compare them.
+    /// A three-part version number, which Mesos clients compare.
     pub version: String,
-    /// Taken over if the Registry has no cluster id yet.
+    /// Becomes the cluster ID if the registry has none yet.
     pub cluster_id: String,
     /// Region and zone of this master.
     pub domain: Option<v1::DomainInfo>,
-    /// Of raft.
+    /// The Raft term.
     pub term: u64,
 }
 
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// This replica was elected. Answered by a proposal of `TakeLead`; the core serves after its outcome.
+    /// This replica was elected leader. The core proposes `TakeLead` and starts serving once that is applied.
     Elected {
         registry: Registry,
         identity: MasterIdentity,
-        /// From the operating system: ids and tokens are derived from it.
+        /// Random bytes from the operating system, from which IDs and tokens are derived.
         seed: [u8; 32],
     },
-    /// A standby is told of a newer Registry, so that it has everything ready when it is elected. To be repeated while the master
-    /// is [`behind`](super::Master::behind), and after each change, soon.
+    /// Gives a standby a newer registry, so that it is ready when it is elected. Send this soon after each change, and
+    /// repeat it while the master is [`behind`](super::Master::behind).
     Follow { registry: Registry },
-    /// This replica no longer leads: everything local is dropped, every stream closed.
+    /// This replica lost the leadership. The core drops all leader-local state and closes every stream.
     Deposed,
-    /// Outcomes of committed envelopes of this leadership, in log order, and the Registry after them.
+    /// Outcomes of this leadership's committed envelopes, in log order, and the registry after applying them.
     Applied { registry: Registry, outcomes: Vec<(ProposalId, Outcome)> },
-    /// A proposal did not commit; with `unknown`, nobody can say: it stays charged until `Deposed`.
+    /// A proposal was not committed. With `unknown` it may have been, so its resources stay charged until `Deposed`.
     ProposalFailed { proposal: ProposalId, unknown: bool, reason: String },
-    /// A framework opened its stream; the 200 is already on its way.
+    /// A framework opened its stream. The 200 response is already being sent.
     Subscribe {
         connection: ConnectionId,
         stream_id: String,
         call: v1::scheduler::Call,
-        /// As authenticated.
+        /// The authenticated principal.
         principal: Option<String>,
         driver_token: Option<String>,
     },
@@ -77,41 +77,43 @@ pub enum Input {
         request: RequestId,
         stream_id: Option<String>,
         call: v1::scheduler::Call,
-        /// As authenticated.
+        /// The authenticated principal.
         principal: Option<String>,
     },
-    /// The stream of a framework or an agent ended.
+    /// The stream of a framework or an agent closed.
     ConnectionClosed { connection: ConnectionId },
     /// An agent opened its stream with REGISTER.
     AgentRegister { connection: ConnectionId, stream_id: String, call: agent_link::Call },
     /// An agent opened its stream with ATTACH.
     AgentAttach { connection: ConnectionId, stream_id: String, call: agent_link::Call },
-    /// Any other call of an agent.
+    /// Any other agent call.
     AgentCall { request: RequestId, stream_id: Option<String>, call: agent_link::Call },
     Operator {
         request: RequestId,
         call: OperatorCall,
-        /// As authenticated.
+        /// The authenticated principal.
         principal: Option<String>,
         driver_token: Option<String>,
     },
-    /// Only agents on these hosts may be offered from now on, or all. Forgotten with the leadership; a standby may be told before.
+    /// Restricts offers to agents on these hosts, or lifts the restriction with `None`. The list is dropped when the
+    /// leadership ends. A standby may receive it in advance.
     Whitelist(Option<BTreeSet<String>>),
-    /// Every voter, this one included, can do at least this much. Told again and again while it is more than the cluster's level.
+    /// The feature level that every voter supports, including this one. Sent repeatedly while it exceeds the cluster's
+    /// level.
     VoterLevel(u32),
-    /// What masters found about an earlier checkpoint: to be committed, as the next one.
+    /// The masters' state hashes from an earlier consistency check, to be committed as the start of the next one.
     Checkpoint(Checkpoint),
-    /// `host:port` of all masters, as they are from now on.
+    /// The current `host:port` of all masters.
     Masters(Vec<String>),
-    /// At the latest `WakeAt`, and at least once a second.
+    /// A timer tick. Send it no later than the last `WakeAt`, and at least once a second.
     Tick,
 }
 
-/// Operator calls that change something; reads never enter the core.
+/// Operator calls that change state. Reads do not go through the core.
 #[derive(Clone, Debug)]
 pub enum OperatorCall {
     Teardown(FrameworkId),
-    /// Reservations and volumes of one agent.
+    /// Changes the reservations or volumes of one agent.
     Operate {
         agent: AgentId,
         operation: Box<v1::offer::Operation>,
@@ -122,7 +124,7 @@ pub enum OperatorCall {
     RestartDriver(operator::call::RestartDriver),
     StateCas(operator::call::StateCas),
     RenewLease(operator::call::RenewLease),
-    /// Agents and machines.
+    /// A call on agents or machines.
     Fleet(FleetCall),
     UpdateWeights(Vec<v1::WeightInfo>),
     UpdateQuota {
@@ -131,6 +133,6 @@ pub enum OperatorCall {
     },
     SetQuota(v1::quota::QuotaRequest),
     RemoveQuota(String),
-    /// Changes nothing, but only the leader's allocator can tell.
+    /// A read-only call that needs the leader's allocator.
     ExplainOffers(FrameworkId),
 }

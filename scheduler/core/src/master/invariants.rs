@@ -1,4 +1,4 @@
-//! Laws that hold after every input; tests and simulations check them all the time.
+//! Invariant checks of the master core. Tests and simulations run them after every input.
 
 use std::collections::BTreeMap;
 
@@ -9,12 +9,12 @@ use super::leadership::Phase;
 use crate::registry::{Checked, unallocated};
 
 impl Master {
-    /// Panics if the state contradicts itself. For tests.
+    /// Panics if the state is inconsistent. For tests.
     pub fn check_invariants(&self) {
         self.check_since(&mut Checked::default());
     }
 
-    /// The same, but of the Registry only what differs from one that was checked before.
+    /// Like `check_invariants`, but checks only the parts of the registry that changed since `checked`.
     pub fn check_since(&self, checked: &mut Checked) {
         checked.advance(&self.registry);
         self.check_warm();
@@ -25,7 +25,7 @@ impl Master {
         self.check_offers_held();
     }
 
-    /// What is kept ready is what the Registry says, of everybody who does not wait for it.
+    /// Checks that the allocator matches the registry for every agent and framework that is not waiting to be loaded.
     fn check_warm(&self) {
         self.check_amounts();
         self.allocator.check_invariants();
@@ -52,10 +52,13 @@ impl Master {
                 Some(&Party::Framework(id.clone())),
                 "live stream of framework {id}"
             );
-            assert!(self.view.connected_frameworks.contains(id), "framework {id} is live and not shown");
+            assert!(
+                self.view.connected_frameworks.contains(id),
+                "framework {id} is connected but not in the view"
+            );
         }
         for id in &self.view.connected_frameworks {
-            assert!(self.live(id).is_some(), "framework {id} is shown connected and is not");
+            assert!(self.live(id).is_some(), "framework {id} is in the view but not connected");
         }
         for (id, session) in &self.agents {
             assert_eq!(
@@ -72,24 +75,27 @@ impl Master {
             count += 1;
             assert!(self.is_connected(&Party::Framework(offered.framework.clone())), "offer {id}: framework");
             assert!(self.agents.contains_key(&offered.agent), "offer {id}: agent is not connected");
-            assert!(self.view.offers.contains_key(id), "offer {id} is not shown");
+            assert!(self.view.offers.contains_key(id), "offer {id} is not in the view");
         }
-        assert_eq!(count, self.view.offers.len(), "offers shown");
+        assert_eq!(count, self.view.offers.len(), "number of offers in the view");
     }
 
-    /// Offered + charged + free = total, on every agent, and the allocator thinks so too.
+    /// Checks that offered + charged + free = total on every agent, and that the allocator agrees.
     fn check_amounts(&self) {
         for (id, record) in &self.registry.agents {
             if self.warm.agents.contains(id) {
                 continue;
             }
             if !self.holdings.knows(id) {
-                assert!(self.offers.on_agent(id).next().is_none(), "agent {id} is offered and not known");
+                assert!(
+                    self.offers.on_agent(id).next().is_none(),
+                    "agent {id} has offers but is unknown to the allocator"
+                );
                 continue;
             }
             let held = self.held_on(id);
             let told = self.holdings.told().get(id).cloned().unwrap_or_default();
-            assert_eq!(held, told, "agent {id}: the allocator was told something else");
+            assert_eq!(held, told, "agent {id}: usage differs from the allocator's");
             if record.unreachable_ms.is_some() {
                 continue;
             }
@@ -99,8 +105,8 @@ impl Master {
             if total.covers(&sum) {
                 assert_eq!(total.less(&sum), free, "agent {id}: free");
             }
-            // Offers come from what is free; agents may bring more tasks than fit, or come back with less, but of
-            // what is short nothing is offered.
+            // An agent may re-register with more tasks than fit or with fewer resources, but an overcommitted resource
+            // is never offered.
             let offered: Resources = self.offers.on_agent(id).map(|offered| &offered.resources).sum();
             let same = sum.filter(|identity| offered.iter().any(|(other, _)| other == identity));
             assert!(total.covers(&same), "agent {id}: {sum} held of {total}");

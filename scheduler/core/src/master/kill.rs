@@ -1,4 +1,6 @@
-//! KILL: now, and again whenever the agent comes back.
+//! Handler of the KILL call, and helpers that build master-generated status updates.
+//!
+//! A kill is sent to the agent immediately, and again whenever the agent re-registers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +25,7 @@ impl Master {
             (None, None) => {
                 let agent = Some(asked).filter(|agent| !agent.as_str().is_empty());
                 if !self.reconcile_one(id, &key, agent) {
-                    self.warn(format!("'kill.task_id' names '{}', of which {UNANSWERED}", key.task));
+                    self.warn(format!("'kill.task_id' names '{}', whose {UNANSWERED}", key.task));
                 }
                 return;
             }
@@ -31,7 +33,7 @@ impl Master {
         if asked.as_str().is_empty() || asked == agent {
             self.kill_task(&key, kill.kill_policy);
             if self.registry.tasks.get(&key).is_some_and(|record| record.unreachable_wall_ms.is_some()) {
-                // Nobody can say more for now; when its agent is back, it is told.
+                // Only reconciliation is possible for now. The agent receives the kill when it re-registers.
                 self.reconcile_one(id, &key, Some(agent));
             }
         } else {
@@ -42,7 +44,8 @@ impl Master {
         }
     }
 
-    /// Commits the wish and tells the agent, if it is there. A task that is not committed yet will never be sent.
+    /// Proposes a kill marker and sends the kill to the agent, if it is registered. A task whose launch is not
+    /// committed yet is never sent to the agent.
     pub(super) fn kill_task(&mut self, key: &TaskKey, kill_policy: Option<KillPolicy>) {
         let mark = MarkKill {
             framework_id: key.framework.as_str().to_owned(),
@@ -50,7 +53,7 @@ impl Master {
             kill_policy,
         };
         if self.pipeline.holds_task(key) {
-            // Behind the launch, so that a new leader will not deliver it either.
+            // The marker follows the launch in the log, so a new leader does not deliver the task either.
             if self.pipeline.mark_killed(key) {
                 self.propose(Operation::MarkKill(mark), Pending::Kill);
             }
@@ -64,8 +67,9 @@ impl Master {
         self.send_to_agent(&record.agent_id(), kill_event(key, kill_policy));
     }
 
-    /// Returns the agents for which the history is worth reading: those that it names with a kill that nobody saw carried out, as this leader found it, and
-    /// those that have told of their tasks since. For ten thousand that come back with a digest it is read once.
+    /// Returns the agents for which the task history must be searched for lost kills: those with an unconfirmed kill in
+    /// the history when this leader first read it, and those that have reported tasks since. The history is thus read
+    /// only once when ten thousand agents re-register by digest.
     pub(super) fn may_have_lost(&mut self) -> &mut BTreeSet<AgentId> {
         self.attachments.may_have_lost.get_or_insert_with(|| {
             let ended = self.registry.history.values().flatten();
@@ -74,15 +78,17 @@ impl Master {
         })
     }
 
-    /// An agent is back, perhaps with tasks that were taken for lost while it was away. To the Registry they are new: that their frameworks
-    /// were promised their end stands only in the history. It is read each time, since a leader may die before the promise is written anew.
+    /// Kills the tasks of a re-registered agent that were reported lost while a kill was pending.
+    ///
+    /// The registry treats these tasks as new, so only the history records the kill. It is searched on every
+    /// re-registration, because a leader may fail before the new kill marker is committed.
     pub(super) fn kill_what_was_lost(&mut self, id: &AgentId) {
         if !self.may_have_lost().contains(id) {
             return;
         }
         let mut frameworks: Vec<&FrameworkId> =
             self.registry.rows_on(id).map(|row| &row.key.framework).collect();
-        // The keys are in order.
+        // The keys are sorted.
         frameworks.dedup();
         let histories = frameworks.into_iter().filter_map(|framework| self.registry.history.get(framework));
         let is_back = |lost: &TaskRow| {
@@ -99,7 +105,7 @@ impl Master {
         }
     }
 
-    /// A task was killed before it was sent: it ends here and now, and was never anywhere.
+    /// Reports TASK_KILLED for a task that was killed before it was sent to its agent.
     pub(super) fn never_sent(&mut self, key: &TaskKey, agent: AgentId) {
         let status = self.verdict(
             key,
@@ -112,7 +118,7 @@ impl Master {
         self.tell(&key.framework.clone(), status, TaskState::TaskKilled);
     }
 
-    /// Returns a status that this master makes itself.
+    /// Builds a master-generated status.
     pub(super) fn verdict(
         &self,
         key: &TaskKey,
@@ -127,7 +133,8 @@ impl Master {
         status
     }
 
-    /// A verdict on a task that was not launched: it names its own executor, since there may be another task of the same id.
+    /// Builds a master-generated status for a task that was not launched. Takes the executor ID from `task`, because
+    /// another task with the same ID may exist.
     pub(super) fn verdict_on(
         &self,
         key: &TaskKey,
@@ -141,13 +148,13 @@ impl Master {
         v1::TaskStatus { executor_id, ..self.verdict(key, agent, state, reason, message) }
     }
 
-    /// The executor that the task names, if the task is known and names one.
+    /// Returns the task's executor ID, if the task is known and has one.
     pub(super) fn executor_of(&self, key: &TaskKey) -> Option<v1::ExecutorId> {
         let known = self.registry.task(key).and_then(|record| record.task?.executor_id);
         known.or_else(|| self.executor_under_way(key))
     }
 
-    /// The same of a task that is being launched.
+    /// Returns the executor ID of a task whose launch is in flight.
     pub(super) fn executor_under_way(&self, key: &TaskKey) -> Option<v1::ExecutorId> {
         self.pipeline.task(key)?.1.info.executor.as_ref()?.executor_id.clone()
     }

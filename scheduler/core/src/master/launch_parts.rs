@@ -1,7 +1,9 @@
-//! How a launch fits into the log: what of a task is written there, and how the tasks of one ACCEPT are divided.
+//! Size limits for launches in the Raft log: trims large tasks and splits the tasks of one ACCEPT into several
+//! proposals.
 //!
-//! The log takes commands up to a size (16 MiB). A task that is too long goes in without its bytes, which stay with the leader;
-//! tasks that are too long together go in one after the other. Owns those bounds and nothing of what a task means.
+//! A log entry is limited to 16 MiB. An oversized task is logged without its `TaskInfo`, which stays in the leader's
+//! memory. Tasks that are too large together are proposed in consecutive entries. This module deals only with sizes and
+//! does not interpret tasks.
 
 use prost::Message;
 use tepui_proto::resources::Resources;
@@ -10,7 +12,7 @@ use super::pipeline::PendingTask;
 use crate::digest::sha256;
 use crate::registry::LaunchItem;
 
-/// Longest proposal that has, or tells of, more than one task, bytes.
+/// Maximum size of a proposal that launches or reports more than one task.
 pub(super) const MAX_PART_BYTES: usize = 4 << 20;
 
 /// Tasks that are proposed together.
@@ -18,12 +20,12 @@ pub(super) const MAX_PART_BYTES: usize = 4 << 20;
 pub(super) struct Part {
     pub(super) items: Vec<LaunchItem>,
     pub(super) tasks: Vec<PendingTask>,
-    /// Without allocation.
+    /// Resources of the tasks, without allocation info.
     pub(super) amounts: Resources,
     bytes: usize,
 }
 
-/// Divides the tasks of one ACCEPT, in their order; a group stays together.
+/// Splits the tasks of one ACCEPT into parts, keeping their order. A task group is never split.
 pub(super) fn parts(items: Vec<LaunchItem>, tasks: Vec<PendingTask>, amounts: Vec<Resources>) -> Vec<Part> {
     let mut parts: Vec<Part> = Vec::new();
     for ((item, task), amount) in items.into_iter().zip(tasks).zip(amounts) {
@@ -44,7 +46,7 @@ pub(super) fn parts(items: Vec<LaunchItem>, tasks: Vec<PendingTask>, amounts: Ve
     parts
 }
 
-/// Takes the bytes of a task that is longer than `limit` out of what is logged, and tells whether it did.
+/// Replaces a `TaskInfo` larger than `limit` with its size and hash in the log item. Returns whether it did.
 pub(super) fn log_without_bytes(item: &mut LaunchItem, limit: usize) -> bool {
     let Some(info) = item.info.take_if(|info| info.encoded_len() > limit) else { return false };
     let bytes = info.encode_to_vec();
@@ -53,7 +55,7 @@ pub(super) fn log_without_bytes(item: &mut LaunchItem, limit: usize) -> bool {
     if let Some(task) = &mut item.task
         && task.encoded_len() > limit
     {
-        // Nothing that decides anything: a new leader could not launch it anyway.
+        // No decision depends on these fields, and a new leader could not launch the task anyway.
         (task.labels, task.discovery, task.container) = (None, None, None);
         task.health_check = None;
     }

@@ -1,4 +1,5 @@
-//! What becomes of a proposed launch: sent to the agent, refused, or killed on the way.
+//! Outcomes of proposed launches: sends committed tasks to their agent, and reports tasks that were rejected or killed
+//! before the commit.
 
 use tepui_proto::tepui::agent_link::{Event, event};
 use tepui_proto::v1::{TaskGroupInfo, TaskInfo, TaskState, task_status::Reason};
@@ -11,7 +12,7 @@ use crate::registry::{Outcome, Refusal, TaskRecord};
 impl Master {
     pub(super) fn launched(&mut self, mut launch: PendingLaunch, outcome: &Outcome) {
         self.holdings.touch(&launch.agent);
-        // What the launches need must be there before them.
+        // The agent must receive reservations and volumes before the launches that use them.
         self.operated(&mut launch, outcome);
         if let Some(tag) = launch.tag.clone() {
             self.supervise(|supervisor, cx| supervisor.outcome(cx, tag, outcome));
@@ -23,7 +24,7 @@ impl Master {
         };
         let driver = launch.tag.is_some();
         let mut tasks = launch.tasks;
-        // One that is killed takes its group along.
+        // Killing one task kills its whole task group.
         let killed: Vec<u32> =
             tasks.iter().filter(|task| task.killed && task.group != 0).map(|task| task.group).collect();
         for task in tasks.iter_mut().filter(|task| killed.contains(&task.group)) {
@@ -32,7 +33,7 @@ impl Master {
         for (task, result) in tasks.into_iter().zip(results) {
             match result {
                 Ok(launch_seq) => self.task_launched(&launch.agent, task, launch_seq),
-                // The supervisor knows its outcome already, and no framework waits for such a task.
+                // The supervisor already has the outcome, and no framework waits for a driver's task.
                 Err(_) if driver => {}
                 Err(refusal) => self.task_refused(&launch.agent, &task, refusal),
             }
@@ -49,7 +50,8 @@ impl Master {
             return;
         }
         if self.registry.is_orphan(&key) {
-            // Its framework ended meanwhile. The agent, which never got it, will say so, and that ends the charge.
+            // The framework was removed in the meantime. The agent never got the task and reports that, which releases
+            // its resources.
             let reconcile = event::Reconcile {
                 framework_id: Some(key.framework.to_proto()),
                 task_id: Some(key.task.to_proto()),
@@ -70,8 +72,8 @@ impl Master {
         }
     }
 
-    /// Orders a launch. An agent that is not here gets it when it registers again. The first member of a group stands for
-    /// all of it.
+    /// Sends a launch to the agent. A disconnected agent receives it when it re-registers. The first member of a task
+    /// group triggers the launch of the whole group.
     pub(super) fn send_launch(&mut self, agent: &AgentId, key: &TaskKey, info: TaskInfo, launch_seq: u64) {
         let group_seq = self.registry.tasks.get(key).map_or(0, |record| record.group_seq);
         if group_seq != 0 {
@@ -93,7 +95,7 @@ impl Master {
         );
     }
 
-    /// Orders the launch of a whole group, as long as nobody has taken any of it.
+    /// Sends the launch of a whole task group, provided that the agent has accepted none of its tasks.
     fn send_group(&mut self, agent: &AgentId, framework_id: &FrameworkId, group_seq: u64) {
         let members =
             self.registry.tasks_between(framework_id, agent).filter(|task| task.group_seq == group_seq);
@@ -122,7 +124,7 @@ impl Master {
         );
     }
 
-    /// The Registry did not take the task: it is lost before it began.
+    /// Reports a task that the registry rejected as dropped or invalid.
     fn task_refused(&mut self, agent: &AgentId, task: &PendingTask, refusal: Refusal) {
         self.large_tasks.remove(&task.key);
         let (state, reason) = match refusal {

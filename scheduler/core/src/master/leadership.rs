@@ -1,4 +1,4 @@
-//! The beginning and the end of a leadership.
+//! Leadership life cycle of the core: election, applying committed batches, stepping down and committing cluster time.
 
 use super::core::{Master, Party};
 use super::effect::{Effect, Level, Reply};
@@ -8,18 +8,18 @@ use super::pipeline::{Pending, Pipeline};
 use super::timers::Timer;
 use crate::registry::{FrameworkRecord, Operation, Outcome, Registry, TakeLead, Tick, failover_timeout_ms};
 
-/// Wait before `TakeLead` is proposed again.
+/// Delay before `TakeLead` is proposed again.
 const RETRY_MS: u64 = 100;
-/// While a deadline is armed, cluster time is committed this often.
+/// Interval at which cluster time is committed while a deadline is armed.
 const TICK_MS: u64 = 1_000;
 
-/// How far a leadership is.
+/// Leadership phase of this master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     Idle,
     TakingLead,
     Serving,
-    /// Somebody else raised the epoch: waits to be deposed and does nothing.
+    /// Another master raised the epoch. This one does nothing until it is deposed.
     Superseded,
 }
 
@@ -71,7 +71,8 @@ impl Master {
         self.forget_leadership();
     }
 
-    /// Drops everything that belongs to one leadership. Numbers of proposals go on, so that no late outcome is mistaken.
+    /// Drops all state of the current leadership. Proposal IDs keep increasing, so a late outcome cannot match a new
+    /// proposal.
     fn forget_leadership(&mut self) {
         let fresh = Self::new(self.config.clone());
         let old = std::mem::replace(self, fresh);
@@ -86,7 +87,7 @@ impl Master {
             return;
         }
         if self.phase == Phase::Serving && registry.epoch > self.registry.epoch {
-            // Another leadership has begun, so this Registry is not this leadership's to decide on.
+            // A newer leadership has begun, so this one must not act on the new registry.
             self.superseded(registry.epoch);
             return;
         }
@@ -100,7 +101,7 @@ impl Master {
             let Some(pending) = self.pipeline.take(proposal) else { continue };
             if let Outcome::Stale { epoch } = outcome {
                 self.superseded(epoch);
-                // It stays charged: this leadership decides nothing any more.
+                // The proposal stays charged, because this leadership makes no more decisions.
                 self.pipeline.put_back(proposal, pending);
                 continue;
             }
@@ -127,14 +128,14 @@ impl Master {
 
     pub(super) fn took_lead(&mut self, outcome: &Outcome) {
         if *outcome != (Outcome::TookLead { epoch: self.registry.epoch }) {
-            // Somebody took the lead behind us in the same batch.
+            // A later entry of the same batch made another master the leader.
             self.phase = Phase::Superseded;
             return;
         }
         self.phase = Phase::Serving;
         self.view.serving = true;
-        self.note(Level::Info, "took the lead", vec![("epoch", self.registry.epoch.to_string())]);
-        // First of all, so that there is room to count what quotas name.
+        self.note(Level::Info, "serving as leading master", vec![("epoch", self.registry.epoch.to_string())]);
+        // This comes first, so that the allocator has room to track the resources that quotas name.
         self.sync_settings();
         self.warm_took_lead();
         self.fleet_took_lead();
@@ -153,7 +154,7 @@ impl Master {
         }
     }
 
-    /// Commits the time while a deadline is armed and nothing else carries it.
+    /// Proposes a `Tick` to commit cluster time if a deadline is armed and no recent proposal has carried the time.
     pub(super) fn keep_time(&mut self) {
         let armed = self.timers.deadlines_armed()
             || self.arms_deadlines()
@@ -163,7 +164,7 @@ impl Master {
         }
     }
 
-    /// Cluster time at which a framework that is away is to be removed; nothing if it is not away.
+    /// Returns the cluster time at which a disconnected framework is removed, or `None` if it is connected.
     pub(super) fn framework_deadline_ms(&self, record: &FrameworkRecord) -> Option<u64> {
         if record.internal || self.registry.framework_connected(record) {
             return None;
@@ -175,12 +176,12 @@ impl Master {
             .map_or(0, failover_timeout_ms)
             .max(super::drivers::failover_timeout_ms(&self.registry, &record.id()));
         match (record.deadline_ms, record.disconnected_ms) {
-            // Away before this leadership began.
+            // Disconnected before this leadership began.
             (Some(deadline_ms), Some(left_ms)) if left_ms < since_ms => {
                 Some(deadline_ms.max(since_ms + self.config.framework_min_grace_ms))
             }
             (Some(deadline_ms), _) => Some(deadline_ms),
-            // Connected when the last leader was lost.
+            // Connected when the previous leader was lost.
             (None, _) => Some(since_ms.saturating_add(timeout_ms.max(self.config.framework_grace_ms))),
         }
     }

@@ -1,4 +1,4 @@
-//! What only the leading master knows, for reads: a clone that costs constant time.
+//! Snapshot of the leader-local state for serving reads. Cloning it takes constant time.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,22 +13,22 @@ use crate::ids::{AgentId, FrameworkId, OfferId};
 /// Connections and offers of this leadership.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LocalView {
-    /// Whether this master leads and its `TakeLead` has been applied.
+    /// Whether this master is the leader and its `TakeLead` has been applied.
     pub serving: bool,
     pub offers: OrdMap<OfferId, Arc<v1::Offer>>,
     pub connected_frameworks: OrdSet<FrameworkId>,
     pub inverse_offers: OrdMap<OfferId, Arc<v1::InverseOffer>>,
-    /// What frameworks answered about scheduled agents.
+    /// The frameworks' responses to inverse offers.
     pub inverse_statuses: OrdMap<(AgentId, FrameworkId), Arc<v1::allocator::InverseOfferStatus>>,
     pub counters: FleetCounters,
     pub numbers: Numbers,
-    /// The static list of roles; empty if all can be used.
+    /// The static role list. Empty if all roles are allowed.
     pub listed_roles: Arc<BTreeSet<String>>,
 }
 
 impl LocalView {
-    /// Whether a reader of the state sees the same in both. May say no where it is, and takes constant time: numbers do not count, and what is
-    /// shared is not looked into.
+    /// Returns whether both views produce the same state responses. Takes constant time: it ignores the counters and
+    /// compares the tables by pointer, so it may return `false` for equal views.
     #[must_use]
     pub fn shows_the_same(&self, other: &LocalView) -> bool {
         self.serving == other.serving
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clone_shows_the_same_until_something_changes() {
+    fn a_clone_matches_the_original_until_its_state_changes() {
         let view = LocalView { connected_frameworks: OrdSet::unit("a".into()), ..LocalView::default() };
         let mut other = view.clone();
         other.numbers.operations.clear();

@@ -1,4 +1,5 @@
-//! Ids and tokens, derived from the seed that the shell gave: the core draws no randomness of its own.
+//! Generator of IDs and tokens. It derives them from a seed that the runtime provides, so the core needs no source of
+//! randomness.
 
 use sha2::{Digest, Sha256};
 
@@ -16,7 +17,7 @@ impl Mint {
         Self { seed, drawn: 0 }
     }
 
-    /// Returns 32 bytes that nobody can predict without the seed.
+    /// Returns 32 bytes that are unpredictable without the seed.
     pub(crate) fn bytes(&mut self) -> [u8; 32] {
         self.drawn += 1;
         let mut hash = Sha256::new();

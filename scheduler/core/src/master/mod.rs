@@ -1,8 +1,8 @@
-//! The leading master's mind.
+//! State machine of the leading master.
 //!
-//! Owns everything that lives as long as one leadership: connections, offers, filters, timers, pending proposals. Decides on
-//! the last applied [`Registry`](crate::registry::Registry) and on what it has proposed since. Refuses to touch the world:
-//! it answers with [`Effect`]s.
+//! It holds all state that lasts for one leadership: connections, offers, filters, timers and pending proposals.
+//! Decisions are based on the last applied [`Registry`](crate::registry::Registry) and on the proposals made since. It
+//! performs no I/O and returns [`Effect`]s instead.
 //!
 //! ```text
 //! idle ──Elected──► taking the lead ──TakeLead applied──► serving ──Deposed, or a newer epoch──► idle

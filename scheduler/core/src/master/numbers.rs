@@ -1,5 +1,7 @@
-//! Numbers of one leadership that nobody can count in the Registry: how allocation goes, what is refused for how many, what becomes of
-//! operations. For metrics; they begin at zero with the leadership and decide nothing.
+//! Leader-local metrics that cannot be derived from the registry: allocation runs, active decline filters and operation
+//! results.
+//!
+//! They start at zero with each leadership and affect no decision.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,60 +11,60 @@ use tepui_proto::v1::offer::operation::Type;
 
 use super::core::Master;
 
-/// See the module. A clone costs nothing.
+/// Metrics of the current leadership. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Numbers {
     pub allocation: AllocationNumbers,
-    /// Refusals that are alive, by role.
+    /// Number of active decline filters, by role.
     pub filters: OrdMap<Arc<str>, u64>,
-    /// By the number of the operation's type on the wire.
+    /// Operation counters, keyed by the wire value of the operation type.
     pub operations: OrdMap<i32, OperationNumbers>,
-    /// Kinds of resources that do not count for shares.
+    /// Resource names that are excluded from fair shares.
     pub excluded_from_shares: Arc<BTreeSet<String>>,
 }
 
-/// A run takes all agents that wait when it begins, one slice in a turn.
+/// Allocation metrics. A run covers all agents that are waiting when it starts, one slice per turn.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AllocationNumbers {
-    /// Turns that planned something.
+    /// Number of slices planned.
     pub slices: u64,
-    /// Runs that ended.
+    /// Number of completed runs.
     pub runs: u64,
-    /// How long the last run waited for its first slice, milliseconds of cluster time.
+    /// Time that the last run waited for its first slice, in milliseconds of cluster time.
     pub latency_ms: u64,
-    /// Agents that wait to be looked at.
+    /// Number of agents waiting for allocation.
     pub waiting: usize,
 }
 
-/// What became of operations of one type.
+/// Counters for the operations of one type.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OperationNumbers {
-    /// All of them.
+    /// All operations received.
     pub total: u64,
-    /// Proposed, without an outcome so far.
+    /// Operations proposed that have no outcome yet.
     pub pending: u64,
     pub finished: u64,
-    /// Made no sense, or asked for what the offers did not have.
+    /// Operations that were invalid or needed resources that the offers lacked.
     pub error: u64,
-    /// Refused by the log, because it had moved on, or not committed.
+    /// Operations that were not committed, or were rejected when applied because the state had changed.
     pub dropped: u64,
 }
 
-/// The run that is awaited or under way.
+/// The pending or current allocation run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Run {
-    /// Cluster time since which there is something to allocate.
+    /// Cluster time at which the run became necessary.
     wanted_ms: Option<u64>,
     began: bool,
 }
 
 impl Master {
-    /// There is something to allocate.
+    /// Records that an allocation run is needed.
     pub(super) fn allocation_wanted(&mut self) {
         self.run.wanted_ms.get_or_insert(self.now.cluster_ms);
     }
 
-    /// A slice was planned; `more` says that the run goes on.
+    /// Records a planned slice. `more` is true if the run continues.
     pub(super) fn allocation_went_on(&mut self, more: bool) {
         let now_ms = self.now.cluster_ms;
         let numbers = &mut self.view.numbers.allocation;
@@ -77,7 +79,7 @@ impl Master {
         }
     }
 
-    /// Shows what the allocator counts.
+    /// Copies the allocator's gauges into the local view.
     pub(super) fn show_allocator(&mut self) {
         self.view.numbers.filters = self.allocator.active_filters();
         self.view.numbers.allocation.waiting = self.allocator.waiting();
@@ -109,7 +111,7 @@ impl Master {
         self.view.numbers.operations.entry(kind as i32).or_default()
     }
 
-    /// How allocation goes; in constant time, so that a shell may look after each input.
+    /// Returns the allocation metrics. Takes constant time, so the runtime may call it after each input.
     pub fn allocation(&self) -> AllocationNumbers {
         self.view.numbers.allocation
     }

@@ -1,4 +1,7 @@
-//! Offers: minted from the allocator's plan, leader-local, never logged, each with a deadline.
+//! Offer life cycle: creates offers from the allocator's plan, and handles their acceptance, decline, expiry and
+//! rescission.
+//!
+//! Offers are leader-local and never written to the log. Each has a timeout.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,26 +19,26 @@ use super::timers::Timer;
 use crate::allocator::{Allocation, refuse_ms};
 use crate::ids::{AgentId, ExecutorId, FrameworkId, OfferId};
 
-/// Work of one turn in units of the allocator, about 50 nanoseconds: so that no turn is long.
+/// Allocator work budget per turn, to keep turns short. One unit takes about 50 nanoseconds.
 const SLICE: usize = 60_000;
-/// Largest OFFERS event, bytes of protobuf: in JSON it is several times as long, and there are readers that refuse records of
-/// more than 4 MiB.
+/// Maximum protobuf size of an OFFERS event. The JSON form is several times larger, and some clients reject records
+/// over 4 MiB.
 const MAX_EVENT_BYTES: usize = 512 * 1024;
-/// Longest refusal.
+/// Maximum duration of a decline filter.
 const MAX_REFUSE_SECONDS: f64 = 365.0 * 24.0 * 3600.0;
 
-/// An offer that is out.
+/// An outstanding offer.
 #[derive(Clone, Debug)]
 pub(super) struct Offered {
     pub(super) offer: Arc<v1::Offer>,
     pub(super) framework: FrameworkId,
     pub(super) agent: AgentId,
     pub(super) role: Arc<str>,
-    /// Without allocation.
+    /// The offered resources, without allocation info.
     pub(super) resources: Resources,
 }
 
-/// All offers that are out.
+/// Table of outstanding offers.
 #[derive(Debug, Default)]
 pub(super) struct Book {
     minted: u64,
@@ -45,7 +48,7 @@ pub(super) struct Book {
     counts: BTreeMap<(FrameworkId, Arc<str>), OfferCounts>,
 }
 
-/// What became of the offers to a framework in a role, in this leadership.
+/// Offer counters for one framework and role in this leadership.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct OfferCounts {
     pub(super) made: u64,
@@ -75,12 +78,12 @@ impl Book {
         count(self.counts.entry((framework.clone(), role.clone())).or_default());
     }
 
-    /// The framework is gone: so are its figures.
+    /// Drops the counters of a removed framework.
     pub(super) fn forget_counts(&mut self, framework: &FrameworkId) {
         self.counts.retain(|(known, _), _| known != framework);
     }
 
-    /// Offers that a framework has in a role.
+    /// Returns the number of outstanding offers to a framework in a role.
     pub(super) fn outstanding(&self, framework: &FrameworkId, role: &str) -> usize {
         let ids = self.by_framework.get(framework).into_iter().flatten();
         ids.filter(|id| self.offers.get(*id).is_some_and(|offered| *offered.role == *role)).count()
@@ -118,7 +121,7 @@ fn forget<K: Ord>(index: &mut BTreeMap<K, BTreeSet<OfferId>>, key: &K, id: &Offe
 }
 
 impl Master {
-    /// Has an allocation done soon if there is anything to allocate.
+    /// Schedules an allocation if there is anything to allocate.
     pub(super) fn arm_allocation(&mut self) {
         let demands = self.supervisor.demands(&self.registry, self.now);
         self.allocator.set_demands(demands);
@@ -141,20 +144,21 @@ impl Master {
         }
     }
 
-    /// Plans one slice and sends out what comes of it.
+    /// Plans one slice, then sends the resulting offers and places drivers.
     pub(super) fn allocate(&mut self) {
         self.allocation_armed = false;
         if self.awaits_agents() || self.catches_up() {
             return;
         }
         if self.agents_come_first() {
-            // Not after the usual delay: without one every turn would ask again at once, and after a long one offers would come late.
+            // Not the configured delay: with a zero delay every turn would retry, and a long one would make offers
+            // late.
             self.allocation_armed = true;
             self.timers.arm(self.now.cluster_ms + AGENTS_FIRST_PAUSE_MS, Timer::Allocation);
             return;
         }
         self.settle_holdings();
-        // A driver may have let go of its place in this very turn, in order to ask for it.
+        // A driver may have released its held resources in this turn in order to demand them.
         self.allocator.set_demands(self.supervisor.demands(&self.registry, self.now));
         let plan = self.allocator.plan(self.now.cluster_ms, SLICE);
         self.allocation_went_on(plan.more);
@@ -172,7 +176,7 @@ impl Master {
             self.send_offers(&framework, offers);
         }
         if plan.more {
-            // The rest follows at once, but in a turn of its own.
+            // Continue immediately, but in a separate turn.
             self.allocation_armed = true;
             self.timers.arm(self.now.cluster_ms + 1, Timer::Allocation);
         }
@@ -198,7 +202,7 @@ impl Master {
             domain: info.domain.clone(),
             unavailability: self.registry.machine_of(&agent).map(|machine| machine.unavailability),
         };
-        // Operators see all of it; the framework is told what its capabilities let it understand.
+        // Operators see the full offer. The framework gets the form that its capabilities support.
         let mut told = offer.clone();
         let (multi_role, refinement) =
             (framework.can(Capability::MultiRole), framework.can(Capability::ReservationRefinement));
@@ -228,14 +232,15 @@ impl Master {
         Some(told)
     }
 
-    /// Inverse offers are numbered along with the others.
+    /// Returns a new offer ID. Offers and inverse offers share one sequence.
     pub(super) fn mint_offer_id(&mut self) -> OfferId {
         let id = OfferId::from(format!("{}-O{}", self.identity.master_id, self.offers.minted));
         self.offers.minted += 1;
         id
     }
 
-    /// Custom executors of a framework, those among them whose launch is not committed yet: what is offered now is what they leave.
+    /// Returns a framework's custom executors on an agent. Includes those whose launch is not committed yet, because
+    /// the offer already excludes their resources.
     fn executors_on(&self, framework: &FrameworkId, agent: &AgentId) -> Vec<v1::ExecutorId> {
         let running = self.registry.executors_on(agent).filter(|(key, _)| key.framework == *framework);
         let pending = self.pipeline.launches_on(agent).filter(|launch| launch.framework == *framework);
@@ -270,13 +275,13 @@ impl Master {
                 self.refuse(id, &offered.role, &offered.agent, &offered.resources, decline.filters.as_ref());
             } else {
                 self.warn(format!(
-                    "'decline.offer_ids' names '{offer}', which is no offer to this framework now"
+                    "'decline.offer_ids' names '{offer}', which is not an outstanding offer to this framework"
                 ));
             }
         }
     }
 
-    /// Remembers that a framework does not want this for a while.
+    /// Installs a decline filter for these resources.
     pub(super) fn refuse(
         &mut self,
         framework: &FrameworkId,
@@ -312,7 +317,8 @@ impl Master {
         self.rescind(id);
     }
 
-    /// Takes an offer off the book; its resources are free again when the turn ends, unless somebody else holds them then.
+    /// Removes an offer from the table. Its resources become free at the end of the turn, unless something else holds
+    /// them by then.
     pub(super) fn take_offer(&mut self, id: &OfferId) -> Option<Offered> {
         let offered = self.offers.remove(id)?;
         self.view.offers.remove(id);
@@ -323,7 +329,7 @@ impl Master {
         Some(offered)
     }
 
-    /// Takes an offer back and tells its framework.
+    /// Removes an offer and sends RESCIND to its framework.
     pub(super) fn rescind(&mut self, id: &OfferId) {
         let Some(offered) = self.take_offer(id) else { return };
         self.offers.count(&offered.framework, &offered.role, |counts| counts.rescinded += 1);
@@ -339,21 +345,21 @@ impl Master {
         }
     }
 
-    /// Takes back everything offered of an agent.
+    /// Rescinds all offers of an agent.
     pub(super) fn withdraw_offers_of_agent(&mut self, agent: &AgentId) {
         for id in self.offers.of_agent(agent) {
             self.rescind(&id);
         }
     }
 
-    /// Takes back everything offered to a framework that is not there to hear of it.
+    /// Removes all offers to a disconnected framework, without sending RESCIND.
     pub(super) fn withdraw_offers_of_framework(&mut self, framework: &FrameworkId) {
         for id in self.offers.of_framework(framework) {
             self.take_offer(&id);
         }
     }
 
-    /// Takes back what was offered for roles that the framework has left.
+    /// Rescinds the offers for roles that the framework has left.
     pub(super) fn withdraw_offers_of_lost_roles(&mut self, framework: &FrameworkId) {
         let Some(record) = self.registry.frameworks.get(framework) else { return };
         let roles = record.roles();
@@ -364,7 +370,7 @@ impl Master {
         }
     }
 
-    /// Takes the offers of a call off the book if every one of them is good; says what is wrong otherwise.
+    /// Removes the framework's offers that a call names. Returns them if all are valid, and the reason otherwise.
     pub(super) fn take_offers(
         &mut self,
         framework: &FrameworkId,
@@ -411,7 +417,7 @@ impl Master {
     }
 }
 
-/// Why a refusal does not last as long as was asked.
+/// Returns a warning if `refuse_seconds` is invalid or above the maximum.
 fn unusual(refuse_seconds: f64) -> Option<String> {
     if refuse_seconds.is_nan() || refuse_seconds < 0.0 {
         Some(format!("is {refuse_seconds}: the default is used"))

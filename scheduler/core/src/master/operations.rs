@@ -1,8 +1,9 @@
-//! Operations of frameworks on resources: folded into one proposal with the launches that need them, and reported until the
-//! framework has said that it knows.
+//! Framework operations on resources (reservations and volumes) and their status updates.
 //!
-//! The Registry decides what is reserved, so an operation has ended when it is committed: FINISHED, or DROPPED if it came too late.
-//! What became of one that has an id is kept in the Registry; whoever leads repeats it.
+//! An operation is proposed together with the launches that depend on it. The registry is the authority on
+//! reservations, so an operation is terminal once it is committed: FINISHED, or DROPPED if it no longer applies. The
+//! status of an operation with an ID is kept in the registry, and the current leader resends it until the framework
+//! acknowledges it.
 
 use prost::Message;
 use tepui_proto::resources::{ReservationFormat, Resources};
@@ -23,11 +24,12 @@ use crate::registry::{
 };
 use crate::validation::{self, Asker};
 
-/// An operation above this size is refused: it enters the log, and its record if it has an id.
+/// Maximum size of an operation. It is written to the log, and stored in the registry if it has an ID.
 const MAX_OPERATION_BYTES: usize = 256 * 1024;
 
 impl Master {
-    /// RESERVE, UNRESERVE, CREATE, DESTROY, GROW_VOLUME, SHRINK_VOLUME: a bad one is dropped alone.
+    /// Processes RESERVE, UNRESERVE, CREATE, DESTROY, GROW_VOLUME or SHRINK_VOLUME. An invalid operation fails without
+    /// affecting the rest of the call.
     pub(super) fn fold_conversion(&mut self, fold: &mut Fold, operation: &Operation) {
         match self.check_conversion(fold, operation) {
             Ok(convert) => {
@@ -86,7 +88,7 @@ impl Master {
         })
     }
 
-    /// A shared volume among these that somebody uses or is about to use.
+    /// Returns the ID of a shared volume in `consumed` that a running or pending task uses.
     fn shared_in_use(&self, fold: &Fold, consumed: &Resources) -> Option<String> {
         let shared = consumed.shared();
         if shared.is_empty() {
@@ -133,7 +135,7 @@ impl Master {
         })
     }
 
-    /// Version 4 of variant 1, as everybody expects of sixteen random bytes.
+    /// Returns a random UUID (version 4, variant 1).
     fn mint_uuid(&mut self) -> bytes::Bytes {
         let mut uuid = [0_u8; 16];
         uuid.copy_from_slice(&self.mint.bytes()[..16]);
@@ -148,7 +150,7 @@ impl Master {
         ids.any(|id| id.value() == &*key.operation)
     }
 
-    /// The conversions of a proposal are settled: the agent and the allocator are told before any launch.
+    /// Handles the outcome of a proposal's conversions. Updates the agent and the allocator before any launch is sent.
     pub(super) fn operated(&mut self, launch: &mut PendingLaunch, outcome: &Outcome) {
         let (request, operations) = (launch.request.take(), std::mem::take(&mut launch.operations));
         if operations.is_empty() && request.is_none() {
@@ -211,7 +213,7 @@ impl Master {
         self.send_to_framework(connection, operation_event(status));
     }
 
-    /// Tells what became of all operations that a framework, which has just come, has not acknowledged.
+    /// Sends all unacknowledged operation statuses to a framework that has just subscribed.
     pub(super) fn tell_operations(&mut self, framework: &FrameworkId) {
         let keys: Vec<_> = self.registry.operations_of(framework).map(|(key, _)| key.clone()).collect();
         for key in keys {
@@ -224,7 +226,8 @@ impl Master {
         self.tell_operation_after(key, pause_ms);
     }
 
-    /// Tells it, and again after the pause unless it is acknowledged. A framework that is away hears of it when it is back.
+    /// Sends an operation status and schedules a retry after `pause_ms`. A disconnected framework receives the status
+    /// when it resubscribes.
     fn tell_operation_after(&mut self, key: &OperationKey, pause_ms: u64) {
         let status = self.registry.operations.get(key).and_then(|record| record.status.clone());
         let Some(status) = status.filter(|_| self.live(&key.framework).is_some()) else {
@@ -250,7 +253,9 @@ impl Master {
         let key = OperationKey::new(id.clone(), operation.value());
         let (uuid, agent) = (call.uuid.unwrap_or_default(), call.agent_id.unwrap_or_default());
         let wrong = match self.registry.operations.get(&key) {
-            None => Some(format!("operation_id' is '{}', of which no status waits", operation.value())),
+            None => {
+                Some(format!("operation_id' is '{}', which has no unacknowledged status", operation.value()))
+            }
             Some(known) if known.agent_id != agent.value() => {
                 Some(format!("agent_id' is '{}' but the operation is on '{}'", agent.value(), known.agent_id))
             }
@@ -272,7 +277,7 @@ impl Master {
         }));
     }
 
-    /// RECONCILE_OPERATIONS: what is known of these, or of all if none is named.
+    /// Handles RECONCILE_OPERATIONS for the listed operations, or for all of them if the list is empty.
     pub(super) fn on_reconcile_operations(&mut self, id: &FrameworkId, call: call::ReconcileOperations) {
         if call.operations.is_empty() {
             let known: Vec<_> =
@@ -311,7 +316,7 @@ impl Master {
     }
 }
 
-/// Wraps an UPDATE_OPERATION_STATUS.
+/// Wraps a status in an UPDATE_OPERATION_STATUS event.
 pub(super) fn operation_event(status: v1::OperationStatus) -> Event {
     Event {
         r#type: Some(event::Type::UpdateOperationStatus as i32),

@@ -1,4 +1,4 @@
-//! Operator calls that change something; drivers' calls go on to their supervisor.
+//! Dispatch of operator calls that change state. Driver calls are passed to the supervisor.
 
 use super::core::Master;
 use super::input::{OperatorCall, RequestId};
@@ -13,7 +13,7 @@ impl Master {
         token: Option<&str>,
     ) {
         if !self.serving() {
-            self.reject(request, 503, "this master does not lead");
+            self.reject(request, 503, "this master is not the leader");
             return;
         }
         self.waiting.insert(request);

@@ -1,4 +1,4 @@
-//! Reservations and volumes by operators, and what agents are told about their resources.
+//! Operator calls for reservations and persistent volumes, and the resource updates sent to agents.
 
 use tepui_proto::resources::Resources;
 use tepui_proto::tepui::agent_link::{Event, event};
@@ -17,7 +17,8 @@ use crate::registry::{
 use crate::validation::{self, Asker};
 
 impl Master {
-    /// Offers that stand in the way are taken back, and kept from their frameworks for as long as a refusal without a filter.
+    /// Handles an operator's reservation or volume operation. Conflicting offers are rescinded, and their frameworks
+    /// get a decline filter of the default duration.
     pub(super) fn on_operate(
         &mut self,
         request: RequestId,
@@ -32,7 +33,7 @@ impl Master {
         let (Ok(consumed), Ok(converted)) =
             (Resources::from_proto(&checked.consumed), Resources::from_proto(&checked.converted))
         else {
-            return self.reject(request, 400, "the resources cannot be counted with");
+            return self.reject(request, 400, "the operation's resources are invalid");
         };
         let total = self.registry.agents.get(agent).map(|record| unallocated(record.total()));
         let total = total.unwrap_or_default();
@@ -90,7 +91,7 @@ impl Master {
             .map_err(|rejection| (rejection.status, rejection.reason))
     }
 
-    /// Takes offers of an agent back, one by one, until this is free or nothing is offered any more.
+    /// Rescinds an agent's offers one at a time until `wanted` is free or no conflicting offer remains.
     fn clear_way(&mut self, agent: &AgentId, wanted: &Resources) {
         let total = self.registry.agents.get(agent).map(|record| unallocated(record.total()));
         let total = total.unwrap_or_default();
@@ -111,7 +112,7 @@ impl Master {
         }
     }
 
-    /// What destroys a volume takes back every offer that still shows it.
+    /// Rescinds every offer that contains a volume which the operation destroys.
     pub(super) fn withdraw_offers_of_volumes(&mut self, agent: &AgentId, operation: &Operation) {
         let volumes =
             operation.destroy.as_ref().map(|destroy| destroy.volumes.as_slice()).unwrap_or_default();
@@ -145,7 +146,7 @@ impl Master {
         }
     }
 
-    /// An agent's resources are other ones now.
+    /// Updates the allocator and the agent after the agent's total resources changed.
     pub(super) fn resources_changed(&mut self, agent: &AgentId) {
         if let Some(record) = self.registry.agents.get(agent).filter(|record| record.unreachable_ms.is_none())
         {
@@ -157,7 +158,7 @@ impl Master {
         self.send_resources(agent);
     }
 
-    /// A shared volume may have been offered to others while its end was under way.
+    /// Rescinds offers of destroyed shared volumes, which may have been made while the DESTROY was in flight.
     fn withdraw_offers_of_lost_volumes(&mut self, agent: &AgentId, total: &Resources) {
         for id in self.offers.of_agent(agent) {
             let Some(offered) = self.offers.get(&id) else { continue };
@@ -168,7 +169,7 @@ impl Master {
         }
     }
 
-    /// Tells an agent what is reserved on it and which volumes it has. One that was never told has nothing to be told.
+    /// Sends an agent its reservations and volumes. Sends nothing if they have never changed.
     pub(super) fn send_resources(&mut self, agent: &AgentId) {
         let Some(record) = self.registry.agents.get(agent).filter(|record| record.resources_version > 0)
         else {

@@ -1,4 +1,4 @@
-//! What the log answered: each kind of proposal is settled in the file that made it.
+//! Dispatch of proposal outcomes and failures to the module that made each proposal.
 
 use super::core::Master;
 use super::effect::Level;
@@ -7,7 +7,7 @@ use super::pipeline::Pending;
 use super::timers::Timer;
 use crate::registry::Outcome;
 
-/// Wait before what failed is proposed again.
+/// Delay before a failed proposal is retried.
 pub(super) const RETRY_MS: u64 = 500;
 
 impl Master {
@@ -56,15 +56,19 @@ impl Master {
         self.note(Level::Warn, "proposal failed", vec![("reason", reason.to_owned())]);
         self.in_doubt |= unknown;
         match pending {
-            // Whatever may have become of these: another attempt does no harm.
+            // These are idempotent, so they can be retried whatever the outcome.
             Pending::TakeLead => self.retry_take_lead(),
             Pending::Reports(batch) => self.reports_failed(batch),
-            // The allocator has acted on it; what is recorded is for display.
+            // The allocator has already applied the suppression. The record is for display.
             Pending::Tick | Pending::Level | Pending::Kill | Pending::Suppression { .. } => {}
-            // Nobody knows what became of it, so its resources stay with it as long as this leadership lasts.
+            // The outcome is unknown, so the resources stay charged for the rest of this leadership.
             Pending::Launch(mut launch) if unknown => {
                 if let Some(request) = launch.request.take() {
-                    self.reject(request, 503, format!("nobody knows whether this was committed: {reason}"));
+                    self.reject(
+                        request,
+                        503,
+                        format!("commit outcome unknown, the request may have been applied: {reason}"),
+                    );
                 }
                 if let Some(tag) = launch.tag.clone() {
                     self.supervise(|supervisor, cx| supervisor.failed(cx, tag, true, reason));
@@ -81,9 +85,9 @@ impl Master {
             }
             Pending::Registration { agent, connection, .. } => self.registration_failed(&agent, connection),
             Pending::Attach { agents } => self.attach_failed(&agents),
-            // The Registry still shows them as they were; the deadlines come again.
+            // The registry still has their old state, so the deadlines fire again.
             Pending::FrameworkLeft | Pending::AgentLeft { .. } | Pending::AgentRemoval { .. } => {
-                // Not at once: whatever made this one fail would make the next one fail, and so on without end.
+                // Delay the retry: an immediate one would fail for the same reason, in a busy loop.
                 self.timers.arm(self.now.cluster_ms + RETRY_MS, Timer::Retry);
             }
             Pending::Fleet(pending) => self.fleet_failed(pending, reason),
@@ -97,7 +101,7 @@ impl Master {
         }
     }
 
-    /// Says again who is away although the Registry shows him connected, and who has left although it shows him at all.
+    /// Proposes again the disconnections, agent removals and drain completions that the registry does not reflect yet.
     pub(super) fn retry(&mut self) {
         self.retry_drains();
         for id in self.leaving.clone() {
@@ -125,7 +129,8 @@ impl Master {
         }
     }
 
-    /// Something that was given up may have been committed after all: looks for what it changed behind our back.
+    /// Reconciles leader-local state with the registry, because a proposal with an unknown outcome may have been
+    /// committed.
     pub(super) fn settle_doubts(&mut self) {
         let removed: Vec<_> = self
             .frameworks

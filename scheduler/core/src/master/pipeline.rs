@@ -1,4 +1,4 @@
-//! Proposals in flight: what was asked of the log, and what to do when it answers.
+//! Table of in-flight proposals, each with the context needed to handle its outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use super::reports::Batch;
 use crate::ids::{self, AgentId, ExecutorId, FrameworkId, TaskKey};
 use crate::registry::{Envelope, Operation};
 
-/// Why something was proposed.
+/// The purpose of a proposal.
 #[derive(Debug)]
 pub(super) enum Pending {
     TakeLead,
     Tick,
-    /// The cluster's level rises.
+    /// Raises the cluster's feature level.
     Level,
     Subscription(Subscription),
     /// UPDATE_FRAMEWORK by a connected framework.
@@ -32,7 +32,7 @@ pub(super) enum Pending {
     /// Weights or quotas, set by an operator.
     Settings {
         request: RequestId,
-        /// What is to be said if guarantees turn out to exceed what the cluster has.
+        /// Error message to use if the guarantees turn out to exceed the cluster's capacity.
         exceeding: Option<String>,
     },
     FrameworkRemoval {
@@ -42,10 +42,10 @@ pub(super) enum Pending {
     Registration {
         agent: AgentId,
         connection: ConnectionId,
-        /// Nothing of what the agent said follows.
+        /// Whether this is the last part of the registration.
         last: bool,
     },
-    /// ATTACH of agents that stand as they are known.
+    /// Re-registration of a batch of agents by state digest.
     Attach {
         agents: Vec<(AgentId, ConnectionId)>,
     },
@@ -74,31 +74,32 @@ pub(super) struct Subscription {
     pub(super) framework: FrameworkId,
     pub(super) connection: ConnectionId,
     pub(super) stream_id: String,
-    /// Checked again when it is applied.
+    /// Checked again when the subscription is applied.
     pub(super) driver_token: Option<String>,
 }
 
-/// Tasks that are not in the Registry yet, but known, charged, and killable.
+/// A launch that is not applied yet. Its tasks are already known and charged, and can be killed.
 #[derive(Debug)]
 pub(super) struct PendingLaunch {
     pub(super) framework: FrameworkId,
     pub(super) agent: AgentId,
     pub(super) role: Arc<str>,
-    /// Without allocation.
+    /// Resources charged for the launch, without allocation info.
     pub(super) amounts: Resources,
-    /// Custom executors whose resources are in `amounts`. Its other ones were there when it was proposed, or came with another launch.
+    /// Custom executors whose resources are included in `amounts`. The other executors of these tasks existed when the
+    /// launch was proposed, or are started by another launch.
     pub(super) brings: BTreeSet<ExecutorId>,
     pub(super) tasks: Vec<PendingTask>,
-    /// Conversions of resources, in the order of the proposed steps.
+    /// Resource conversions, in the order of the proposed steps.
     pub(super) operations: Vec<PendingOperation>,
-    /// The operator's, who waits for it.
+    /// The operator request that waits for the outcome.
     pub(super) request: Option<RequestId>,
-    /// The supervisor's, for a driver's launch.
+    /// The supervisor's tag, if this launches a driver.
     pub(super) tag: Option<Tag>,
 }
 
 impl PendingLaunch {
-    /// The custom executors of its tasks, with what each needs, without allocation.
+    /// Returns the custom executors of the tasks and their resources, without allocation info.
     pub(super) fn executors(&self) -> BTreeMap<ExecutorId, Resources> {
         let infos = self.tasks.iter().filter_map(|task| task.info.executor.as_ref());
         let needs = |info: &v1::ExecutorInfo| crate::registry::unallocated(&info.resources);
@@ -109,7 +110,7 @@ impl PendingLaunch {
 /// A conversion that is not applied yet.
 #[derive(Debug)]
 pub(super) struct PendingOperation {
-    /// As the framework named it.
+    /// The ID that the framework assigned.
     pub(super) id: Option<v1::OperationId>,
     pub(super) kind: v1::offer::operation::Type,
 }
@@ -118,9 +119,9 @@ pub(super) struct PendingOperation {
 pub(super) struct PendingTask {
     pub(super) key: TaskKey,
     pub(super) info: v1::TaskInfo,
-    /// A KILL came before the commit: it will never be sent.
+    /// Whether a KILL arrived before the commit. Such a task is never sent to the agent.
     pub(super) killed: bool,
-    /// Neighbours with the same number other than 0 are sent as one.
+    /// Task group number, or 0 for none. Adjacent tasks with the same nonzero number are sent together.
     pub(super) group: u32,
 }
 
@@ -134,17 +135,17 @@ pub(super) struct Pipeline {
 }
 
 impl Pipeline {
-    /// An empty pipeline that goes on counting where `old` stopped.
+    /// Returns an empty pipeline whose proposal IDs continue after those of `old`.
     pub(super) fn after(old: &Self) -> Self {
         Self { last: old.last, ..Self::default() }
     }
 
-    /// Cluster time of the last proposal.
+    /// Returns the cluster time of the last proposal.
     pub(super) fn proposed_ms(&self) -> u64 {
         self.proposed_ms
     }
 
-    /// Everything that has no outcome yet.
+    /// Returns all proposals that have no outcome yet.
     pub(super) fn all(&self) -> impl Iterator<Item = &Pending> {
         self.pending.values()
     }
@@ -175,7 +176,7 @@ impl Pipeline {
         self.pending.insert(proposal, pending);
     }
 
-    /// Launches of this agent that are not applied yet.
+    /// Returns the launches on this agent that are not applied yet.
     pub(super) fn launches_on<'a>(&'a self, agent: &AgentId) -> impl Iterator<Item = &'a PendingLaunch> {
         let proposals = self.launches.get(agent).into_iter().flatten();
         proposals.filter_map(|proposal| match self.pending.get(proposal) {
@@ -191,7 +192,7 @@ impl Pipeline {
         })
     }
 
-    /// Whether a REVIVE or SUPPRESS of this framework is not applied yet.
+    /// Returns whether a REVIVE or SUPPRESS of this framework is in flight.
     pub(super) fn holds_suppression(&self, id: &FrameworkId) -> bool {
         self.pending
             .values()
@@ -207,7 +208,7 @@ impl Pipeline {
         Some((launch, launch.tasks.iter().find(|task| task.key == *key)?))
     }
 
-    /// Marks a task so that it will not be sent; returns whether it was not marked before.
+    /// Marks a task as killed so that it is never sent. Returns whether it was not marked before.
     pub(super) fn mark_killed(&mut self, key: &TaskKey) -> bool {
         let Some(proposal) = self.tasks.get(key) else { return false };
         let Some(Pending::Launch(launch)) = self.pending.get_mut(proposal) else { return false };
@@ -215,7 +216,7 @@ impl Pipeline {
         task.is_some_and(|task| !std::mem::replace(&mut task.killed, true))
     }
 
-    /// Tasks of this framework that are not applied yet, in order.
+    /// Returns this framework's tasks that are not applied yet, sorted by key.
     pub(super) fn tasks_of(&self, framework: &FrameworkId) -> Vec<TaskKey> {
         let first = TaskKey::new(framework.clone(), "");
         let keys = self.tasks.range(first..).map(|(key, _)| key);
@@ -224,7 +225,7 @@ impl Pipeline {
 }
 
 impl Master {
-    /// Proposes an operation, behind everything that agents have reported so far.
+    /// Proposes an operation. Pending agent reports are proposed first, so that it follows them in the log.
     pub(super) fn propose(&mut self, operation: Operation, pending: Pending) {
         if !matches!(
             operation,

@@ -1,5 +1,8 @@
-//! RECONCILE: what a framework was last told about its tasks, or what can be said about those that nobody knows. Owns the questions that wait:
-//! many are answered in several turns, and those about an agent that a new leader has not heard of yet are answered when it is back.
+//! Task reconciliation (the RECONCILE call): returns the last state sent for a known task, or infers a state for an
+//! unknown one.
+//!
+//! Requests can be queued. Large ones are processed over several turns. Requests about an agent that has not
+//! re-registered with a new leader are held until it does.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -12,41 +15,45 @@ use crate::ids::{self, AgentId, FrameworkId, TaskKey};
 use crate::registry::TaskRow;
 use crate::status::{seconds, time_info};
 
-/// Why a task that is asked for is not answered.
-pub(super) const UNANSWERED: &str = "only an agent that is not back yet can know: no answer, ask again";
+/// End of the warning for a task that gets no reconciliation response.
+pub(super) const UNANSWERED: &str =
+    "state is unknown until agents re-register: no update is sent, retry later";
 
-/// Tasks that one turn answers for. After a change of leader every framework asks for all of its tasks, while agents wait to be let in.
+/// Maximum number of tasks reconciled in one turn. After a leader change every framework reconciles all its tasks while
+/// agents are waiting to re-register.
 const ANSWERS_PER_TURN: usize = 256;
-/// While agents wait to be let in, it is looked this often whether answers and offers may go on.
+/// Interval for checking whether reconciliation and offers may resume while agents are re-registering.
 pub(super) const AGENTS_FIRST_PAUSE_MS: u64 = 20;
-/// Tasks that may wait for their turn. Whoever asks for more has all the others wait.
+/// Maximum number of queued tasks. The excess is processed immediately, which delays all other work.
 const QUESTIONS_MAX: usize = 1_000_000;
 
-/// Tasks that frameworks asked for and that are answered in later turns.
+/// Queue of reconciliation requests to process in later turns.
 #[derive(Debug, Default)]
 pub(super) struct Questions {
     open: BTreeMap<TaskKey, Question>,
-    /// About agents that are not back yet. The last leader may have told frameworks more than it lived to commit, and only they know what.
+    /// Requests about agents that have not re-registered yet. The previous leader may have forwarded updates that it
+    /// never committed, and only the agents have those.
     held: BTreeMap<AgentId, BTreeMap<TaskKey, Question>>,
-    /// Those of agents that are back by now, as they were held: to sort them in can wait like the answers.
+    /// Held requests whose agents have since re-registered. They are merged into `open` lazily, as they are processed.
     released: VecDeque<BTreeMap<TaskKey, Question>>,
-    /// Of both.
+    /// Number of requests in `held` and `released`.
     held_count: usize,
-    /// Tasks of agents that are back and have an update which nobody has acknowledged, with what was asked about them since. They repeat it at
-    /// once: until then it may be newer than what is known here.
+    /// Tasks of re-registered agents that have an unacknowledged update, each with any request received for it since.
+    /// The agent resends the update immediately, and it may be newer than the state known here.
     repeated: BTreeMap<AgentId, BTreeMap<TaskKey, Option<Question>>>,
     armed: bool,
 }
 
 #[derive(Debug)]
 struct Question {
-    /// Where the framework thinks that a task is which is not known.
+    /// The agent that the framework named for an unknown task.
     agent: Option<AgentId>,
-    /// The task was there when it was asked for. If it is gone now, its end was told and acknowledged meanwhile, and nothing may follow that.
+    /// Whether the task existed at the time of the request. If it is gone now, its terminal update has been
+    /// acknowledged, and no update may follow that.
     known: bool,
-    /// The framework asked for all of its tasks: those that cannot be reached are not among them.
+    /// Whether this is implicit reconciliation, which excludes unreachable tasks.
     for_all: bool,
-    /// It has waited for the agent, whose own word comes first.
+    /// Whether the request was held for the agent, whose own update takes precedence.
     held: bool,
 }
 
@@ -55,7 +62,7 @@ impl Questions {
         QUESTIONS_MAX.saturating_sub(self.open.len() + self.held_count)
     }
 
-    /// Keeps a question until its agent is back; returns whether there is room.
+    /// Holds a request until its agent re-registers. Returns `false` if the queue is full.
     fn hold(&mut self, agent: AgentId, key: &TaskKey, question: Question) -> bool {
         let room = self.room() > 0;
         let held = self.held.entry(agent).or_default();
@@ -66,7 +73,7 @@ impl Questions {
         true
     }
 
-    /// An agent tells of its tasks, and which of them have an update that is still to be acknowledged.
+    /// Records which tasks of a registering agent have an unacknowledged update that it will resend.
     pub(super) fn will_repeat(&mut self, agent: &AgentId, tasks: BTreeSet<TaskKey>) {
         let mut before = self.repeated.remove(agent).unwrap_or_default();
         if !tasks.is_empty() {
@@ -78,7 +85,7 @@ impl Questions {
         }
     }
 
-    /// It has told one, which answers what was asked about it.
+    /// Records that the agent resent a task's update, which serves as the response to any pending request.
     pub(super) fn has_repeated(&mut self, agent: &AgentId, key: &TaskKey) {
         self.take_repeated(agent, key);
     }
@@ -108,20 +115,21 @@ impl Master {
         let later = asked.split_off(at_once.max(asked.len().saturating_sub(room)).min(asked.len()));
         for (key, question) in asked {
             if !self.answer_question(&key, question) {
-                self.warn(format!("'reconcile.tasks' names '{}', of which {UNANSWERED}", key.task));
+                self.warn(format!("'reconcile.tasks' names '{}', whose {UNANSWERED}", key.task));
             }
         }
         self.questions.open.extend(later);
         self.arm_questions();
     }
 
-    /// Keeps the questions about agents that are not back yet, after a change of leader nearly all of them, and returns the others.
+    /// Holds the requests about agents that have not re-registered yet and returns the others. After a leader change
+    /// nearly all are held.
     fn hold_what_must_wait(
         &mut self,
         id: &FrameworkId,
         tasks: &[call::reconcile::Task],
     ) -> Vec<(TaskKey, Question)> {
-        // The name as the tables have it, which is quickly compared.
+        // Share the registry's copy of the ID, which compares faster.
         let framework = self.registry.frameworks.get_key_value(id).map_or(id, |(known, _)| known).clone();
         let mut others = Vec::new();
         for task in tasks {
@@ -129,7 +137,7 @@ impl Master {
             let launching = self.pipeline.holds_task(&key);
             let on = self.registry.tasks.get(&key).map(|row| row.agent_id());
             let known = launching || on.is_some();
-            // Where a task is that is known, nobody need say.
+            // Ignore the agent ID in the request if the task is known.
             let told = task.agent_id.as_ref().filter(|agent| !known && !agent.value().is_empty());
             let question = Question { agent: told.map(AgentId::from), known, for_all: false, held: false };
             let on = on.or_else(|| question.agent.clone());
@@ -144,7 +152,7 @@ impl Master {
         others
     }
 
-    /// Goes on with those that wait, as many as one turn takes.
+    /// Processes one turn's share of the queued requests.
     pub(super) fn answer_more(&mut self) {
         self.questions.armed = false;
         let count = if self.agents_come_first() { 0 } else { ANSWERS_PER_TURN };
@@ -153,13 +161,13 @@ impl Master {
         {
             self.questions.held_count -= released.len();
             for (key, question) in released {
-                // One that is there was asked later.
+                // An existing entry is a newer request.
                 self.questions.open.entry(key).or_insert(question);
             }
         }
         for _ in 0..count {
             let Some((key, question)) = self.questions.open.pop_first() else { break };
-            // Without an answer it is asked again.
+            // The framework retries if it gets no response.
             self.answer_question(&key, question);
         }
         self.arm_questions();
@@ -174,15 +182,16 @@ impl Master {
         }
     }
 
-    /// An agent is back, or is given up: what was asked about it can be answered.
+    /// Releases the requests held for an agent that has re-registered, become unreachable or been removed.
     pub(super) fn answer_held(&mut self, agent: &AgentId) {
         let Some(held) = self.questions.held.remove(agent) else { return };
         self.questions.released.push_back(held);
         self.arm_questions();
     }
 
-    /// A framework has acknowledged what an agent that is back may have yet to say again. Nobody is told then, so what was asked about it
-    /// meanwhile is answered, unless it was the end: nothing may follow that.
+    /// Handles the acknowledgement of an update that a re-registered agent may still resend. The resent copy is
+    /// filtered out, so a request waiting for it is queued for a response, unless the update was terminal: no update
+    /// may follow that.
     pub(super) fn will_not_hear_again(&mut self, agent: &AgentId, key: &TaskKey) {
         let question = self.questions.take_repeated(agent, key);
         let has_ended = self.told_state(key).is_some_and(TaskState::is_terminal);
@@ -192,7 +201,8 @@ impl Master {
         }
     }
 
-    /// Returns false where nobody can know yet, and the question cannot wait.
+    /// Responds to one request or holds it. Returns `false` if the state is not known yet and the request cannot be
+    /// held.
     fn answer_question(&mut self, key: &TaskKey, question: Question) -> bool {
         if self.pipeline.holds_task(key) {
             self.answer_pending(&key.framework, key);
@@ -212,7 +222,7 @@ impl Master {
         }
         match row {
             Some(record) if question.for_all || question.held => {
-                // Whoever gave its agent up has told of it.
+                // An unreachable task was already reported when its agent was marked unreachable.
                 if record.unreachable_wall_ms.is_none() {
                     self.answer_known(&key.framework, key, &record);
                 }
@@ -223,20 +233,23 @@ impl Master {
         }
     }
 
-    /// Whether a new leader has still to hear of the agent, or has not heard all yet. One that was given up may come and leave without a word:
-    /// until it is back, its tasks are what their frameworks were told.
+    /// Returns whether the agent has yet to start or complete its re-registration with this leader.
+    ///
+    /// An unreachable agent is not awaited, because it may connect and disconnect without any update being sent. Until
+    /// it re-registers, its tasks keep the state last sent to their frameworks.
     fn is_awaited(&self, id: &AgentId) -> bool {
         let Some(record) = self.registry.agents.get(id) else { return false };
         let has_to_tell = self.agents.get(id).is_some_and(|session| !session.registered);
         self.registry.agent_awaited(record) || (has_to_tell && record.unreachable_ms.is_none())
     }
 
-    /// Whether a task of that name is among those that are over: it may have been launched since it was asked for.
+    /// Returns whether the history has a task with this ID. It may have been launched after the request arrived.
     fn has_ended(&self, key: &TaskKey) -> bool {
         self.registry.history.get(&key.framework).is_some_and(|ended| ended.iter().any(|row| row.key == *key))
     }
 
-    /// Answers for one task; says nothing where only an agent that is not back yet can know, and returns false then.
+    /// Sends the reconciliation response for one task. Sends nothing and returns `false` if the state depends on an
+    /// agent that has not re-registered yet.
     pub(super) fn reconcile_one(&mut self, id: &FrameworkId, key: &TaskKey, agent: Option<AgentId>) -> bool {
         if self.pipeline.holds_task(key) {
             self.answer_pending(id, key);
@@ -301,7 +314,7 @@ impl Master {
         let mut status = last.unwrap_or_default();
         status.task_id = Some(key.task.to_proto());
         status.agent_id = Some(record.agent.to_proto());
-        // Agents name it, so the rest of the task is seldom read.
+        // Agents normally set the executor ID, so the full record is rarely decoded.
         let known = || record.read().task?.executor_id;
         status.executor_id = status.executor_id.or_else(known).or_else(|| self.executor_under_way(key));
         status.state = Some(state as i32);
@@ -313,7 +326,7 @@ impl Master {
         self.tell(id, status, state);
     }
 
-    /// Returns the state that the framework was told last.
+    /// Returns the state last sent to the framework.
     pub(super) fn told_state(&self, key: &TaskKey) -> Option<TaskState> {
         if let Some(seen) = self.reports.seen(key) {
             return Some(seen.status.state());

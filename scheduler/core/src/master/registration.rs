@@ -1,4 +1,4 @@
-//! REGISTER: an agent comes for the first time, or comes back with its tasks.
+//! Agent registration (the REGISTER call): admits a new agent, or re-registers a known one and reconciles its tasks.
 
 use std::sync::Arc;
 
@@ -26,7 +26,11 @@ impl Master {
         }
         let id: AgentId = ids::of(call.agent_id.as_ref());
         if let Err(reason) = self.register(connection, stream_id, call) {
-            self.note(Level::Warn, "agent refused", vec![("agent_id", id.to_string()), ("reason", reason)]);
+            self.note(
+                Level::Warn,
+                "agent registration rejected",
+                vec![("agent_id", id.to_string()), ("reason", reason)],
+            );
             self.close(connection);
         }
     }
@@ -44,7 +48,7 @@ impl Master {
             known.filter(|_| !boot.is_empty())
         });
         let id = match known {
-            // It was admitted before and did not hear of it.
+            // The agent was admitted earlier but missed the response.
             Some(known) if given.as_str().is_empty() => known.clone(),
             _ => given,
         };
@@ -60,14 +64,14 @@ impl Master {
             self.boots.insert(told.boot_id().to_owned(), id.clone());
         }
         if let Some(old) = self.agents.insert(id.clone(), session) {
-            // The agent itself has given up its older stream.
+            // The agent has abandoned its previous stream.
             self.close(old.connection);
         }
         self.propose_registration(&id, connection, fresh, accepted_launch_seq, told);
         Ok(())
     }
 
-    /// An agent that came with ATTACH tells everything.
+    /// Handles the full state (TELL) of an agent that connected with ATTACH.
     pub(super) fn on_agent_tells(&mut self, id: &AgentId, call: Call) {
         let Some(session) = self.agents.get_mut(id) else { return };
         session.has_to_tell = false;
@@ -80,7 +84,7 @@ impl Master {
         self.propose_registration(id, connection, false, accepted, told);
     }
 
-    /// Whether an agent may be of this cluster, and this leader not of its past.
+    /// Checks that the agent belongs to this cluster and has not seen a newer epoch than this leader's.
     pub(super) fn belongs_here(&self, cluster: &str, epoch: u64) -> Result<(), String> {
         if !cluster.is_empty() && !self.registry.continues(cluster) {
             return Err(format!("agent belongs to cluster {cluster}"));
@@ -101,7 +105,7 @@ impl Master {
         Ok(())
     }
 
-    /// Tells an agent that has no place here any more to leave; returns whether it was told.
+    /// Sends SHUTDOWN to an agent that is gone or whose machine is down. Returns whether it did.
     pub(super) fn must_leave(
         &mut self,
         id: &AgentId,
@@ -143,7 +147,7 @@ impl Master {
             Err(reason) => {
                 self.note(
                     Level::Warn,
-                    "agent refused",
+                    "agent registration rejected",
                     vec![("agent_id", id.to_string()), ("reason", reason)],
                 );
                 self.registration_failed(id, connection);
@@ -204,7 +208,7 @@ impl Master {
         self.close(connection);
     }
 
-    /// A part of a long registration is committed; the last one completes it.
+    /// Handles a committed part of a multi-part registration, other than the last, which completes it.
     pub(super) fn registration_went_on(&mut self, id: &AgentId, connection: ConnectionId, outcome: Outcome) {
         let Outcome::Reregistered(difference) = outcome else {
             return self.registered(id, connection, outcome);
@@ -223,7 +227,8 @@ impl Master {
         self.welcome(id, connection, outcome, false);
     }
 
-    /// An agent is back whose digest was confirmed. What a standby has told its allocator of it still holds.
+    /// Completes the re-registration of an agent whose state digest was confirmed. The allocator state that this master
+    /// prepared as a standby is still valid.
     pub(super) fn stands_as_known(&mut self, id: &AgentId, connection: ConnectionId) {
         let is_ready = !self.in_doubt && self.holdings.knows(id) && !self.warm.agents.contains(id);
         self.welcome(id, connection, Outcome::Reregistered(Reregistered::default()), is_ready);
@@ -232,25 +237,25 @@ impl Master {
     fn welcome(&mut self, id: &AgentId, connection: ConnectionId, outcome: Outcome, is_ready: bool) {
         let current = self.agents.get(id).is_some_and(|session| session.connection == connection);
         if let Outcome::Refused(refusal) = &outcome {
-            self.note(Level::Warn, "agent refused", vec![("reason", refusal.to_string())]);
+            self.note(Level::Warn, "agent registration rejected", vec![("reason", refusal.to_string())]);
             self.registration_failed(id, connection);
             return;
         }
         self.forget_boot(id);
         self.refresh_machine_of(id);
         if !is_ready {
-            // Its word may have changed what is charged, whether or not it is still there.
+            // The agent's report may have changed its usage, even if it has disconnected since.
             self.holdings.touch(id);
         }
         if let Outcome::Reregistered(difference) = &outcome {
-            // The only time that this is said: at a later registration these tasks were never away.
+            // This is the only chance to report them: a later registration does not see these tasks as returned.
             for key in &difference.returned {
                 self.tell_returned(key);
             }
         }
         self.time_frameworks_on(id);
         if !current {
-            // The stream is gone. If there is a newer one, its registration is on its way.
+            // The stream has closed. If there is a newer one, its registration is in flight.
             if !self.agents.contains_key(id) {
                 self.agent_is_away(id);
             }
@@ -311,11 +316,12 @@ impl Master {
         self.answer_held(id);
     }
 
-    /// A framework that only this agent remembered, or that has not come back yet, does not stay for ever.
+    /// Arms the failover deadline of disconnected frameworks with tasks on this agent, including frameworks that only
+    /// the agent knew, so that they are eventually removed.
     fn time_frameworks_on(&mut self, id: &AgentId) {
         let keys = self.registry.tasks_by_agent.get(id).into_iter().flat_map(|rows| rows.keys());
         let mut frameworks: Vec<FrameworkId> = keys.map(|key| key.framework.clone()).collect();
-        // The keys are in order.
+        // The keys are sorted.
         frameworks.dedup();
         for framework in frameworks {
             let live = self.frameworks.get(&framework).is_some_and(|session| session.live.is_some());
@@ -328,7 +334,7 @@ impl Master {
     pub(super) fn registration_failed(&mut self, id: &AgentId, connection: ConnectionId) {
         if let Some(session) = self.agents.get(id) {
             if session.connection != connection {
-                // It has come again since.
+                // The agent has reconnected since.
                 return;
             }
             self.agents.remove(id);
@@ -339,16 +345,16 @@ impl Master {
         {
             self.agent_is_away(id);
         } else {
-            // The one that there was may have passed while it was here, even if it has left since.
+            // The previous deadline may have fired while the agent had a session, even if it has disconnected since.
             self.arm_agent_deadline(id);
         }
     }
 
-    /// Makes both sides agree on the tasks of an agent that is back.
+    /// Reconciles the tasks of a re-registered agent with the registry.
     fn settle_tasks(&mut self, id: &AgentId, difference: Reregistered) {
         let mut missing: Vec<_> =
             difference.missing.iter().filter_map(|key| self.registry.task(key)).collect();
-        // In the order of their launches: the agent refuses what is behind the last one that it took.
+        // Resend in launch order: the agent rejects sequence numbers below the last one it accepted.
         missing.sort_by_key(|record| record.launch_seq);
         for record in missing {
             self.settle_missing(id, &record);
@@ -378,7 +384,8 @@ impl Master {
         }
     }
 
-    /// A task that the agent did not name: delivered again if it never got it, otherwise asked for.
+    /// Handles a task that the agent did not report: resends the launch if it never arrived, and otherwise asks the
+    /// agent to reconcile it.
     fn settle_missing(&mut self, id: &AgentId, record: &TaskRecord) {
         let key = record.key();
         let accepted = self.registry.agents.get(id).map_or(0, |agent| agent.accepted_launch_seq);
@@ -421,17 +428,17 @@ impl Master {
         record.kill.is_some() || group.any(|other| same(other) && other.kill_asked)
     }
 
-    /// The framework was told that its task is lost or unreachable: now it is told how it really is.
+    /// Sends the actual state of a task that was previously reported lost or unreachable.
     fn tell_returned(&mut self, key: &TaskKey) {
         let Some(record) = self.registry.task(key) else { return };
         let state = record.state();
-        // The end itself comes from the agent, with something to acknowledge.
+        // A terminal update comes from the agent itself, with a UUID to acknowledge.
         if state.is_terminal() || state == TaskState::TaskStaging {
             return;
         }
         let agent = Some(record.agent_id().to_proto());
         let mut status = self.verdict(key, agent, state, Reason::AgentReregistered, "agent is back");
-        // How it is, as far as it is known of this state.
+        // Copy health, check and container status from the last status with this state.
         let known = record.task.iter().flat_map(|task| &task.statuses).rfind(|one| one.state() == state);
         if let Some(known) = known {
             status.healthy = known.healthy;
@@ -442,7 +449,7 @@ impl Master {
     }
 }
 
-/// An order to kill a task.
+/// Builds a KILL_TASK event for an agent.
 pub(super) fn kill_event(key: &TaskKey, kill_policy: Option<tepui_proto::v1::KillPolicy>) -> Event {
     Event {
         r#type: Some(event::Type::KillTask as i32),

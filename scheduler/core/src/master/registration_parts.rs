@@ -1,7 +1,8 @@
-//! How a registration fits into the log: what of it is written there, and how the word of an agent with much to say is divided.
+//! Size limits for agent registrations in the Raft log: trims the reported state and splits it into several entries.
 //!
-//! The log takes commands up to a size (16 MiB). An agent may hold thousands of tasks with long descriptions: it is admitted with the names
-//! of all of them, and what it says of each follows in further commands. Owns those bounds; what the word changes is `apply`'s.
+//! A log entry is limited to 16 MiB, but an agent may have thousands of large tasks. In that case the first entry
+//! admits the agent with the IDs of all its tasks, and the details follow in further entries. This module deals only
+//! with sizes; `apply` interprets the reported state.
 
 use std::collections::BTreeMap;
 
@@ -15,19 +16,19 @@ use crate::abridged::abridge;
 use crate::ids::{self, ExecutorId, FrameworkId, TaskId};
 use crate::registry::{NamedTasks, Operation, ReregisterAgent, ReregisterMore, without_data};
 
-/// Longest command that can be hoped to be taken.
+/// Maximum size of a command, with a margin below the log's limit.
 const MAX_COMMAND_BYTES: usize = 15 << 20;
-/// Tag and length of an element of a list.
+/// Bytes for the protobuf tag and length of a list element.
 const ELEMENT_OVERHEAD: usize = 8;
-/// A task above this is recorded without what nothing depends on.
+/// A task larger than this is recorded without its nonessential fields.
 const MAX_TASK_BYTES: usize = 256 << 10;
-/// Bytes of the name of such a task that are recorded.
+/// Maximum bytes recorded of the name of such a task.
 const MAX_NAME: usize = 1000;
 
-/// Divides the word of an agent if it is too long for one command. The first is always the registration itself.
+/// Splits a registration that is too large for one log entry. The first operation is always the registration itself.
 ///
 /// # Errors
-/// Names what is too long for a command of its own.
+/// Returns a message that names the item which does not fit into an entry of its own.
 pub(super) fn cut(mut word: ReregisterAgent) -> Result<Vec<Operation>, String> {
     word.tasks.iter_mut().for_each(shorten_task);
     word.executors.iter_mut().for_each(shorten_executor);
@@ -66,9 +67,7 @@ pub(super) fn cut(mut word: ReregisterAgent) -> Result<Vec<Operation>, String> {
     }
     let first = word.encoded_len();
     if first > MAX_COMMAND_BYTES {
-        return Err(format!(
-            "its description and the names of its tasks take {first} bytes, more than the log takes"
-        ));
+        return Err(format!("the agent info and task IDs take {first} bytes, more than fits in a log entry"));
     }
     let more = parts.parts.into_iter().map(Operation::ReregisterMore);
     Ok(std::iter::once(Operation::ReregisterAgent(word)).chain(more).collect())
@@ -78,15 +77,15 @@ struct Parts {
     agent_id: String,
     framework_grace_ms: u64,
     parts: Vec<ReregisterMore>,
-    /// Of the last part.
+    /// Size of the last part.
     bytes: usize,
 }
 
 impl Parts {
-    /// The part that has room for so many bytes.
+    /// Returns the last part, after starting a new one if `bytes` more would not fit.
     fn room(&mut self, bytes: usize, name: impl FnOnce() -> String) -> Result<&mut ReregisterMore, String> {
         if bytes > MAX_COMMAND_BYTES {
-            return Err(format!("{} takes {bytes} bytes, more than the log takes", name()));
+            return Err(format!("{} takes {bytes} bytes, more than fits in a log entry", name()));
         }
         let bytes = bytes + ELEMENT_OVERHEAD;
         if self.parts.is_empty() || self.bytes + bytes > MAX_PART_BYTES {
@@ -114,7 +113,7 @@ fn named(names: impl Iterator<Item = (FrameworkId, String)>) -> Vec<NamedTasks> 
     by_framework.into_iter().map(named).collect()
 }
 
-/// Leaves out what the Registry does not keep, and of a huge task everything that nothing depends on.
+/// Removes the fields that the registry does not keep, and all nonessential fields of an oversized task.
 fn shorten_task(told: &mut AgentTask) {
     if let Some(info) = &mut told.task {
         payload::strip(info);
@@ -167,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_word_is_one_command_and_a_long_one_several() {
+    fn a_small_registration_is_one_command_and_a_large_one_is_split() {
         let [Operation::ReregisterAgent(one)] = &cut(word(10, 1000)).unwrap()[..] else { panic!() };
         assert!(one.tasks.len() == 10 && one.named_tasks.is_empty());
         let parts = cut(word(1000, 20_000)).unwrap();
@@ -187,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nothing_depends_on_is_left_out_of_a_huge_task_and_what_is_still_too_long_is_named() {
+    fn an_oversized_task_is_trimmed_and_an_item_that_cannot_fit_is_named() {
         let mut huge = word(1, 20 << 20);
         huge.tasks[0].task.as_mut().unwrap().name = Some("\u{e9}".repeat(20 << 20));
         let parts = cut(huge.clone()).unwrap();

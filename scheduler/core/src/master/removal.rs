@@ -1,4 +1,4 @@
-//! Frameworks end: by TEARDOWN, by their failover timeout, or with their driver.
+//! Framework removal: on TEARDOWN, when the failover timeout expires, or when the framework's driver ends.
 
 use tepui_proto::tepui::agent_link::{Event, event};
 
@@ -12,8 +12,11 @@ use crate::ids::{AgentId, FrameworkId};
 use crate::registry::{Operation, Outcome, RemoveFramework};
 
 impl Master {
-    /// Proposes the end of a framework. From now on it gets nothing more; a `request` is answered when it has ended. What it was
-    /// offered stays with it until then: if it does not end after all, nobody has told it otherwise.
+    /// Proposes the removal of a framework and stops offering to it. A `request` gets its response once the framework
+    /// is removed.
+    ///
+    /// Outstanding offers stay valid until then, because the removal may fail and the framework has received no
+    /// RESCIND.
     pub(super) fn propose_framework_removal(
         &mut self,
         id: &FrameworkId,
@@ -65,7 +68,7 @@ impl Master {
             session.removing = false;
         }
         self.tell_allocator_framework(id);
-        // Whoever is away past the deadline, or without one, is tried again.
+        // Retry if the framework is disconnected and its deadline has passed or it has none.
         let at_ms = self.now.cluster_ms + RETRY_MS;
         self.timers.arm(at_ms, Timer::Framework(id.clone()));
         self.timers.arm(at_ms, Timer::Retry);
@@ -74,7 +77,7 @@ impl Master {
         }
     }
 
-    /// Agents on which the framework held something.
+    /// Marks the agents on which the framework held resources as touched.
     fn touch_all_holding(&mut self, id: &FrameworkId) {
         let agents: Vec<AgentId> = self.holdings.agents_of(id);
         for agent in agents {
@@ -82,8 +85,8 @@ impl Master {
         }
     }
 
-    /// Tells an agent to end everything of a framework. It is told what is charged to it too: an executor that it does not
-    /// have would never end.
+    /// Sends an agent SHUTDOWN_FRAMEWORK. The event lists the executors charged to the framework, because one that the
+    /// agent does not have would otherwise never be reported as exited.
     pub(super) fn shut_framework_down(&mut self, agent: &AgentId, id: &FrameworkId) {
         let charged = self.registry.executors_on(agent).map(|(key, _)| key);
         let charged = charged.filter(|key| key.framework == *id).map(|key| key.executor.to_proto()).collect();

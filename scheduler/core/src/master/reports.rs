@@ -1,7 +1,8 @@
-//! What agents reported and the Registry does not say yet: the open batch, those in flight, and what they will change.
+//! Batching of agent reports for the Raft log: the open batch, the batches in flight, and an overlay of their changes.
 //!
-//! Updates are forwarded at once and committed in batches. Until then decisions look here first: a task that has ended holds
-//! nothing any more, and reconciliation answers what the framework was last told.
+//! Status updates are forwarded immediately and committed in batches. Until a batch is applied, the overlay takes
+//! precedence over the registry: a terminal task holds no resources, and reconciliation returns the state last sent to
+//! the framework.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,18 +20,19 @@ use crate::registry::{
     ObservedStatus, Operation,
 };
 
-/// A batch is proposed early when it has this many events …
+/// A batch is proposed early when it has this many events.
 const MAX_EVENTS: usize = 4096;
-/// … or this many bytes: well below what the log takes in one piece, since what is too long for it is never committed.
+/// A batch is proposed early when it reaches this size. This is well below the log's entry limit, because an oversized
+/// entry is never committed.
 const MAX_BATCH_BYTES: usize = 4 << 20;
-/// Tag and length of an event within a batch.
+/// Bytes for the protobuf tag and length of an event in a batch.
 const EVENT_OVERHEAD: usize = 8;
-/// A status above this is recorded without what its executor has put into it.
+/// A status larger than this is recorded without the fields that its executor supplied.
 const MAX_STATUS_BYTES: usize = 64 << 10;
-/// Characters of the message of such a status that are recorded.
+/// Maximum characters recorded of the message of such a status.
 const MAX_MESSAGE: usize = 1000;
 
-/// An acknowledgement on its way to an agent.
+/// An acknowledgement to forward to an agent.
 #[derive(Clone, Debug)]
 pub(super) struct Acknowledgement {
     pub(super) agent: AgentId,
@@ -38,18 +40,18 @@ pub(super) struct Acknowledgement {
     pub(super) uuid: Bytes,
 }
 
-/// What is committed together.
+/// Reports that are committed in one log entry.
 #[derive(Debug, Default)]
 pub(super) struct Batch {
     number: u64,
     events: Vec<Observed>,
-    /// Of the events.
+    /// Encoded size of the events.
     bytes: usize,
-    /// To be passed on once this is applied.
+    /// Acknowledgements to forward once the batch is applied.
     acknowledgements: Vec<Acknowledgement>,
 }
 
-/// What was reported of a task and is not applied yet.
+/// The last report for a task, not applied yet.
 #[derive(Clone, Debug)]
 pub(super) struct Seen {
     pub(super) latest: TaskState,
@@ -61,22 +63,22 @@ pub(super) struct Seen {
 #[derive(Debug, Default)]
 pub(super) struct Reports {
     open: Batch,
-    /// Batches that did not commit, oldest first: proposed again, each as it was, before what came later.
+    /// Batches that failed to commit, oldest first. Each is proposed again unchanged, before any newer batch.
     failed: Vec<Batch>,
-    /// Highest launch that each agent said it accepted, not applied yet.
+    /// Highest launch sequence number that each agent reported as accepted, not applied yet.
     accepted: BTreeMap<AgentId, u64>,
     seen: BTreeMap<TaskKey, Seen>,
-    /// Tasks that have ended, by agent.
+    /// Tasks reported as terminal, by agent.
     ended: BTreeMap<AgentId, BTreeSet<TaskKey>>,
 }
 
 impl Reports {
-    /// Returns what was reported last, if it is not applied yet.
+    /// Returns the last report for a task, if it is not applied yet.
     pub(super) fn seen(&self, key: &TaskKey) -> Option<&Seen> {
         self.seen.get(key)
     }
 
-    /// Tasks of this agent that hold nothing any more, although the Registry says they do.
+    /// Returns the agent's tasks that have terminated but still hold resources in the registry.
     pub(super) fn ended_on(&self, agent: &AgentId) -> impl Iterator<Item = &TaskKey> {
         self.ended.get(agent).into_iter().flatten()
     }
@@ -112,7 +114,7 @@ impl Reports {
         }
     }
 
-    /// The agent was given up: what it reported before is overruled.
+    /// Drops the overlay of an agent that was marked unreachable or removed, which supersedes its earlier reports.
     pub(super) fn forget_agent(&mut self, agent: &AgentId) {
         self.ended.remove(agent);
         self.seen.retain(|_, seen| seen.agent != *agent);
@@ -121,7 +123,7 @@ impl Reports {
 }
 
 impl Master {
-    /// Puts a forwarded status into the open batch.
+    /// Adds a forwarded status to the open batch.
     pub(super) fn report_status(
         &mut self,
         agent: &AgentId,
@@ -142,8 +144,8 @@ impl Master {
         }));
     }
 
-    /// Puts an acknowledgement into the open batch, and has it passed on: after that batch if the end that it acknowledges is
-    /// not applied yet, at once otherwise.
+    /// Adds an acknowledgement to the open batch and forwards it: immediately if the terminal status is already
+    /// applied, and otherwise after that batch.
     pub(super) fn report_acknowledgement(&mut self, acknowledgement: Acknowledgement) {
         let Acknowledgement { task, uuid, .. } = acknowledgement.clone();
         if self.reports.seen(&task).is_some() && !mutant!("end-acknowledged-before-its-commit") {
@@ -158,7 +160,7 @@ impl Master {
         }));
     }
 
-    /// Has an acknowledgement passed on when everything reported so far is applied.
+    /// Forwards an acknowledgement once everything reported so far is applied.
     pub(super) fn pass_on_later(&mut self, acknowledgement: Acknowledgement) {
         self.reports.open.acknowledgements.push(acknowledgement);
         self.arm_reports();
@@ -169,13 +171,13 @@ impl Master {
         self.send_to_agent(&acknowledgement.agent, event);
     }
 
-    /// The agent has checkpointed its launches up to this one.
+    /// Records that the agent has checkpointed its launches up to `launch_seq`.
     pub(super) fn note_accepted(&mut self, agent: &AgentId, launch_seq: u64) {
         let known = self.registry.agents.get(agent).map_or(0, |record| record.accepted_launch_seq);
         if launch_seq <= known {
             return;
         }
-        // It has checkpointed them, so nobody else need keep them.
+        // The agent has checkpointed these tasks, so the leader can drop its copies.
         let tasks = &self.registry.tasks;
         self.large_tasks.retain(|key, _| {
             tasks.get(key).is_none_or(|task| task.agent_id() != *agent || task.launch_seq > launch_seq)
@@ -187,7 +189,7 @@ impl Master {
         }
     }
 
-    /// Puts the end of an executor into the open batch.
+    /// Adds an executor exit to the open batch.
     pub(super) fn report_executor_exit(
         &mut self,
         agent: &AgentId,
@@ -226,7 +228,7 @@ impl Master {
         self.propose_reports();
     }
 
-    /// Proposes the open batch, if there is anything in it.
+    /// Proposes any failed batches again, then the open batch unless it is empty.
     pub(super) fn propose_reports(&mut self) {
         for batch in std::mem::take(&mut self.reports.failed) {
             self.propose_batch(batch);
@@ -276,8 +278,8 @@ impl Master {
         }
     }
 
-    /// The batch did not commit, or nobody knows: it is proposed again, since applying it twice does no harm. It stays as it is,
-    /// because two batches in one could be more than the log takes.
+    /// Queues a batch that failed or has an unknown outcome for a retry. Applying a batch is idempotent. Batches are
+    /// not merged, because the result could exceed the log's entry limit.
     pub(super) fn reports_failed(&mut self, batch: Batch) {
         self.reports.failed.push(batch);
         self.reports.failed.sort_by_key(|batch| batch.number);
@@ -285,7 +287,8 @@ impl Master {
     }
 }
 
-/// Leaves out what the Registry does not need: the payload always, and of a huge status everything that is not about its state.
+/// Removes the fields that the registry does not need: always the payload, and from an oversized status everything
+/// unrelated to its state.
 pub(super) fn shorten(status: &mut v1::TaskStatus) {
     status.data = None;
     if status.encoded_len() <= MAX_STATUS_BYTES {

@@ -1,5 +1,6 @@
-//! The static list of roles (`--roles`): who may use which. Checks only what Mesos checks: what frameworks subscribe to, quotas and
-//! weights. What is reserved already, by whomever, is not looked at.
+//! Enforcement of the static role list (`--roles`).
+//!
+//! As in Mesos, only framework subscriptions, quotas and weights are checked. Existing reservations are not.
 
 use tepui_proto::role;
 
@@ -7,10 +8,10 @@ use super::core::Master;
 use crate::validation::Rejection;
 
 impl Master {
-    /// Refuses roles that are not on the list, if there is one.
+    /// Rejects roles that are not on the list, if one is configured.
     ///
     /// # Errors
-    /// Names the field and the first such role.
+    /// Returns a rejection that names the field and the first unlisted role.
     pub(super) fn check_listed<'a>(
         &self,
         field: &str,

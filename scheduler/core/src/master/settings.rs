@@ -1,5 +1,5 @@
-//! Weights and quotas: operators' calls are checked and proposed; what was committed reaches the allocator, and offers that
-//! it makes wrong are taken back.
+//! Role weights and quotas: validates and proposes operator calls, passes committed values to the allocator, and
+//! rescinds offers that conflict with them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ use crate::registry::{
 };
 use crate::validation;
 
-/// The settings that the allocator was told, to be compared with the Registry's.
+/// The weights and quotas last passed to the allocator, for comparison with the registry.
 #[derive(Debug, Default)]
 pub(super) struct Told {
     weights: OrdMap<std::sync::Arc<str>, f64>,
@@ -73,7 +73,8 @@ impl Master {
         }
     }
 
-    /// The older call: it sets what is not set yet, and guarantees as much as it limits.
+    /// Handles the legacy SET_QUOTA call, which requires a role without a quota and sets its limits equal to its
+    /// guarantees.
     pub(super) fn on_set_quota(&mut self, request: RequestId, asked: &quota::QuotaRequest) {
         let listed =
             |quota: QuotaRecord| self.check_listed("quota_request", [quota.role.as_str()]).map(|()| quota);
@@ -104,7 +105,7 @@ impl Master {
         if !force {
             self.settle_holdings();
             if let Some(reason) = quotas.iter().find_map(|quota| self.limit_is_passed(quota)) {
-                self.reject(request, 400, format!("{reason}; 'force' sets it nevertheless"));
+                self.reject(request, 400, format!("{reason}; use 'force' to set it anyway"));
                 return;
             }
             let amounts = self.allocator.cluster();
@@ -115,8 +116,8 @@ impl Master {
         self.propose(Operation::SetQuotas(SetQuotas { quotas, capacity }), pending);
     }
 
-    /// Says which guarantee takes what all roles are promised beyond what there is. Only for the refusal's text: what decides is
-    /// the sum when the quotas are applied.
+    /// Describes the guarantee that takes the sum over all roles beyond the cluster's capacity. This only provides the
+    /// error message: the deciding check runs when the quotas are applied.
     fn guarantee_that_exceeds(&self, quotas: &[QuotaRecord], has: &Amounts) -> Option<String> {
         let units = |milli: u64| milli as f64 / 1000.0;
         let guarantees = quotas.iter().flat_map(|quota| quota.guarantees.iter().map(move |one| (quota, one)));
@@ -132,14 +133,14 @@ impl Master {
             (others.saturating_add(*amount) > has).then(|| {
                 format!(
                     "guarantees exceed what the cluster has: {} of '{name}' for role '{}' and {} for other roles, of {} in all; \
-                     'force' sets it nevertheless",
+                     use 'force' to set it anyway",
                     units(*amount), quota.role, units(others), units(has)
                 )
             })
         })
     }
 
-    /// Says which limit lies below what the role uses now, offers apart: those can be taken back.
+    /// Describes a limit that is below the role's current usage. Offers do not count, because they can be rescinded.
     fn limit_is_passed(&self, quota: &QuotaRecord) -> Option<String> {
         let mut used = self.allocator.consumed(&quota.role);
         for (_, offered) in self.offers_below(&quota.role) {
@@ -174,7 +175,7 @@ impl Master {
         }
     }
 
-    /// Tells the allocator which weights and quotas are committed, and takes back what they make wrong.
+    /// Passes the committed weights and quotas to the allocator and rescinds the affected offers.
     pub(super) fn sync_settings(&mut self) {
         let same = self.settings.weights.ptr_eq(&self.registry.weights)
             && self.settings.quotas.ptr_eq(&self.registry.quotas);
@@ -211,21 +212,21 @@ impl Master {
 
     fn setting_unusable(&mut self, role: &str, reason: &str) {
         let fields = vec![("role", role.to_owned()), ("reason", reason.to_owned())];
-        self.note(Level::Warn, "a setting of a role has no effect", fields);
+        self.note(Level::Warn, "failed to apply the weight or quota of a role", fields);
     }
 
-    /// Takes offers back so that a new quota holds at once, as far as offers stand against it.
+    /// Rescinds offers that conflict with a new quota, so that it takes effect immediately.
     fn make_room_for_quota(&mut self, role: &str) {
         let Some(quota) = self.registry.quotas.get(role).cloned() else { return };
         let consumed = self.allocator.consumed(role);
-        // Beyond the limit: the role's own offers.
+        // Above the limit: rescind the role's own offers.
         let mut beyond = quota.limits.clone();
         for (name, limit) in &mut beyond {
             *limit = consumed.get(name).copied().unwrap_or_default().saturating_sub(*limit);
         }
         let own: Vec<_> = self.offers_below(role).map(described).collect();
         self.rescind_enough(beyond, own);
-        // Below the guarantee, as far as it is not free: offers of roles to which nothing was promised.
+        // Below the guarantee, with too little free: rescind offers to roles without a guarantee.
         let mut missing = quota.guarantees.clone();
         subtract(&mut missing, &consumed);
         subtract(&mut missing, &self.allocator.free_for_all());
@@ -248,15 +249,17 @@ impl Master {
         }
     }
 
-    /// Offers for this role and those below it.
+    /// Returns the offers for this role and its descendants.
     fn offers_below<'a>(&'a self, role: &'a str) -> impl Iterator<Item = (&'a OfferId, &'a Offered)> {
         self.offers
             .all()
             .filter(move |(_, one)| *one.role == *role || role::is_strict_subrole(&one.role, role))
     }
 
-    /// After a change of leader quotas are trusted only when most agents are back: before that, what roles use is not known
-    /// to be all, and what is free looks scarcer than it is. Agents that were given up are not waited for.
+    /// Returns whether allocation is paused for quota recovery after a leader change.
+    ///
+    /// With quotas, allocation waits until 80% of the agents have re-registered or the recovery timeout expires. Before
+    /// that, role usage may be incomplete and free capacity is underestimated. Unreachable agents are not counted.
     pub(super) fn awaits_agents(&self) -> bool {
         if self.quota_recovered || self.registry.quotas.is_empty() {
             return false;
@@ -268,7 +271,7 @@ impl Master {
     }
 }
 
-/// The top-level role above a role, or itself.
+/// Returns the top-level ancestor of a role, or the role itself if it has none.
 fn top(role: &str) -> &str {
     role.split('/').next().unwrap_or(role)
 }
@@ -277,7 +280,7 @@ fn described((id, offered): (&OfferId, &Offered)) -> (OfferId, Amounts) {
     (id.clone(), unreserved(&offered.resources))
 }
 
-/// Unreserved scalars that nobody takes back, in thousandths.
+/// Returns the unreserved, non-revocable scalars, in thousandths.
 fn unreserved(resources: &Resources) -> Amounts {
     let mut amounts = BTreeMap::new();
     for (identity, amount) in resources.iter() {

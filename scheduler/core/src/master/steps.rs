@@ -1,6 +1,6 @@
-//! How the steps of one ACCEPT fit into the log: conversions and launches in their order, cut into proposals of a bounded size.
+//! Splits the steps of one ACCEPT (conversions and launches) into proposals of bounded size, keeping their order.
 //!
-//! Whatever is cut is proposed one after the other, and each step is judged by what the ones before it left.
+//! The parts are proposed consecutively, and each step is validated against the state that the earlier steps left.
 
 use prost::Message;
 use tepui_proto::resources::Resources;
@@ -9,10 +9,10 @@ use super::pipeline::{PendingOperation, PendingTask};
 use crate::ids::{AgentId, FrameworkId};
 use crate::registry::{Convert, Launch, LaunchItem, Operate, OperateStep, operate_step::Step};
 
-/// Longest proposal that has more than one step, bytes.
+/// Maximum size of a proposal with more than one step.
 const MAX_PART_BYTES: usize = 4 << 20;
 
-/// One thing to be done.
+/// One step of an ACCEPT.
 #[derive(Debug)]
 pub(super) enum Entry {
     Launch(Box<LaunchItem>),
@@ -27,7 +27,7 @@ impl Entry {
         }
     }
 
-    /// Whether this is launched together with the last step of `part`, or not at all.
+    /// Returns whether this step is in the same task group as the last step of `part`.
     fn same_group(&self, part: &Part) -> bool {
         let last = part.operate.steps.last().and_then(|step| match &step.step {
             Some(Step::Launch(launch)) => launch.tasks.last(),
@@ -53,12 +53,13 @@ pub(super) struct Part {
     pub(super) operate: Operate,
     pub(super) tasks: Vec<PendingTask>,
     pub(super) operations: Vec<PendingOperation>,
-    /// Held until this part is applied, without allocation.
+    /// Resources held until this part is applied, without allocation info.
     pub(super) amounts: Resources,
     bytes: usize,
 }
 
-/// Divides the steps of one ACCEPT. The last part holds all of `amounts`: what is made by the first may be used by it.
+/// Splits the steps of one ACCEPT into parts. The last part holds all of `amounts`, because it may use resources that
+/// earlier parts create.
 pub(super) fn parts(
     framework: &FrameworkId,
     agent: &AgentId,
@@ -118,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_keep_their_order_and_long_ones_are_cut() {
+    fn steps_keep_their_order_and_are_split_by_size() {
         let launch = |bytes: usize| {
             let task = v1::Task { name: Some("x".repeat(bytes)), ..Default::default() };
             Entry::Launch(Box::new(LaunchItem { task: Some(task), ..Default::default() }))

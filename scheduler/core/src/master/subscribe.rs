@@ -1,4 +1,4 @@
-//! SUBSCRIBE: a framework comes, comes back, or fails over to a new instance.
+//! Handler of the SUBSCRIBE call: first subscription, resubscription, and failover to a new scheduler instance.
 
 use tepui_proto::v1;
 use tepui_proto::v1::scheduler::{Call, Event, event};
@@ -81,8 +81,8 @@ impl Master {
         }
         self.supervisor.authorize(&self.registry, &id, driver_token)?;
         let session = self.frameworks.get(&id);
-        // One whose removal is proposed is not removed yet: the subscription stands behind the removal in the log, and is answered
-        // by what becomes of that.
+        // A proposed removal does not count yet. The subscription follows it in the log, so the outcome of the removal
+        // determines the response.
         if self.registry.completed(&id).is_some() {
             return Err(format!("framework {id} has been removed"));
         }
@@ -92,7 +92,7 @@ impl Master {
                 return Err(format!("principal of framework {id} cannot be changed"));
             }
         } else if session.is_none_or(|session| session.subscribing == 0) {
-            // Any id is accepted, even one that no master ever issued.
+            // Any ID is accepted, even one that no master issued.
             let admit = AdmitFramework { info: Some(info), suppressed_roles, offer_constraints };
             return Ok((id, Operation::AdmitFramework(admit)));
         }
@@ -121,13 +121,13 @@ impl Master {
             return;
         }
         if self.frameworks.get(&id).is_some_and(|session| session.removing) {
-            // Without an ERROR: the removal may yet fail.
+            // Close without ERROR, because the removal may still fail.
             if self.connections.contains_key(&connection) {
                 self.close(connection);
             }
             return;
         }
-        // The next generation of a driver may have been launched meanwhile.
+        // The driver's next generation may have been launched in the meantime.
         if let Err(message) = self.supervisor.authorize(&self.registry, &id, driver_token.as_deref()) {
             if self.connections.contains_key(&connection) {
                 self.refuse_stream(connection, message);
@@ -140,7 +140,7 @@ impl Master {
             self.refuse_stream(old, "framework failed over");
         }
         if !self.connections.contains_key(&connection) {
-            // It left before it was admitted.
+            // The framework disconnected before it was admitted.
             self.framework_is_away(&id);
             return;
         }
@@ -160,7 +160,7 @@ impl Master {
         self.changed(LocalChange::Framework(id));
     }
 
-    /// A proposal of a subscription is settled, one way or the other.
+    /// Records that a subscription proposal has completed or failed.
     fn subscription_ended(&mut self, id: &FrameworkId) {
         if let Some(session) = self.frameworks.get_mut(id) {
             session.subscribing = session.subscribing.saturating_sub(1);
@@ -176,13 +176,13 @@ impl Master {
     pub(super) fn subscription_failed(&mut self, subscription: &Subscription) {
         self.subscription_ended(&subscription.framework);
         if self.connections.contains_key(&subscription.connection) {
-            // Without an ERROR: the framework should try again.
+            // Close without ERROR, so that the framework retries.
             self.close(subscription.connection);
         }
         let id = &subscription.framework;
         match self.registry.frameworks.get(id) {
             Some(record) if self.registry.framework_connected(record) => self.framework_is_away(id),
-            // It was away before: trying to come back does not shorten its time, nor extend it.
+            // The framework was already disconnected. A failed subscription leaves its failover deadline unchanged.
             _ => self.arm_framework_deadline(id),
         }
     }
@@ -200,7 +200,7 @@ impl Master {
         }
     }
 
-    /// Agents that run something of this framework use its new description for launches to come.
+    /// Sends the updated `FrameworkInfo` to the agents that run the framework, for use in future launches.
     pub(super) fn tell_agents_of(&mut self, id: &FrameworkId) {
         let Some(info) = self.registry.frameworks.get(id).and_then(|record| record.info.clone()) else {
             return;
@@ -210,7 +210,8 @@ impl Master {
         }
     }
 
-    /// Agents with tasks of this framework, live or not yet forgotten, or with an executor of it: one can wait without tasks.
+    /// Returns the agents that have a task of this framework in the registry, terminal or not, or one of its executors,
+    /// which can be idle.
     pub(super) fn agents_running(&self, id: &FrameworkId) -> std::collections::BTreeSet<ids::AgentId> {
         let tasks = self.registry.tasks_of(id);
         let tasks = tasks.iter().filter_map(|key| Some(self.registry.tasks.get(key)?.agent_id()));

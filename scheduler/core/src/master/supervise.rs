@@ -1,4 +1,4 @@
-//! Lends the supervisor of drivers what it may see, and does what it asks for.
+//! Adapter between `Master` and the driver supervisor: builds the supervisor's context and performs its requests.
 
 use std::collections::BTreeMap;
 
@@ -52,14 +52,14 @@ impl Master {
             Request::MakeRoom { demand } => self.make_room(&demand),
             Request::KillTask { task, kill_policy } => self.kill_task(&task, kill_policy),
             Request::Acknowledge { agent_id, task, uuid } => {
-                // What is dropped now is acknowledged when the agent repeats it.
+                // If this is dropped, the update is acknowledged when the agent retries it.
                 let _ = self.acknowledge(&agent_id, &task, uuid);
             }
             Request::Note(note) => self.out.push(Effect::Log(note)),
         }
     }
 
-    /// Takes back the offers of the first agent on which they stand in the way of a driver.
+    /// Rescinds the offers of the first agent on which that frees enough resources for a driver.
     fn make_room(&mut self, demand: &Demand) {
         let mut offered: BTreeMap<AgentId, Resources> = BTreeMap::new();
         for (_, offer) in self.offers.all() {
@@ -104,7 +104,7 @@ fn pending_launch(launch: &LaunchDriver, tag: Tag) -> Option<PendingLaunch> {
     })
 }
 
-/// An acknowledgement as agents get it.
+/// Builds an ACKNOWLEDGE event for an agent.
 pub(super) fn acknowledge_event(task: &TaskKey, uuid: bytes::Bytes) -> Event {
     Event {
         r#type: Some(event::Type::Acknowledge as i32),

@@ -1,7 +1,7 @@
-//! REVIVE and SUPPRESS: which roles of a framework are to be offered anything.
+//! Handlers of REVIVE and SUPPRESS, which select the roles of a framework that receive offers.
 //!
-//! The allocator acts on them at once; the Registry is told so that every master shows them and a new leader begins with them.
-//! What is committed lags a little behind, so a change is judged by what the allocator holds.
+//! The allocator applies a change immediately. It is also committed to the registry, so that every master shows it and
+//! a new leader starts with it. The registry lags slightly, so changes are computed against the allocator's state.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +29,7 @@ impl Master {
         }
     }
 
-    /// One role that is not subscribed spoils the whole call.
+    /// Returns the roles that a call applies to. If it names an unsubscribed role, the whole call is ignored.
     fn roles_meant(&mut self, id: &FrameworkId, call: &str, asked: &[String]) -> Option<Vec<String>> {
         let record = self.registry.frameworks.get(id)?;
         match validation::roles(record, asked) {
@@ -53,7 +53,8 @@ impl Master {
         }
     }
 
-    /// A subscription or an update that was under way meanwhile may have told the allocator otherwise.
+    /// Resynchronizes the allocator with the registry, because a concurrent subscription or update may have overwritten
+    /// the suppressed roles.
     pub(super) fn suppression_applied(&mut self, id: &FrameworkId) {
         let Some(record) = self.registry.frameworks.get(id) else { return };
         let recorded: BTreeSet<&str> = record.suppressed_roles.iter().map(String::as_str).collect();

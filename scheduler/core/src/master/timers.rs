@@ -1,7 +1,7 @@
-//! Deadlines in cluster time, in order.
+//! Timer queue, ordered by cluster time.
 //!
-//! Whoever handles a timer looks whether it still means something, so most are never cancelled. Those that live long, or of
-//! which there are many, are: offers, and the deadlines of who is away.
+//! Each handler checks whether its timer still applies, so most timers are never canceled. Long-lived or numerous ones
+//! are: offer timeouts, and the deadlines of disconnected frameworks and agents.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,41 +10,41 @@ use super::input::ConnectionId;
 use crate::ids::{AgentId, FrameworkId, OfferId};
 use crate::registry::OperationKey;
 
-/// What is due.
+/// The action to take when a timer fires.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Timer {
-    /// The next heartbeat on a framework's stream.
+    /// Sends the next heartbeat on a framework's stream.
     Heartbeat(ConnectionId),
-    /// The next ping on an agent's stream.
+    /// Sends the next ping on an agent's stream.
     Ping(ConnectionId),
-    /// An agent was asked for everything.
+    /// Times out a request for an agent's full state.
     Untold(ConnectionId),
-    /// More agents are to be welcomed.
+    /// Completes more agent re-registrations.
     Attachments,
-    /// Agents that are back have waited long enough for others to share their entry of the log.
+    /// Proposes a partly filled batch of agent re-registrations.
     AttachEntry,
-    /// More tasks that were asked for are to be answered.
+    /// Processes more reconciliation requests.
     Questions,
     OfferExpiry(OfferId),
-    /// The open batch of reports.
+    /// Proposes the open batch of reports.
     Reports,
     Allocation,
-    /// More of the Registry is to be taken in.
+    /// Loads the next slice of the registry into the allocator.
     CatchUp,
-    /// The next decline filter ends.
+    /// Expires the next decline filter.
     FilterExpiry,
-    /// A framework that is away is to be removed.
+    /// Removes a disconnected framework.
     Framework(FrameworkId),
-    /// An agent that is away is to be marked unreachable.
+    /// Marks a disconnected agent unreachable.
     Agent(AgentId),
     Supervisor,
-    /// What became of an operation is to be told again.
+    /// Resends an operation status.
     Operation(OperationKey),
-    /// What happened and could not be committed is to be proposed again.
+    /// Retries proposals that failed to commit.
     Retry,
-    /// `TakeLead` is to be proposed again.
+    /// Proposes `TakeLead` again.
     TakeLead,
-    /// Agents that are given up, forgotten, or whose users are asked to leave them.
+    /// Agent removal, registry garbage collection, maintenance or inverse offers.
     Fleet(FleetTimer),
 }
 
@@ -65,11 +65,11 @@ impl Timer {
 #[derive(Debug, Default)]
 pub(super) struct Timers {
     due: BTreeSet<(u64, Timer)>,
-    /// Timers of which there is only one at a time, so that they can be moved and cancelled.
+    /// Due times of the timers that are armed at most once, so that they can be rescheduled and canceled.
     single: BTreeMap<Timer, u64>,
-    /// How many of them are deadlines of frameworks and agents: while there are any, cluster time must be committed.
+    /// Number of framework and agent deadlines. While any is armed, cluster time must be committed.
     deadlines: usize,
-    /// Of those, of agents.
+    /// Number of agent deadlines.
     agents: usize,
 }
 
@@ -84,7 +84,7 @@ impl Timers {
         self.due.insert((at_ms, timer));
     }
 
-    /// Takes back a timer of which there is only one.
+    /// Cancels a timer of a kind that is armed at most once.
     pub(super) fn cancel(&mut self, timer: &Timer) {
         if let Some(at_ms) = self.single.remove(timer) {
             self.deadlines -= usize::from(timer.is_deadline());
@@ -93,7 +93,7 @@ impl Timers {
         }
     }
 
-    /// Takes the first timer that is due, if any.
+    /// Removes and returns the earliest timer if it is due.
     pub(super) fn pop(&mut self, now_ms: u64) -> Option<Timer> {
         if self.due.first()?.0 > now_ms {
             return None;
@@ -106,7 +106,7 @@ impl Timers {
         Some(timer)
     }
 
-    /// Agents with an armed deadline: those that are away.
+    /// Returns the agents with an armed deadline, which are the disconnected ones.
     pub(super) fn agents_awaited(&self) -> impl Iterator<Item = &AgentId> {
         let timers = self.single.range(Timer::Agent(AgentId::from(""))..);
         timers.map_while(|(timer, _)| match timer {
@@ -115,7 +115,7 @@ impl Timers {
         })
     }
 
-    /// How many those are, in constant time.
+    /// Returns the number of agents with an armed deadline, in constant time.
     pub(super) fn agents_awaited_count(&self) -> usize {
         self.agents
     }
@@ -124,13 +124,13 @@ impl Timers {
         self.due.first().map(|(at_ms, _)| *at_ms)
     }
 
-    /// How many are due by then.
+    /// Returns the number of timers due by `at_ms`.
     #[cfg(test)]
     pub(super) fn due_by(&self, at_ms: u64) -> usize {
         self.due.iter().take_while(|(due_ms, _)| *due_ms <= at_ms).count()
     }
 
-    /// Whether a deadline is armed that the Registry holds, so that its time must go on.
+    /// Returns whether a framework or agent deadline is armed, so that the registry's cluster time must keep advancing.
     pub(super) fn deadlines_armed(&self) -> bool {
         self.deadlines > 0
     }

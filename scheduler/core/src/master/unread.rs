@@ -1,11 +1,13 @@
-//! Updates that lie on a framework's stream and may not have been read yet, and those that it has acknowledged of late.
+//! Duplicate filter for the status updates on a framework's stream. Tracks updates that may still be unread, and those
+//! acknowledged recently.
 //!
-//! An agent repeats an update that nobody acknowledges. While a framework works through tens of thousands of them, each repetition
-//! would be more work for it, so that more updates are not acknowledged in time: a storm that keeps itself alive. What still lies on
-//! the stream unread therefore need not be written there again. Nobody can see how far a framework has read, so this goes by what it
-//! acknowledges, and a framework that acknowledges nothing still hears repetitions, at a bounded rate.
+//! Agents retry unacknowledged updates. If a framework is working through tens of thousands of updates, every retry
+//! adds work and delays more acknowledgements, which causes a self-sustaining retry storm. An update that is still
+//! unread on the stream therefore need not be written again. The master cannot see how far a framework has read, so it
+//! infers that from acknowledgements. A framework that acknowledges nothing still receives retries, at a bounded rate.
 //!
-//! A repetition may also have stood in the master's queue while the acknowledgement went by. Whoever sent it has its answer already.
+//! A retry may also have been queued in the master while its acknowledgement was forwarded. It is dropped, because the
+//! agent has already been sent the acknowledgement.
 
 use std::collections::BTreeMap;
 
@@ -14,22 +16,22 @@ use bytes::Bytes;
 use super::input::ConnectionId;
 use crate::ids::TaskId;
 
-/// Updates that are remembered; the oldest are forgotten before that, and then repeated like any other.
+/// Maximum number of tracked updates. The oldest are evicted first, and their retries are no longer filtered.
 const MOST: usize = 1 << 17;
-/// So many repetitions of what may be unread are written within [`WINDOW_MS`].
+/// Maximum number of retries of possibly unread updates written per [`WINDOW_MS`].
 const REPETITIONS: u32 = 500;
-/// The shortest pause of an agent between repetitions.
+/// Length of the rate limit window, equal to an agent's shortest retry interval.
 const WINDOW_MS: u64 = 10_000;
-/// An update that was acknowledged, or one written before such a one, is remembered for so long: acknowledgements overtake each other, and
-/// repetitions that are on their way arrive within this.
+/// Time for which an acknowledged update, or one written before it, stays tracked. Acknowledgements can arrive out of
+/// order, and retries in flight arrive within this time.
 const KEPT_MS: u64 = 60_000;
 
-/// One stream's.
+/// Duplicate filter of one stream.
 #[derive(Debug, Default)]
 pub(super) struct Unread {
-    /// Number of the newest update.
+    /// Sequence number of the newest update.
     written: u64,
-    /// The newest that was acknowledged.
+    /// Sequence number of the newest acknowledged update.
     read: u64,
     by_number: BTreeMap<u64, TaskId>,
     /// The newest update of each task.
@@ -42,14 +44,15 @@ pub(super) struct Unread {
 struct Written {
     uuid: Bytes,
     number: u64,
-    /// When it was written or, later, acknowledged.
+    /// Time at which the update was written, or acknowledged if it has been.
     at_ms: u64,
-    /// The agent's stream on which its acknowledgement was passed on.
+    /// The agent stream on which its acknowledgement was forwarded.
     passed_on: Option<ConnectionId>,
 }
 
 impl Unread {
-    /// Returns whether an update is to be written to the stream, and remembers it if so. `agent` is the present stream of the task's agent.
+    /// Returns whether to write an update to the stream, and tracks it if so. `agent` returns the current stream of the
+    /// task's agent.
     pub(super) fn admit(
         &mut self,
         now_ms: u64,
@@ -61,10 +64,11 @@ impl Unread {
             self.by_task.get(task).filter(|known| known.uuid == *uuid && !self.is_over(known, now_ms));
         if let Some(passed_on) = known.map(|known| known.passed_on) {
             if passed_on.is_none() {
-                // It keeps its place: the copy that was written first is read first, and what was written since is unread by then.
+                // The update keeps its sequence number: the framework reads the first copy first, before anything
+                // written since.
                 return self.repeats(now_ms);
             }
-            // On another stream the agent may be back without the acknowledgement.
+            // An agent that reconnected on another stream may have missed the acknowledgement.
             if agent() == passed_on {
                 return false;
             }
@@ -83,8 +87,9 @@ impl Unread {
         true
     }
 
-    /// The framework has read this update, and so those that were written before it. `passed_on` is the agent's stream on which it is told
-    /// so; nothing if it is not, and has to repeat the update. Returns whether a repetition on that stream is passed over from now on.
+    /// Records that the framework has read this update, and therefore all earlier ones. `passed_on` is the agent stream
+    /// that carries the acknowledgement, or `None` if it was dropped and the agent must retry. Returns whether retries
+    /// from that stream are filtered out from now on.
     pub(super) fn acknowledged(
         &mut self,
         now_ms: u64,
@@ -112,7 +117,7 @@ impl Unread {
         passed_on.is_some()
     }
 
-    /// Whether nothing is under way any more that would explain a repetition.
+    /// Returns whether the entry has expired: no message in flight can still explain a retry.
     fn is_over(&self, known: &Written, now_ms: u64) -> bool {
         known.number <= self.read && known.at_ms.saturating_add(KEPT_MS) <= now_ms
     }
@@ -136,7 +141,7 @@ mod tests {
 
     const FIRST: Bytes = Bytes::from_static(b"1");
     const SECOND: Bytes = Bytes::from_static(b"2");
-    /// The stream of the agent that all tasks are on.
+    /// The stream of the agent that runs all tasks.
     const AGENT: Option<ConnectionId> = Some(7);
 
     impl Unread {
@@ -146,21 +151,21 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_unread_is_repeated_at_a_bounded_rate() {
+    fn retries_of_possibly_unread_updates_are_rate_limited() {
         let mut unread = Unread::default();
         let all = 0..2_000;
-        assert!(all.clone().all(|number| unread.told(0, number, &FIRST)), "new ones always");
+        assert!(all.clone().all(|number| unread.told(0, number, &FIRST)), "new updates always pass");
         let again = |unread: &mut Unread, now_ms| {
             all.clone().filter(|number| unread.told(now_ms, *number, &FIRST)).count()
         };
         assert_eq!(again(&mut unread, 10_000), REPETITIONS as usize);
         assert_eq!(again(&mut unread, 15_000), 0);
         assert_eq!(again(&mut unread, 20_000), REPETITIONS as usize);
-        assert!(unread.told(20_000, 7, &SECOND), "news of the same task");
+        assert!(unread.told(20_000, 7, &SECOND), "a new update of the same task passes");
     }
 
     #[test]
-    fn what_was_passed_over_for_long_is_repeated_without_bounds() {
+    fn retries_of_updates_skipped_long_ago_are_not_rate_limited() {
         let mut unread = Unread::default();
         for number in 0..2_000 {
             unread.told(0, number, &FIRST);
@@ -170,43 +175,43 @@ mod tests {
         assert_eq!(early, REPETITIONS as usize, "their acknowledgements may be on their way");
         assert!((0..1_500).all(|number| unread.told(KEPT_MS, number, &FIRST)));
         let later = (1_501..2_000).filter(|number| unread.told(KEPT_MS, *number, &FIRST)).count();
-        assert_eq!(later, 499, "they are fewer than the bound");
+        assert_eq!(later, 499, "they are below the rate limit");
     }
 
-    /// Otherwise a framework that is a minute behind would be sent everything again.
+    /// Otherwise a framework that lags by a minute would be sent every update again.
     #[test]
-    fn what_was_written_between_an_update_and_its_repetition_is_not_read_with_the_first_of_them() {
+    fn acknowledging_a_retried_update_does_not_mark_later_updates_as_read() {
         let mut unread = Unread::default();
         for number in 0..2_000 {
             unread.told(0, number, &FIRST);
         }
-        assert!(unread.told(10_000, 0, &FIRST), "again, behind all others");
+        assert!(unread.told(10_000, 0, &FIRST), "the retry is written after all others");
         unread.acknowledged(20_000, &task(0), &FIRST, AGENT);
         let again = (1..2_000).filter(|number| unread.told(KEPT_MS, *number, &FIRST)).count();
-        assert_eq!(again, REPETITIONS as usize, "they lie on the stream still");
+        assert_eq!(again, REPETITIONS as usize, "they are still unread");
     }
 
-    /// Its agent said it again before it could read that.
+    /// The agent retried the update before it received the acknowledgement.
     #[test]
-    fn what_was_acknowledged_is_not_told_again_unless_its_agent_may_not_know() {
+    fn an_acknowledged_update_is_resent_only_if_the_agent_may_have_missed_the_acknowledgement() {
         let mut unread = Unread::default();
         for number in 0..3 {
             unread.told(0, number, &FIRST);
         }
         unread.acknowledged(1_000, &task(0), &FIRST, AGENT);
         assert!(!unread.told(2_000, 0, &FIRST));
-        assert!(unread.told(2_000, 0, &SECOND), "what comes next is news");
+        assert!(unread.told(2_000, 0, &SECOND), "the next update passes");
         unread.acknowledged(3_000, &task(1), &FIRST, AGENT);
-        assert!(unread.admit(4_000, &task(1), &FIRST, || Some(8)), "the agent is back on another stream");
+        assert!(unread.admit(4_000, &task(1), &FIRST, || Some(8)), "the agent has reconnected");
         unread.acknowledged(5_000, &task(1), &FIRST, None);
         assert!(unread.told(6_000, 1, &FIRST), "the acknowledgement was dropped");
         unread.acknowledged(7_000, &task(2), &FIRST, AGENT);
         assert!(!unread.told(7_000 + KEPT_MS - 1, 2, &FIRST));
-        assert!(unread.told(7_000 + KEPT_MS, 2, &FIRST), "whatever became of it");
+        assert!(unread.told(7_000 + KEPT_MS, 2, &FIRST), "the entry has expired");
     }
 
     #[test]
-    fn an_acknowledgement_of_something_older_says_nothing() {
+    fn an_acknowledgement_of_an_older_update_is_ignored() {
         let mut unread = Unread::default();
         unread.told(0, 0, &FIRST);
         unread.told(0, 0, &SECOND);
@@ -217,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_bounded_and_forgets() {
+    fn the_filter_is_bounded_and_evicts_old_entries() {
         let mut unread = Unread::default();
         for number in 0..MOST + 10 {
             unread.told(0, number, &FIRST);

@@ -1,4 +1,4 @@
-//! Status updates of agents: forwarded at once, reported in batches.
+//! Handler of status updates from agents: forwards them to the framework immediately and commits them in batches.
 
 use tepui_proto::v1::{self, TaskState};
 
@@ -24,7 +24,8 @@ impl Master {
             uuid.clone().map(|uuid| Acknowledgement { agent: agent.clone(), task: key.clone(), uuid });
         let record = self.registry.tasks.get(&key).cloned();
         if record.as_ref().is_some_and(|record| record.agent_id() != *agent) {
-            // Another task of the same name runs elsewhere: this one was told to die, and its end is nobody's business.
+            // A task with the same ID runs on another agent. This copy was sent a kill, and its updates are not
+            // forwarded.
             if let Some(acknowledgement) = acknowledgement {
                 self.pass_on(acknowledgement);
             }
@@ -39,7 +40,7 @@ impl Master {
         let latest = latest.as_told(aware);
         let here = self.registry.agents.get(agent).map(|record| &**record);
         let latest = drain_status(&self.registry, here, framework, &mut status, latest);
-        // The same update again may bring news of what came after it: an end whose resources are free.
+        // A retried update may carry a newer latest state, such as a terminal one that frees resources.
         let known = self.reports.seen(&key).map(|seen| seen.latest);
         let known = known.or_else(|| record.as_ref().map(|record| record.state()));
         let repeated = uuid.is_some() && uuid == self.last_uuid(&key) && known == Some(latest);
@@ -49,7 +50,7 @@ impl Master {
         self.tell(framework, status, latest);
     }
 
-    /// The framework is gone, so the master acknowledges in its place.
+    /// Handles an update for a removed framework. The master acknowledges it on the framework's behalf.
     fn orphan_status(
         &mut self,
         agent: &AgentId,
@@ -69,7 +70,7 @@ impl Master {
         }
     }
 
-    /// Returns the uuid of the update that the framework was told last.
+    /// Returns the UUID of the update last sent to the framework.
     pub(super) fn last_uuid(&self, key: &TaskKey) -> Option<bytes::Bytes> {
         match self.reports.seen(key) {
             Some(seen) => seen.status.uuid.clone(),

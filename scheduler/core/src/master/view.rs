@@ -1,7 +1,7 @@
-//! The read model: what the operator API shows, from the Registry and, on the leader, its local view.
+//! Read model: builds operator API responses from the registry and, on the leader, its local view.
 //!
-//! Pure functions; every master can answer from its own Registry. What only a leader knows (offers, and who is connected
-//! right now rather than as of the last commit) is left out without a local view.
+//! The functions are pure, so every master can serve reads from its own registry. Without a local view, leader-local
+//! state is omitted: offers, and who is connected now rather than as of the last commit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -16,14 +16,14 @@ use crate::ids::{AgentId, FrameworkId};
 use crate::registry::{AgentRecord, FrameworkRecord, LeaderRecord, Registry, TaskRow};
 use crate::status::time_info;
 
-/// What the masters can do beyond what all of Mesos' could.
+/// The optional Mesos master capabilities that Tepui advertises.
 pub const CAPABILITIES: [capability::Type; 3] =
     [capability::Type::AgentUpdate, capability::Type::AgentDraining, capability::Type::QuotaV2];
 
-/// Describes the leading master.
+/// Returns the `MasterInfo` of the leading master.
 pub fn master_info(leader: &LeaderRecord) -> v1::MasterInfo {
     let port = i32::try_from(leader.port).unwrap_or_default();
-    // Old clients want the address as a number whose bytes in memory are in network order.
+    // Old clients expect the address as an integer whose bytes in memory are in network order.
     let ip = leader.ip.parse::<Ipv4Addr>().map_or(0, |ip| u32::from_le_bytes(ip.octets()));
     v1::MasterInfo {
         id: Some(leader.master_id.clone()),
@@ -42,7 +42,7 @@ pub fn master_info(leader: &LeaderRecord) -> v1::MasterInfo {
     }
 }
 
-/// Returns where the agent's own endpoints are.
+/// Returns the base URL of the agent's HTTP endpoints.
 pub fn agent_url(agent: &AgentRecord) -> v1::Url {
     let info = agent.info.as_deref();
     let hostname = info.and_then(|info| info.hostname.clone()).unwrap_or_default();
@@ -60,7 +60,7 @@ pub fn agent_url(agent: &AgentRecord) -> v1::Url {
     }
 }
 
-/// Answers GET_STATE.
+/// Builds the GET_STATE response.
 pub fn get_state(registry: &Registry, local: Option<&LocalView>) -> Response {
     Response {
         r#type: Some(Type::GetState as i32),
@@ -69,7 +69,7 @@ pub fn get_state(registry: &Registry, local: Option<&LocalView>) -> Response {
     }
 }
 
-/// Answers GET_AGENTS.
+/// Builds the GET_AGENTS response.
 pub fn get_agents(registry: &Registry, local: Option<&LocalView>) -> Response {
     Response {
         r#type: Some(Type::GetAgents as i32),
@@ -78,7 +78,7 @@ pub fn get_agents(registry: &Registry, local: Option<&LocalView>) -> Response {
     }
 }
 
-/// Answers GET_FRAMEWORKS.
+/// Builds the GET_FRAMEWORKS response.
 pub fn get_frameworks(registry: &Registry, local: Option<&LocalView>) -> Response {
     Response {
         r#type: Some(Type::GetFrameworks as i32),
@@ -87,12 +87,12 @@ pub fn get_frameworks(registry: &Registry, local: Option<&LocalView>) -> Respons
     }
 }
 
-/// Answers GET_TASKS.
+/// Builds the GET_TASKS response.
 pub fn get_tasks(registry: &Registry) -> Response {
     Response { r#type: Some(Type::GetTasks as i32), get_tasks: Some(tasks(registry)), ..Default::default() }
 }
 
-/// Answers GET_EXECUTORS.
+/// Builds the GET_EXECUTORS response.
 pub fn get_executors(registry: &Registry) -> Response {
     Response {
         r#type: Some(Type::GetExecutors as i32),
@@ -101,7 +101,7 @@ pub fn get_executors(registry: &Registry) -> Response {
     }
 }
 
-/// Answers GET_ROLES: every role that somebody subscribes to or holds something in.
+/// Builds the GET_ROLES response: every role that a framework subscribes to or holds resources in.
 pub fn get_roles(registry: &Registry) -> Response {
     let mut members: BTreeMap<String, Vec<v1::FrameworkId>> = BTreeMap::new();
     for (id, framework) in &registry.frameworks {
@@ -129,7 +129,7 @@ pub fn get_roles(registry: &Registry) -> Response {
     }
 }
 
-/// Answers GET_MASTER.
+/// Builds the GET_MASTER response.
 pub fn get_master(registry: &Registry) -> Response {
     let leader = registry.leader.as_deref();
     let elected = leader.map(|leader| crate::status::seconds(leader.elected_wall_ms));
@@ -144,7 +144,7 @@ pub fn get_master(registry: &Registry) -> Response {
     }
 }
 
-/// Returns everything, as GET_STATE and the first event of an operator's stream have it.
+/// Returns the full state, as used in GET_STATE and in the first event of an operator's stream.
 pub fn state(registry: &Registry, local: Option<&LocalView>) -> response::GetState {
     response::GetState {
         get_tasks: Some(tasks(registry)),
@@ -215,7 +215,7 @@ fn frameworks(registry: &Registry, local: Option<&LocalView>) -> response::GetFr
     result
 }
 
-/// Returns one framework as the operator API shows it, without what it holds.
+/// Returns one framework as the operator API shows it, without its allocated resources.
 pub fn framework(
     registry: &Registry,
     record: &FrameworkRecord,

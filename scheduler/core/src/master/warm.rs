@@ -1,12 +1,14 @@
-//! What a master keeps ready for the day it leads: the allocator with every agent and framework, and what is held on each.
+//! Warm standby: keeps the allocator loaded with every agent and framework and their usage, so that a newly elected
+//! master can serve quickly.
 //!
 //! ```text
-//! standby ──Follow──► compares the Registry with the one before ──► what differs waits ──► taken in, a slice at a time
-//! leader  ──Elected─► the rest that waits is taken in behind calls and registrations, and deadlines are armed, a slice at a time
+//! standby ──Follow──► diff the registry against the last one ──► queue changed keys ──► load one slice at a time
+//! leader  ──Elected─► load the rest, then arm deadlines: one slice at a time, between calls and registrations
 //! ```
 //!
-//! Until nothing waits any more the leader plans nothing: shares would be counted without some of those who hold something. All else
-//! it decides on the Registry, which is whole from the first moment; whoever registers or subscribes meanwhile is taken in at once.
+//! The leader allocates nothing until the queue is empty, because fair shares would omit some usage. All other
+//! decisions use the registry, which is complete from the start. An agent or framework that connects in the meantime is
+//! loaded immediately.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -21,23 +23,24 @@ use super::timers::Timer;
 use crate::ids::{AgentId, FrameworkId};
 use crate::registry::{AgentRecord, Registry, changed};
 
-/// Work of one slice, in holders of something: each agent counts as a few. About four milliseconds.
+/// Work budget of one slice, about four milliseconds. The unit is one framework and role with usage on an agent; an
+/// agent itself costs a few units.
 const SLICE: usize = 600;
 const AGENT_COST: usize = 3;
 const FRAMEWORK_COST: usize = 3;
-/// Deadlines armed in one slice, and what one costs of a slice.
+/// Maximum number of deadlines armed in one slice.
 const DEADLINES: usize = 1_000;
 
-/// Keys of a table that wait for something.
+/// The keys of a table that remain to be processed.
 #[derive(Debug)]
 pub(super) struct Waiting<K> {
-    /// Nothing behind this one has been looked at yet. So a beginning costs nothing, however long the table is.
+    /// Scan cursor: all keys after this one are pending. Queuing a whole table therefore takes constant time.
     behind: Option<K>,
     keys: BTreeSet<K>,
 }
 
 impl<K: Ord + Clone + for<'a> From<&'a str>> Waiting<K> {
-    /// The whole table waits.
+    /// Returns a set in which the whole table is pending.
     fn all() -> Self {
         Self { behind: Some(K::from("")), keys: BTreeSet::new() }
     }
@@ -64,7 +67,7 @@ impl<K: Ord + Clone + for<'a> From<&'a str>> Waiting<K> {
         }
     }
 
-    /// The next one that waits.
+    /// Removes and returns the next pending key.
     fn take<V: Clone>(&mut self, table: &OrdMap<K, V>) -> Option<K> {
         if let Some(key) = self.keys.pop_first() {
             return Some(key);
@@ -76,21 +79,21 @@ impl<K: Ord + Clone + for<'a> From<&'a str>> Waiting<K> {
     }
 }
 
-/// See the module.
+/// Work that remains until the allocator and the deadline timers match the registry.
 #[derive(Debug)]
 pub(super) struct Warm {
-    /// Whose place in the allocator is not what the Registry says.
+    /// Agents whose allocator state differs from the registry.
     pub(super) agents: Waiting<AgentId>,
     frameworks: Waiting<FrameworkId>,
-    /// Of a new leader: whose deadlines are not armed yet.
+    /// Agents whose deadlines a new leader has not armed yet.
     deadlines: Waiting<AgentId>,
     framework_deadlines: Waiting<FrameworkId>,
-    /// Calls of operators that only a whole allocator can answer.
+    /// Operator calls that wait for a fully loaded allocator.
     calls: Vec<(RequestId, OperatorCall)>,
 }
 
 impl Warm {
-    /// Nothing is ready.
+    /// Returns the initial state, in which nothing is loaded.
     pub(super) fn cold() -> Self {
         Self {
             agents: Waiting::all(),
@@ -101,7 +104,7 @@ impl Warm {
         }
     }
 
-    /// Nobody was taken in so far, so what differs waits anyway.
+    /// Returns whether nothing has been loaded yet, in which case every changed key is already pending.
     fn is_cold(&self) -> bool {
         let cold = |last: Option<&str>| last.is_some_and(str::is_empty);
         cold(self.agents.behind.as_ref().map(AgentId::as_str))
@@ -117,15 +120,15 @@ impl Warm {
     }
 }
 
-/// Whether two records of an agent are the same to an allocator that offers nothing.
+/// Returns whether two records of an agent are equivalent for a standby's allocator, which makes no offers.
 fn only_came_or_went(old: &AgentRecord, new: &AgentRecord) -> bool {
-    // Without a conversion, what it has is in its `info`.
+    // Until the first conversion, the agent's resources are those in its `info`.
     let has_the_same = (old.resources_version, new.resources_version) == (0, 0) || old.total() == new.total();
     old.unreachable_ms == new.unreachable_ms && old.info == new.info && has_the_same
 }
 
 impl Master {
-    /// A standby sees a newer Registry.
+    /// Updates a standby from a newer registry.
     pub(super) fn on_follow(&mut self, registry: Registry) {
         if self.phase == Phase::Idle {
             self.see(registry);
@@ -134,12 +137,12 @@ impl Master {
         }
     }
 
-    /// Whether a standby has more to take in of the Registry that it saw last: it wants to be told of it again, soon.
+    /// Returns whether a standby has more of its last registry to load. If so, it should be sent `Follow` again soon.
     pub fn behind(&self) -> bool {
         self.warm.is_behind()
     }
 
-    /// Takes over a newer Registry while nobody but the Registry tells what changed.
+    /// Adopts a newer registry and queues the differences. Used while no proposal outcomes describe the changes.
     pub(super) fn see(&mut self, registry: Registry) {
         let before = std::mem::replace(&mut self.registry, registry);
         if self.warm.is_cold() {
@@ -147,7 +150,7 @@ impl Master {
         }
         for item in before.agents.diff(&self.registry.agents) {
             match item {
-                // As all do after a change of leader.
+                // Every agent disconnects and reconnects after a leader change.
                 DiffItem::Update { old: (_, old), new: (_, new) } if only_came_or_went(old, new) => {}
                 DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. } => {
                     self.warm.agents.add(key)
@@ -162,14 +165,14 @@ impl Master {
         }
     }
 
-    /// A leader that serves has deadlines to arm, beside what waits anyway.
+    /// Queues all deadlines for arming when the leader starts serving, in addition to the pending loading work.
     pub(super) fn warm_took_lead(&mut self) {
         self.warm.deadlines = Waiting::all();
         self.warm.framework_deadlines = Waiting::all();
         self.go_on_catching_up();
     }
 
-    /// The next slice.
+    /// Processes the next slice of loading or of arming deadlines.
     pub(super) fn go_on_catching_up(&mut self) {
         self.catch_up();
         if !self.catches_up() {
@@ -179,12 +182,12 @@ impl Master {
             }
         }
         if self.catches_up() || self.arms_deadlines() {
-            // The rest follows at once, but in a turn of its own.
+            // Continue immediately, but in a separate turn.
             self.timers.arm(self.now.cluster_ms + 1, Timer::CatchUp);
         }
     }
 
-    /// Keeps a call for the moment in which the allocator is whole; hands it back if it can be answered now.
+    /// Defers a call that needs a fully loaded allocator. Returns the call if it can be handled now.
     pub(super) fn defer(&mut self, request: RequestId, call: OperatorCall) -> Option<OperatorCall> {
         let needs_all = matches!(
             call,
@@ -197,17 +200,17 @@ impl Master {
         Some(call)
     }
 
-    /// Whether the allocator lacks somebody: nothing may be planned then.
+    /// Returns whether the allocator is still loading. No allocation may run until it has finished.
     pub(super) fn catches_up(&self) -> bool {
         self.warm.is_behind()
     }
 
-    /// Whether the allocator does not know an agent, and nothing will tell it.
+    /// Returns whether an agent is neither in the allocator nor queued for loading.
     pub(super) fn is_missed(&self, id: &AgentId) -> bool {
         !self.holdings.knows(id) && !self.warm.agents.contains(id)
     }
 
-    /// Whether somebody who is away may have no deadline yet.
+    /// Returns whether a disconnected agent or framework may still lack its deadline timer.
     pub(super) fn arms_deadlines(&self) -> bool {
         !self.warm.deadlines.is_empty() || !self.warm.framework_deadlines.is_empty()
     }

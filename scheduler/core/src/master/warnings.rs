@@ -1,17 +1,18 @@
-//! What a taken call asked for in vain: said in the `Tepui-Warning` header of its 202.
+//! Warnings for accepted calls that have no effect, returned in the `Tepui-Warning` header of the 202 response.
 //!
-//! Mesos answers 202 and ignores in silence what it cannot use. The status stays, for existing clients; the reason is added. Owns
-//! how many reasons are given and how long they may be; what is worth one, the file of each call decides.
+//! Mesos responds with 202 and silently ignores what it cannot use. Tepui keeps the status for existing clients and
+//! adds the reason. This module limits the number and length of the reasons; each call's handler decides what to warn
+//! about.
 
 use super::core::Master;
 use super::effect::Reply;
 
-/// Reasons of one call that are spelled out.
+/// Maximum number of reasons listed for one call.
 const MAX_REASONS: usize = 4;
-/// Longest reason, in characters: some contain what the caller sent.
+/// Maximum length of a reason in characters. Some reasons quote the caller's input.
 const MAX_CHARACTERS: usize = 400;
 
-/// The reasons of the call in hand.
+/// The warnings of the current call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Warnings {
     reasons: Vec<String>,
@@ -45,12 +46,12 @@ impl Warnings {
 }
 
 impl Master {
-    /// Notes that a part of the call in hand has no effect: names the field and says why.
+    /// Records that part of the current call has no effect. The reason should name the field and the cause.
     pub(super) fn warn(&mut self, reason: impl Into<String>) {
         self.warnings.add(reason.into());
     }
 
-    /// The 202 of the call that was just carried out.
+    /// Returns the 202 reply for the call just handled, with its warnings.
     pub(super) fn accepted(&mut self) -> Reply {
         std::mem::take(&mut self.warnings).text().map_or(Reply::Accepted, Reply::Warned)
     }
@@ -61,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reasons_are_few_short_and_given_once() {
+    fn reasons_are_limited_truncated_and_deduplicated() {
         let mut warnings = Warnings::default();
         assert_eq!(warnings.clone().text(), None);
         for reason in ["a", "a", "b"] {

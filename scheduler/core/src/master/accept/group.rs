@@ -1,4 +1,4 @@
-//! LAUNCH_GROUP: tasks of one executor that are launched all or none.
+//! Handler of the LAUNCH_GROUP operation: launches a task group atomically on one executor.
 
 use tepui_proto::v1;
 use tepui_proto::v1::offer::operation::LaunchGroup;
@@ -45,7 +45,7 @@ impl Master {
         };
         match validation::group(&tasks, &context) {
             Ok(checked) => {
-                // Numbers tell neighbouring groups of one ACCEPT apart.
+                // The number distinguishes adjacent task groups within one ACCEPT.
                 let group = fold.tasks.last().map_or(1, |earlier| earlier.group + 1);
                 if let Some(first) = checked.first().filter(|_| live_executor.is_none()) {
                     fold.bring_executor(first);
@@ -63,7 +63,8 @@ impl Master {
         }
     }
 
-    /// Whether the tasks that this one's executor has on the agent share their cgroups with it; nothing if it has none.
+    /// Returns whether the existing tasks of this task's executor share its cgroups, or `None` if it has no tasks on
+    /// the agent.
     fn share_cgroups(&self, fold: &Fold, task: Option<&v1::TaskInfo>) -> Option<bool> {
         let wanted = task?.executor.as_ref()?.executor_id.as_ref()?;
         let shares = |container: Option<&v1::ContainerInfo>| {
@@ -84,7 +85,8 @@ impl Master {
         known.map(|task| shares(task.container.as_ref()))
     }
 
-    /// A group is committed in one piece: if it is too long together, its tasks go in without their bytes.
+    /// Omits the `TaskInfo`s of a task group from the log if the group is too large. A group must be committed in a
+    /// single entry.
     fn fit_group(&mut self, fold: &mut Fold, tasks: &[v1::TaskInfo]) {
         let first = fold.entries.len().saturating_sub(tasks.len());
         let Some(entries) = fold.entries.get_mut(first..) else { return };

@@ -1,4 +1,5 @@
-//! What operators and drivers ask of the supervisor.
+//! Supervisor API: handlers for the calls that submit, kill, update and restart drivers, write their registers and
+//! renew their leases.
 
 use tepui_proto::tepui::operator::{self, call, response};
 
@@ -61,7 +62,7 @@ impl Supervisor {
         let name = call.name().to_owned();
         match cx.registry.driver(&name) {
             None => reject(cx, request, 404, format!("there is no driver named '{name}'")),
-            // Once more does no harm: it is dead already.
+            // Killing is idempotent: the driver has already ended.
             Some(driver) if driver.ended() => answer(cx, request, killed()),
             Some(_) => {
                 let operation =
@@ -228,10 +229,11 @@ impl Supervisor {
         answer(cx, request, response);
     }
 
-    /// Whether a SUBSCRIBE for this id may pass; the text goes into the ERROR event.
+    /// Authorizes a SUBSCRIBE with this framework ID.
     ///
     /// # Errors
-    /// The id is kept for a driver, and the caller is not its current generation.
+    /// Returns the message for the ERROR event if the ID is reserved for a driver and the caller is not its current
+    /// generation.
     pub(crate) fn authorize(
         &self,
         registry: &Registry,
@@ -246,7 +248,8 @@ impl Supervisor {
             return Ok(());
         }
         let driver = registry.drivers.values().find(|driver| driver.framework_id == id);
-        let driver = driver.ok_or_else(|| format!("framework id {id} is kept for a supervised driver"))?;
+        let driver =
+            driver.ok_or_else(|| format!("framework id {id} is reserved for a supervised driver"))?;
         if driver.ended() {
             return Err(format!("driver {} has ended", driver.name()));
         }
@@ -267,17 +270,17 @@ fn replace_driver(cx: &mut Context<'_>, request: RequestId, replace: ReplaceDriv
     if operation.may_be_proposed(cx.registry.feature_level) {
         cx.requests.push(Request::Propose { operation, tag: Tag::Replace { request, name, answer } });
     } else {
-        // A moment after the start of a cluster that is not known yet, so the caller may ask again.
+        // The voters' feature level is still unknown just after the cluster starts, so the caller may retry.
         reject(
             cx,
             request,
             503,
-            "not every master of this cluster is known to be of a build that can do that",
+            "not every master is known to support this call: retry, or upgrade all masters",
         );
     }
 }
 
-/// Whether this is the token of the driver's current generation.
+/// Returns whether `token` belongs to the driver's current generation.
 fn holds_token(driver: &DriverRecord, token: Option<&str>) -> bool {
     driver.generation > 0 && token.is_some_and(|token| sha256(token.as_bytes()) == driver.token_sha256)
 }

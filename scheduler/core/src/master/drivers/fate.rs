@@ -1,25 +1,26 @@
-//! What is known of the task of a driver's current generation.
+//! Derives the state of a driver's current task from the registry.
 
 use tepui_proto::v1::{TaskState, TaskStatus};
 
 use crate::ids::{DRIVERS_FRAMEWORK, FrameworkId, TaskKey};
 use crate::registry::{DriverRecord, Registry, TaskRecord};
 
-/// The task of the current generation, as the Registry has it.
+/// State of the current generation's task according to the registry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
-    /// On its way to its agent, or starting there.
+    /// The task is being sent to its agent or is starting there.
     Staging,
     Running,
-    /// Its agent cannot be reached.
+    /// The task's agent is unreachable.
     Unreachable,
-    /// It has ended, and its agent has yet to say how: updates come one by one, and each tells the latest state.
+    /// The task has terminated, but its terminal update has not arrived. Agents send updates one at a time, and each
+    /// also carries the latest state.
     Ending,
     Ended {
         state: TaskState,
         message: String,
     },
-    /// Nothing is known of it.
+    /// The registry has no record of the task.
     Unknown,
 }
 
@@ -52,12 +53,13 @@ pub(super) fn of(registry: &Registry, driver: &DriverRecord) -> Fate {
     }
 }
 
-/// Whether it may still be decided that the task is lost: its agent is here and would have named it, or is known no more.
+/// Returns whether an unknown task can be declared lost: its agent is either connected, and would have reported it, or
+/// no longer in the registry.
 pub(super) fn is_settled(registry: &Registry, driver: &DriverRecord) -> bool {
     registry.agents.get(driver.agent_id.as_str()).is_none_or(|agent| registry.agent_connected(agent))
 }
 
-/// Returns what a status says, for people.
+/// Returns the message of a status, or the name of its state if it has none.
 pub(super) fn message_of(status: &TaskStatus) -> String {
     match status.message.as_deref() {
         Some(message) if !message.is_empty() => message.to_owned(),
@@ -70,7 +72,7 @@ fn ended(record: &TaskRecord, state: TaskState) -> Fate {
     Fate::Ended { state, message }
 }
 
-/// Looks for an ended task; the newest first, since it is asked for soon after its end.
+/// Finds a task in the history. Searches newest first, because the lookup happens soon after the task terminates.
 fn past(registry: &Registry, key: &TaskKey) -> Option<TaskRecord> {
     let history = registry.history.get(&FrameworkId::from(DRIVERS_FRAMEWORK))?;
     history.iter().rev().find(|row| row.key == *key).map(|row| row.read())

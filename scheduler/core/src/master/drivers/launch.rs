@@ -1,7 +1,6 @@
-//! The next generation of a driver: what it needs, and what it is told when it starts.
+//! Builds the launch of a driver's next generation: resource demand, task ID, framework ID and environment.
 //!
-//! Owns the names of tasks and frameworks of drivers, and the environment of their processes. A task id is never used
-//! twice, since the generation in it never falls.
+//! A task ID is never reused, because it contains the generation, which never decreases.
 
 use std::sync::Arc;
 
@@ -16,12 +15,12 @@ use crate::ids::{AgentId, DRIVER_FRAMEWORK_PREFIX, DRIVERS_FRAMEWORK, FrameworkI
 use crate::registry::{DriverRecord, LaunchDriver, LaunchItem, Registry};
 use crate::status::task_view;
 
-/// Whether the driver waits for resources.
+/// Returns whether the driver is waiting for resources.
 pub(super) fn is_wanting(driver: &DriverRecord) -> bool {
     driver.kill.is_none()
         && match driver.state() {
             DriverState::DriverQueued => true,
-            // Two of them can do no harm: only the newer one can write.
+            // Two running generations are safe, because only the newer one can write.
             DriverState::DriverUnreachable => policy::survives_its_agent(driver),
             DriverState::DriverUnknown
             | DriverState::DriverStaging
@@ -33,7 +32,7 @@ pub(super) fn is_wanting(driver: &DriverRecord) -> bool {
         }
 }
 
-/// Returns what the next launch needs, on any agent but this one.
+/// Returns the resource demand of the next launch. `elsewhere` is an agent to avoid.
 pub(super) fn demand(driver: &DriverRecord, elsewhere: Option<AgentId>) -> Option<Demand> {
     let spec = driver.spec.as_ref()?;
     Some(Demand {
@@ -45,13 +44,13 @@ pub(super) fn demand(driver: &DriverRecord, elsewhere: Option<AgentId>) -> Optio
     })
 }
 
-/// Returns the task id of one generation.
+/// Returns the task ID of a generation.
 pub(super) fn task_id(name: &str, generation: u64) -> String {
     format!("{name}.g{generation}")
 }
 
-/// Returns the framework id for the next launch: always the same one, unless that framework has been removed, since a
-/// removed id can never subscribe again.
+/// Returns the framework ID for the next launch. The ID changes only if the framework has been removed, because a
+/// removed ID can never subscribe again.
 pub(super) fn framework_id(registry: &Registry, driver: &DriverRecord) -> String {
     if registry.completed(&FrameworkId::from(driver.framework_id.as_str())).is_some() {
         format!("{DRIVER_FRAMEWORK_PREFIX}{}.r{}", driver.name(), registry.next_generation(driver))
@@ -60,7 +59,8 @@ pub(super) fn framework_id(registry: &Registry, driver: &DriverRecord) -> String
     }
 }
 
-/// Returns how long a driver's framework may be away, whatever it says itself; 0 for frameworks that are no driver's.
+/// Returns the failover timeout from the driver's spec, which is a lower bound for the one in its `FrameworkInfo`.
+/// Returns 0 for a framework that does not belong to a driver.
 pub(in crate::master) fn failover_timeout_ms(registry: &Registry, framework_id: &FrameworkId) -> u64 {
     if !framework_id.as_str().starts_with(DRIVER_FRAMEWORK_PREFIX) {
         return 0;
@@ -70,7 +70,7 @@ pub(in crate::master) fn failover_timeout_ms(registry: &Registry, framework_id: 
     spec.and_then(|spec| spec.failover_timeout_ms).unwrap_or_default()
 }
 
-/// Returns the operation that launches the next generation on this agent, with a token that only its process will know.
+/// Returns the operation that launches the next generation on this agent, with a secret token for its process.
 pub(super) fn operation(
     registry: &Registry,
     driver: &DriverRecord,
@@ -111,7 +111,7 @@ pub(super) fn operation(
     })
 }
 
-/// Sets variables, in place of others of the same names.
+/// Sets environment variables, replacing existing ones of the same names.
 fn with_variables(mut command: CommandInfo, variables: &[(&str, &str)]) -> CommandInfo {
     let environment = command.environment.get_or_insert_default();
     environment.variables.retain(|one| !variables.iter().any(|(name, _)| *name == one.name()));

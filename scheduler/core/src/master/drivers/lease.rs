@@ -1,7 +1,7 @@
-//! Leases of running drivers: how long a silent one still counts as alive.
+//! Driver leases: the time for which a running driver counts as alive without renewing.
 //!
-//! Leader-local: a new leader grants a full lease to everybody, so that a change of leaders alone never ends one. Clocks
-//! decide only how soon a driver is replaced, never whether two of them can write.
+//! Leases are leader-local. A new leader grants every driver a full lease, so a leader change alone never expires one.
+//! Clocks affect only how soon a driver is replaced, never whether two generations can write.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use tepui_proto::tepui::operator::DriverState;
 
 use crate::registry::DriverRecord;
 
-/// A launch takes time until the driver can renew for the first time: so many leases.
+/// Number of lease periods that a driver gets to start up before its first renewal.
 const LEASES_TO_START: u64 = 3;
 
 #[derive(Clone, Copy, Debug)]
@@ -23,8 +23,8 @@ struct Lease {
 pub(super) struct Leases(BTreeMap<String, Lease>);
 
 impl Leases {
-    /// Returns until when the driver's current run counts as alive; a full lease if it is new or just began to run.
-    /// Nothing if it has no lease, or is not running.
+    /// Returns the expiry time of the driver's lease, or `None` if it has no lease or is neither staging nor running.
+    /// Grants a full lease if the run is new or has just started running.
     pub(super) fn until_ms(&mut self, driver: &DriverRecord, now_ms: u64) -> Option<u64> {
         let length = length_ms(driver);
         let running = matches!(driver.state(), DriverState::DriverStaging | DriverState::DriverRunning);
@@ -48,7 +48,7 @@ impl Leases {
         Some(lease.until_ms)
     }
 
-    /// The driver is alive.
+    /// Extends the lease of the driver's current generation.
     pub(super) fn renew(&mut self, driver: &DriverRecord, now_ms: u64) {
         if let Some(lease) = self.0.get_mut(driver.name())
             && lease.generation == driver.generation
@@ -63,7 +63,7 @@ impl Leases {
     }
 }
 
-/// Milliseconds; 0 for a driver without lease.
+/// Returns the lease duration, or 0 for a driver without a lease.
 pub(super) fn length_ms(driver: &DriverRecord) -> u64 {
     driver.spec.as_ref().and_then(|spec| spec.lease_ms).unwrap_or_default()
 }
@@ -84,11 +84,11 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_starts_in_full_is_renewed_and_starts_anew_with_each_generation() {
+    fn a_lease_starts_full_is_renewed_and_resets_with_each_generation() {
         let mut leases = Leases::default();
         let staging = driver(1, DriverState::DriverStaging, 10_000);
         assert_eq!(leases.until_ms(&staging, 0), Some(30_000));
-        assert_eq!(leases.until_ms(&staging, 5_000), Some(30_000), "waiting does not prolong it");
+        assert_eq!(leases.until_ms(&staging, 5_000), Some(30_000), "polling does not extend the lease");
         let running = driver(1, DriverState::DriverRunning, 10_000);
         assert_eq!(leases.until_ms(&running, 6_000), Some(16_000));
         leases.renew(&running, 9_000);
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_none_for_those_who_want_none_or_do_not_run() {
+    fn a_driver_that_opts_out_or_is_not_running_has_no_lease() {
         let mut leases = Leases::default();
         assert_eq!(leases.until_ms(&driver(1, DriverState::DriverRunning, 0), 0), None);
         assert_eq!(leases.until_ms(&driver(1, DriverState::DriverQueued, 10_000), 0), None);

@@ -1,21 +1,21 @@
-//! What becomes of a driver when its run has ended: finished, failed, or launched again, and when.
+//! Driver restart policy: decides whether a driver whose run has ended is finished, failed or relaunched, and when.
 //!
 //! ```text
-//!   end of the run                      policy         verdict
+//!   end of the run                      policy         next state
 //!   ─────────────────────────────────────────────────────────────────────────────────────────────
 //!   killed on request                   any            KILLED
-//!   ended to be replaced, on request    any            QUEUED; costs nothing
+//!   stopped for an update or restart    any            QUEUED; not counted against the budget
 //!   exit 0                              not ALWAYS     FINISHED
-//!   TASK_ERROR                          any            FAILED: the spec is wrong, again would be as well
+//!   TASK_ERROR                          any            FAILED: the spec is invalid, a retry would fail too
 //!   anything else                       NEVER          FAILED
-//!   an exit code that its spec names    other          FAILED, if the run before ended so as well, and this one
-//!   as final                                           was short
-//!   lost with its agent                 other          QUEUED, or BACKOFF if it never ran; costs nothing
-//!   failed, killed, or exit 0           other          BACKOFF, or FAILED if the budget is used up
+//!   an exit code that the spec marks    other          FAILED if the previous run also ended with one and
+//!   as non-retryable                                   this run was short
+//!   lost with its agent                 other          QUEUED, or BACKOFF if it never ran; not counted
+//!   failed, killed, or exit 0           other          BACKOFF, or FAILED if the budget is exhausted
 //! ```
 //!
-//! Pure: a record, an end and the time go in, a decision comes out. The budget is a sliding window of cluster time, so
-//! that time without a leader counts against nobody.
+//! The policy is a pure function of the driver record, the way the run ended and the time. The restart budget is a
+//! sliding window of cluster time, so time without a leader does not count.
 
 use tepui_proto::final_exit;
 use tepui_proto::tepui::operator::{Attempt, DriverState, Supervise, supervise::Policy};
@@ -23,7 +23,7 @@ use tepui_proto::v1::TaskState;
 
 use crate::registry::DriverRecord;
 
-/// A run of this length has got past what ended the one before, milliseconds: its own end is another story.
+/// A run this long has overcome the error that ended the previous run, so its own failure counts as unrelated.
 const PAST_IT_MS: u64 = 600_000;
 
 /// How a run ended.
@@ -31,25 +31,26 @@ const PAST_IT_MS: u64 = 600_000;
 pub(super) enum End {
     /// The task is in this terminal state.
     Task(TaskState),
-    /// The lease ran out. A driver that hangs on a connected agent pays for it; a lost agent costs nothing.
+    /// The lease expired. This counts against the restart budget only if the agent is connected, which means that the
+    /// driver itself hung.
     Lease { agent_connected: bool },
-    /// The agent cannot be reached, and with it the task.
+    /// The task's agent is unreachable.
     Unreachable,
 }
 
-/// What is to be written down.
+/// The state change to commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Decision {
     pub(super) state: DriverState,
     /// Cluster time of the next launch, for BACKOFF.
     pub(super) next_launch_ms: u64,
     pub(super) backoff_ms: u64,
-    /// Whether the end counts against the budget.
+    /// Whether the run counts against the restart budget.
     pub(super) counted: bool,
     pub(super) message: String,
 }
 
-/// Decides; `message` is what is known of the reason.
+/// Decides the driver's next state after a run. `message` is the known reason why the run ended.
 pub(super) fn after(driver: &DriverRecord, end: End, message: &str, now_ms: u64) -> Decision {
     let decide = |state, message: String| Decision {
         state,
@@ -81,7 +82,7 @@ pub(super) fn after(driver: &DriverRecord, end: End, message: &str, now_ms: u64)
             Decision { counted, ..decide(DriverState::DriverUnreachable, message.to_owned()) }
         }
         End::Task(_) if policy == Policy::Never => decide(DriverState::DriverFailed, message.to_owned()),
-        // It was given up already, and paid for if it had to.
+        // The run was already counted, if applicable, when the driver became UNREACHABLE.
         End::Task(_) if driver.state() == DriverState::DriverUnreachable => {
             decide(DriverState::DriverQueued, message.to_owned())
         }
@@ -109,27 +110,28 @@ pub(super) fn after(driver: &DriverRecord, end: End, message: &str, now_ms: u64)
     }
 }
 
-/// Whether the driver is to be launched again after its agent was lost.
+/// Returns whether the driver is relaunched after its agent is lost.
 pub(super) fn survives_its_agent(driver: &DriverRecord) -> bool {
     driver.replace.is_some() || supervise(driver).policy() != Policy::Never
 }
 
-/// Whether the last agent may be at fault: the driver failed there twice in a row, or once in a way that it calls final.
+/// Returns whether the last agent may be at fault: the driver failed there twice in a row, or once with a non-retryable
+/// exit code.
 pub(super) fn doubts_its_agent(driver: &DriverRecord) -> bool {
     let failed_there = |attempt: &&Attempt| {
         attempt.state == Some(TaskState::TaskFailed as i32)
             && attempt.agent_id.as_ref().is_some_and(|id| id.value() == driver.agent_id)
     };
     let mut ends = driver.attempts.iter().rev().take_while(failed_there);
-    // Nothing has failed since somebody submitted it, or changed it.
+    // `failed_at_ms` is empty if no run has failed since the driver was submitted or updated.
     !driver.failed_at_ms.is_empty()
         && ends.next().is_some_and(|last| is_final(driver, last.message()) || ends.next().is_some())
 }
 
-/// Whether the driver says, for the second time in a row, that another launch would end in the same way. The first time may have been the
-/// fault of its host.
+/// Returns whether the driver exited with a non-retryable code for the second time in a row. The first exit may have
+/// been caused by its host.
 fn is_hopeless(driver: &DriverRecord, message: &str, now_ms: u64) -> bool {
-    // The last attempt is the one that ends now.
+    // The last attempt is the run that is ending now.
     let before = driver.attempts.iter().rev().nth(1);
     is_final(driver, message)
         && now_ms.saturating_sub(driver.launched_ms) < PAST_IT_MS
@@ -145,7 +147,7 @@ fn supervise(driver: &DriverRecord) -> Supervise {
     driver.spec.as_ref().and_then(|spec| spec.supervise).unwrap_or_default()
 }
 
-/// Ends that say nothing about the driver: its agent vanished, or never took it.
+/// Returns whether the state is not the driver's fault: its agent disappeared or never accepted the task.
 fn is_lost(state: TaskState) -> bool {
     matches!(
         state,
@@ -153,14 +155,14 @@ fn is_lost(state: TaskState) -> bool {
     )
 }
 
-/// Whether one more end is one too many for the window that ends now.
+/// Returns whether one more restart would exceed the budget of the window that ends now.
 fn is_exhausted(driver: &DriverRecord, supervise: &Supervise, now_ms: u64) -> bool {
     let recent = |at_ms: &&u64| at_ms.saturating_add(supervise.within_ms()) > now_ms;
     let ends = driver.failed_at_ms.iter().filter(recent).count() + 1;
     ends > supervise.max_restarts() as usize
 }
 
-/// The first back-off, or twice the last one; a run that was long enough starts anew.
+/// Returns the initial backoff or twice the last one, up to the maximum. A long enough run resets the backoff.
 fn next_backoff_ms(driver: &DriverRecord, supervise: &Supervise, now_ms: u64) -> u64 {
     let healthy = driver.state() == DriverState::DriverRunning
         && now_ms.saturating_sub(driver.launched_ms) >= supervise.healthy_after_ms();
@@ -209,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_of_policies() {
+    fn each_policy_maps_terminal_task_states_to_driver_states() {
         use DriverState::{DriverBackoff, DriverFailed, DriverFinished, DriverQueued};
         use TaskState::{TaskDropped, TaskError, TaskFailed, TaskFinished, TaskGone, TaskKilled, TaskLost};
         let table = [
@@ -230,9 +232,9 @@ mod tests {
         }
     }
 
-    /// Rule 7: SPARK-15555 restarted what somebody had killed on purpose.
+    /// Guards against SPARK-15555, where a deliberately killed driver was restarted.
     #[test]
-    fn killed_on_request_is_final_whatever_the_end() {
+    fn a_requested_kill_is_final_however_the_run_ends() {
         let killed = DriverRecord { kill: Some(DriverKill::default()), ..driver(Policy::Always) };
         for end in
             [TaskState::TaskKilled, TaskState::TaskFailed, TaskState::TaskFinished, TaskState::TaskLost]
@@ -245,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn back_off_doubles_up_to_the_longest_and_starts_anew_after_a_long_run() {
+    fn backoff_doubles_up_to_the_maximum_and_resets_after_a_long_run() {
         let mut driver = driver(Policy::OnFailure);
         let mut seen = Vec::new();
         for _ in 0..5 {
@@ -276,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_final_ends_the_driver_the_second_time() {
+    fn a_second_non_retryable_exit_fails_the_driver() {
         let attempt = |message: &str, agent: &str| Attempt {
             state: Some(TaskState::TaskFailed as i32),
             agent_id: Some(tepui_proto::v1::AgentId { value: Some(agent.to_owned()) }),
@@ -293,16 +295,16 @@ mod tests {
         driver.attempts = vec![Attempt::default()];
         assert_eq!(state(&driver, &bad), DriverState::DriverBackoff, "the first time");
         driver.attempts = vec![attempt(&bad, "a"), Attempt::default()];
-        assert_eq!(state(&driver, &bad), DriverState::DriverBackoff, "it was submitted anew meanwhile");
+        assert_eq!(state(&driver, &bad), DriverState::DriverBackoff, "it was resubmitted in between");
         driver.failed_at_ms = vec![NOW - 5];
         assert_eq!(state(&driver, &bad), DriverState::DriverFailed);
         assert_eq!(state(&driver, &other), DriverState::DriverBackoff);
         let killed = after(&driver, End::Task(TaskState::TaskKilled), &bad, NOW);
-        assert_eq!(killed.state, DriverState::DriverBackoff, "it did not end by itself");
+        assert_eq!(killed.state, DriverState::DriverBackoff, "it was killed and did not exit");
         let long = DriverRecord { launched_ms: NOW - PAST_IT_MS, ..driver.clone() };
-        assert_eq!(state(&long, &bad), DriverState::DriverBackoff, "the fault before had passed");
+        assert_eq!(state(&long, &bad), DriverState::DriverBackoff, "the run outlasted the previous error");
         driver.spec.as_mut().unwrap().labels.clear();
-        assert_eq!(state(&driver, &bad), DriverState::DriverBackoff, "nobody said that it is final");
+        assert_eq!(state(&driver, &bad), DriverState::DriverBackoff, "the spec has no non-retryable code");
 
         driver.spec.as_mut().unwrap().labels.push(final_exit::label(&[65]));
         for (attempts, doubted) in [
@@ -318,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn no_restarts_means_none() {
+    fn zero_max_restarts_fails_the_driver_on_its_first_failure() {
         let mut driver = driver(Policy::OnFailure);
         driver.spec.as_mut().unwrap().supervise.as_mut().unwrap().max_restarts = Some(0);
         assert_eq!(state(&driver, TaskState::TaskFailed), DriverState::DriverFailed);
@@ -326,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_agent_costs_nothing_even_when_the_budget_is_used_up() {
+    fn a_lost_agent_is_not_counted_even_when_the_budget_is_exhausted() {
         let mut driver = driver(Policy::OnFailure);
         driver.failed_at_ms = vec![NOW - 3, NOW - 2, NOW - 1];
         for end in [TaskState::TaskLost, TaskState::TaskGone, TaskState::TaskDropped] {
@@ -338,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn a_launch_that_no_agent_takes_is_repeated_with_patience() {
+    fn a_dropped_launch_is_retried_with_backoff() {
         let staging = DriverRecord {
             state: DriverState::DriverStaging as i32,
             backoff_ms: 1_000,
@@ -352,22 +354,22 @@ mod tests {
     }
 
     #[test]
-    fn a_driver_that_hangs_pays_for_it() {
+    fn a_hang_counts_against_the_restart_budget() {
         let mut driver = driver(Policy::OnFailure);
         let hang = End::Lease { agent_connected: true };
         let decision = after(&driver, hang, "", NOW);
         assert_eq!((decision.state, decision.counted), (DriverState::DriverUnreachable, true));
         driver.failed_at_ms = vec![NOW - 3, NOW - 2, NOW - 1];
         assert_eq!(after(&driver, hang, "", NOW).state, DriverState::DriverFailed);
-        // One that is to be replaced anyway pays nothing.
+        // The hang is not counted for a driver that is about to be replaced.
         let replaced = DriverRecord { replace: Some(DriverKill::default()), ..driver.clone() };
         let decision = after(&replaced, hang, "", NOW);
         assert_eq!((decision.state, decision.counted), (DriverState::DriverUnreachable, false));
-        // What is killed after that is the old run's end: it has been counted.
+        // The subsequent kill ends the same run, which has already been counted.
         driver.set_state(DriverState::DriverUnreachable);
         let decision = after(&driver, End::Task(TaskState::TaskKilled), "", NOW);
         assert_eq!((decision.state, decision.counted), (DriverState::DriverQueued, false));
-        // One that finished meanwhile has finished.
+        // A driver that finished in the meantime is FINISHED.
         assert_eq!(state(&driver, TaskState::TaskFinished), DriverState::DriverFinished);
     }
 }

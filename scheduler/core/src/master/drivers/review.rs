@@ -1,4 +1,5 @@
-//! One look at a driver: what the Registry says, what has to follow.
+//! Driver reconciliation: compares each driver's record with its task in the registry and issues the resulting state
+//! changes, kills and resource demands.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,10 +15,10 @@ use crate::ids::{AgentId, DRIVERS_FRAMEWORK, FrameworkId, TaskKey};
 use crate::master::effect::{Level, Note};
 use crate::registry::{AgentRecord, DriverRecord, ObserveDriver, Operation, Registry};
 
-/// A kill whose marker is still not committed after so long is asked for again, milliseconds.
+/// Delay before a kill is requested again if its marker is still not committed.
 const KILL_AGAIN_MS: u64 = 5_000;
 
-/// Longest launch by an agent that can be reached, milliseconds: the program may have to be fetched first.
+/// Launch timeout on a connected agent. It is long because the program may have to be fetched first.
 const LAUNCH_MS: u64 = 600_000;
 
 impl Supervisor {
@@ -36,7 +37,7 @@ impl Supervisor {
         self.make_room(cx);
     }
 
-    /// Frameworks may hold offers for minutes; a driver does not wait for them that long.
+    /// Requests that offers be rescinded for waiting drivers, because frameworks may hold offers for minutes.
     fn make_room(&mut self, cx: &mut Context<'_>) {
         let now_ms = cx.now.cluster_ms;
         for demand in &*self.demands {
@@ -47,7 +48,7 @@ impl Supervisor {
         }
     }
 
-    /// Looks at one driver and decides what is to be decided now.
+    /// Reviews one driver and makes any decision that is due.
     pub(super) fn review(&mut self, cx: &mut Context<'_>, driver: &DriverRecord) {
         if self.busy.contains(driver.name()) {
             return;
@@ -56,7 +57,7 @@ impl Supervisor {
             DriverState::DriverStaging | DriverState::DriverRunning | DriverState::DriverUnreachable => {
                 self.review_run(cx, driver);
             }
-            // The kill was committed between the end of the last run and what had been decided about that.
+            // The kill was committed after the last run ended, but before the decision about that run.
             DriverState::DriverQueued | DriverState::DriverBackoff if driver.kill.is_some() => {
                 let decision = policy::after(driver, End::Unreachable, "", cx.now.cluster_ms);
                 self.observe(cx, driver, decision, None);
@@ -89,7 +90,7 @@ impl Supervisor {
         let is_launched =
             || now_ms.saturating_sub(driver.launched_ms) < LAUNCH_MS && has_agent(cx.registry, driver);
         let lease = match fate {
-            // Nobody is there yet who could renew it, and the agent says so if it gives up.
+            // No process exists yet to renew the lease, and the agent reports a failed launch.
             Fate::Staging if is_launched() => {
                 self.leases.renew(driver, now_ms);
                 None
@@ -112,7 +113,7 @@ impl Supervisor {
                 self.observe(cx, driver, decision, Some(TaskState::TaskLost));
             }
             _ if given_up && driver.kill.is_some() => {
-                // Told to stop and out of reach: it will be killed by id should it come back.
+                // A kill was requested but the driver is unreachable. Its task is killed by ID if it returns.
                 let decision = policy::after(driver, End::Unreachable, "", now_ms);
                 self.observe(cx, driver, decision, Some(TaskState::TaskUnreachable));
             }
@@ -138,7 +139,8 @@ impl Supervisor {
         self.observe(cx, driver, decision, ended.then_some(TaskState::TaskUnreachable));
     }
 
-    /// The driver of this generation is alive, and somebody had given it up without launching another one.
+    /// Renews the lease of a live driver. Moves it back to RUNNING if it is UNREACHABLE and its policy launches no
+    /// successor.
     pub(super) fn is_alive(&mut self, cx: &mut Context<'_>, driver: &DriverRecord) {
         self.leases.renew(driver, cx.now.cluster_ms);
         let back = driver.state() == DriverState::DriverUnreachable && !policy::survives_its_agent(driver);
@@ -155,7 +157,7 @@ impl Supervisor {
         }
     }
 
-    /// Somebody has just asked: what was asked before does not count, its grace period may have been a longer one.
+    /// Sends a kill for a new request even if one was sent before, because the earlier grace period may be longer.
     pub(super) fn kill_anew(&mut self, cx: &mut Context<'_>, driver: &DriverRecord) {
         let runs = matches!(driver.state(), DriverState::DriverStaging | DriverState::DriverRunning);
         if let (Some(kill), Some(task), true) =
@@ -166,8 +168,8 @@ impl Supervisor {
         }
     }
 
-    /// Whatever runs and is not the current generation of a driver that is wanted alive is killed by its id: drivers that
-    /// were given up, and old ones that came back with their agents.
+    /// Kills, by ID, every driver task that is not the current generation of a driver that should run: abandoned runs,
+    /// and old generations that returned with their agents.
     fn kill_unwanted(&mut self, cx: &mut Context<'_>) {
         for task in cx.registry.tasks_of(&FrameworkId::from(DRIVERS_FRAMEWORK)) {
             if !is_wanted(cx.registry, &task) {
@@ -176,7 +178,7 @@ impl Supervisor {
         }
     }
 
-    /// Asks for a task to be killed; from then on `Master` sees to it. Again only if that was not written down.
+    /// Requests a kill, which `Master` then carries out. Repeats the request only if its marker was not committed.
     fn kill_task(&mut self, cx: &mut Context<'_>, task: &TaskKey, kill_policy: Option<v1::KillPolicy>) {
         let Some(record) = cx.registry.tasks.get(task) else { return };
         let now_ms = cx.now.cluster_ms;
@@ -204,7 +206,7 @@ impl Supervisor {
         let name = driver.name().to_owned();
         cx.requests.push(Request::Note(Note {
             level: Level::Info,
-            message: "driver changes its state",
+            message: "driver state changing",
             fields: vec![
                 ("driver", name.clone()),
                 ("generation", driver.generation.to_string()),
@@ -228,7 +230,8 @@ impl Supervisor {
         cx.requests.push(Request::Propose { operation, tag: Tag::Observe { name } });
     }
 
-    /// The agent on which a driver fell silent or keeps failing, and until when another one is looked for, if there is another one.
+    /// Returns the agent on which a driver became unresponsive or keeps failing, and the time until which to avoid it.
+    /// Returns `None` if no other agent is connected.
     fn elsewhere(&mut self, cx: &Context<'_>, driver: &DriverRecord) -> Option<(AgentId, u64)> {
         let former = AgentId::from(driver.agent_id.as_str());
         let registry = cx.registry;
@@ -242,7 +245,7 @@ impl Supervisor {
         (cx.now.cluster_ms < until_ms).then_some((former, until_ms))
     }
 
-    /// Finds out what waiting drivers want, and when to look again.
+    /// Recomputes the demands of waiting drivers and the next deadline.
     pub(super) fn plan_ahead(&mut self, cx: &Context<'_>) {
         let mut demands = Vec::new();
         let mut next: Option<u64> = None;
@@ -267,11 +270,11 @@ impl Supervisor {
             }
             soonest(self.leases.until_ms(driver, cx.now.cluster_ms));
         }
-        // One that comes back gets what it has left before one that is new.
+        // Restarting drivers go before new ones, so that they get their previous resources back.
         demands
             .sort_by_key(|demand| cx.registry.driver(&demand.driver).is_some_and(|one| one.generation == 0));
         let wanting: BTreeSet<&str> = demands.iter().map(|demand| &*demand.driver).collect();
-        // What is wanted in another way than before may well be free.
+        // A changed demand restarts the wait, because free resources may satisfy it.
         let as_before =
             |name: &str| demands.iter().any(|one| one.driver == name && self.demands.contains(one));
         self.room_at_ms.retain(|name, _| as_before(name));
@@ -288,7 +291,8 @@ impl Supervisor {
         self.keep_places(cx);
     }
 
-    /// A place is let go only when its driver asks for one and would take it: demands come before offers.
+    /// Recomputes the resources held for drivers. They are released only when the driver has a demand that can use
+    /// them, because demands are served before offers.
     fn keep_places(&mut self, cx: &Context<'_>) {
         let looks_elsewhere = |name: &str| {
             self.demands.iter().any(|demand| demand.driver == name && demand.elsewhere.is_some())
@@ -297,7 +301,7 @@ impl Supervisor {
         for driver in cx.registry.drivers.values().filter(|driver| driver.kill.is_none()) {
             let stays = match driver.state() {
                 DriverState::DriverStaging | DriverState::DriverRunning | DriverState::DriverBackoff => true,
-                // What is kept counts for a quota, which may then leave nothing to be had elsewhere.
+                // Held resources count against the role's quota limit, which could block placement on another agent.
                 DriverState::DriverQueued => {
                     looks_elsewhere(driver.name()) && !is_limited(cx.registry, driver)
                 }
@@ -314,13 +318,13 @@ impl Supervisor {
     }
 }
 
-/// Whether the role of a driver has a quota with a limit.
+/// Returns whether the driver's role has a quota limit.
 fn is_limited(registry: &Registry, driver: &DriverRecord) -> bool {
     let top = driver.spec.as_ref().and_then(|spec| spec.role().split('/').next());
     top.and_then(|top| registry.quotas.get(top)).is_some_and(|quota| !quota.limits.is_empty())
 }
 
-/// Whether the agent of the last run can be reached.
+/// Returns whether the agent of the last run is connected.
 fn has_agent(registry: &Registry, driver: &DriverRecord) -> bool {
     registry.agents.get(driver.agent_id.as_str()).is_some_and(|agent| registry.agent_connected(agent))
 }
@@ -353,7 +357,7 @@ fn current<'a>(registry: &'a Registry, task: &TaskKey) -> Option<&'a Arc<DriverR
     registry.driver(name).filter(|driver| driver.task_key().as_ref() == Some(task))
 }
 
-/// Whether it is the task of the current generation of a driver whose run has not been concluded.
+/// Returns whether the task belongs to the current generation of a driver that is STAGING, RUNNING or UNREACHABLE.
 fn is_current(registry: &Registry, task: &TaskKey) -> bool {
     current(registry, task).is_some_and(|driver| {
         matches!(

@@ -1,4 +1,5 @@
-//! Stories about drivers. The rules of their supervision each come from somebody else's bug.
+//! Tests of driver supervision, and their shared fixture. The rules under test each guard against a bug seen in another
+//! system.
 
 use bytes::Bytes;
 use tepui_proto::tepui::operator::{
@@ -23,7 +24,7 @@ pub(super) struct Story {
     updates: u8,
 }
 
-/// What the process of a driver finds in its environment.
+/// The values that a driver's process receives at launch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Launched {
     pub(super) task_id: String,
@@ -37,7 +38,7 @@ impl Story {
         Story { harness: Harness::new(), updates: 0 }
     }
 
-    /// A story in which `d` was submitted and launched on the one agent.
+    /// Returns a cluster with one agent, on which `d` has been submitted and launched.
     pub(super) fn launched(spec: DriverSpec) -> (Story, AgentPeer, Launched) {
         let mut story = Story::new();
         let mut agent = story.harness.agent("cpus:4;mem:1024");
@@ -46,7 +47,7 @@ impl Story {
         (story, agent, launched)
     }
 
-    /// The same, with the task running.
+    /// Like `launched`, with the task running.
     pub(super) fn running(spec: DriverSpec) -> (Story, AgentPeer, Launched) {
         let (mut story, mut agent, launched) = Story::launched(spec);
         story.report(&mut agent, &launched, TaskState::TaskRunning);
@@ -63,7 +64,7 @@ impl Story {
         self.harness.operator(OperatorCall::KillDriver(call), None)
     }
 
-    /// Restarts `d`, or gives it another description.
+    /// Restarts `d`, or updates it to a new spec.
     pub(super) fn replace(&mut self, spec: Option<DriverSpec>) -> Option<Reply> {
         let grace_ms = Some(1_500);
         let call = match spec {
@@ -81,7 +82,7 @@ impl Story {
         self.driver().state()
     }
 
-    /// Lets the allocator run, and the agent take the launch that must come.
+    /// Runs the allocator and lets the agent accept the expected launch.
     pub(super) fn take_launch(&mut self, agent: &mut AgentPeer) -> Launched {
         self.harness.advance(50);
         loop {
@@ -114,14 +115,14 @@ impl Story {
         }
     }
 
-    /// Nothing is launched for so long.
+    /// Asserts that nothing is launched on the agent for `ms`.
     pub(super) fn no_launch(&mut self, agent: &AgentPeer, ms: u64) {
         self.quiet(agent, ms);
         let orders = self.harness.orders(agent);
         assert!(orders.iter().all(|order| order.run_task.is_none()), "{orders:?}");
     }
 
-    /// Lets time pass while the agent answers its pings.
+    /// Advances time while the agent responds to pings.
     pub(super) fn quiet(&mut self, agent: &AgentPeer, ms: u64) {
         for _ in 0..ms / 1_000 {
             self.harness.advance(1_000);
@@ -136,21 +137,21 @@ impl Story {
         self.updates += 1;
         let status = self.harness.report(agent, &launched.task_id, state, uuid(self.updates));
         assert_eq!(status, 202);
-        // Until the batch of observations has been written.
+        // Wait until the batch of reports is committed.
         self.harness.advance(self.harness.config.observe_interval_ms + 1);
         if state.is_terminal() {
             self.harness.forget(agent, &launched.task_id);
         }
     }
 
-    /// Its command ends with this exit code, as agents tell it.
+    /// Reports that the driver's command exited with this code, in the agents' message format.
     pub(super) fn exit(&mut self, agent: &mut AgentPeer, launched: &Launched, code: u8) {
         let message = format!("{}{code}", tepui_proto::final_exit::EXITED);
         self.tell_failed(agent, launched, TaskState::TaskFailed, Some(message));
         self.harness.forget(agent, &launched.task_id);
     }
 
-    /// An update about a task that has failed meanwhile.
+    /// Sends an update in `state` whose latest state is TASK_FAILED.
     pub(super) fn tell_failed(
         &mut self,
         agent: &mut AgentPeer,
@@ -196,7 +197,7 @@ impl Story {
         response.state_cas.unwrap()
     }
 
-    /// The agent dies with everything on it: its stream ends.
+    /// Simulates the loss of an agent by closing its stream.
     pub(super) fn lose(&mut self, agent: &AgentPeer) {
         self.harness.break_stream(agent.connection);
     }
@@ -206,7 +207,7 @@ impl Story {
         self.harness.registry.tasks.get(&key).map(|record| record.state())
     }
 
-    /// Task ids that the agent was told to kill.
+    /// Returns the IDs of the tasks for which the agent was sent a kill.
     pub(super) fn kills(&mut self, agent: &AgentPeer) -> Vec<String> {
         let orders = self.harness.orders(agent);
         let kills = orders.into_iter().filter_map(|order| order.kill_task);
@@ -214,7 +215,7 @@ impl Story {
     }
 }
 
-/// The driver `d` under a policy: three restarts a minute, back-off from one to four seconds.
+/// Returns the spec of driver `d` with this policy, three restarts per minute and a backoff of one to four seconds.
 pub(super) fn under(policy: Policy) -> DriverSpec {
     DriverSpec {
         supervise: Some(Supervise {

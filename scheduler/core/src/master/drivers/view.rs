@@ -1,11 +1,11 @@
-//! Drivers as operators read them: from the Registry alone, so that every master can tell.
+//! Operator API view of drivers. It is built from the registry alone, so that every master can serve it.
 
 use tepui_proto::tepui::operator::{self, DriverState, response};
 use tepui_proto::v1;
 
 use crate::registry::{DriverRecord, GENERATION_MARGIN, Registry};
 
-/// Answers GET_DRIVERS: all of them, or the one of this name. Tokens and their hashes are not shown.
+/// Builds the GET_DRIVERS response for all drivers, or for the named one. Omits tokens and their hashes.
 pub fn get_drivers(registry: &Registry, name: Option<&str>) -> response::GetDrivers {
     let drivers = match name {
         Some(name) => registry.driver(name).into_iter().map(|driver| driver_view(registry, driver)).collect(),
@@ -14,8 +14,10 @@ pub fn get_drivers(registry: &Registry, name: Option<&str>) -> response::GetDriv
     response::GetDrivers { drivers }
 }
 
-/// Generations beyond the first: one more for each launch, and for one that was called off by an update. The leap after a restore is one
-/// launch; once that is no longer remembered, neither are the launches before the oldest that is.
+/// Returns the number of generations after the first: one per launch, including a launch that an update canceled.
+///
+/// The generation jump after a restore counts as one launch. Once the jump has left the attempt history, launches
+/// before the oldest recorded attempt are no longer counted.
 pub fn restarts(driver: &DriverRecord) -> u32 {
     let (mut last, mut count) = (0, 0_u64);
     for generation in driver.attempts.iter().map(|attempt| attempt.generation()).chain([driver.generation]) {
@@ -25,7 +27,7 @@ pub fn restarts(driver: &DriverRecord) -> u32 {
     u32::try_from(count.saturating_sub(1)).unwrap_or(u32::MAX)
 }
 
-/// Cluster time until the next launch, milliseconds, while the driver waits for it.
+/// Returns the cluster time remaining until the next launch, if the driver is in BACKOFF.
 pub fn next_launch_in_ms(registry: &Registry, driver: &DriverRecord) -> Option<u64> {
     let waits = driver.state() == DriverState::DriverBackoff;
     waits.then(|| driver.next_launch_ms.saturating_sub(registry.cluster_ms))

@@ -1,4 +1,4 @@
-//! Agents that have been unreachable or gone for too long, or are too many, are forgotten.
+//! Registry garbage collection: prunes unreachable and gone agents that exceed the age or count limit.
 
 use super::super::core::Master;
 use super::super::effect::Level;
@@ -7,7 +7,7 @@ use super::{FleetPending, FleetTimer};
 use crate::ids::AgentId;
 use crate::registry::{Operation, PruneAgents};
 
-/// Most agents forgotten by one entry of the log; the rest follows with the next turn.
+/// Maximum number of agents of each kind pruned by one log entry. The rest wait for the next collection.
 const MAX_PRUNED: usize = 10_000;
 
 impl Master {
@@ -26,13 +26,13 @@ impl Master {
         if !unreachable.is_empty() || !gone.is_empty() {
             let fields =
                 vec![("unreachable", unreachable.len().to_string()), ("gone", gone.len().to_string())];
-            self.note(Level::Info, "old agents are forgotten", fields);
+            self.note(Level::Info, "pruning old agents from the registry", fields);
             let prune = PruneAgents { unreachable, gone };
             self.propose_fleet(Operation::PruneAgents(prune), FleetPending::Prune);
         }
     }
 
-    /// The oldest ones beyond the number, and all that are too old.
+    /// Returns the agents to prune: the oldest beyond the count limit, and all beyond the age limit.
     fn surplus(&self, mut since: Vec<(u64, &AgentId)>) -> Vec<String> {
         since.sort();
         let beyond = since.len().saturating_sub(self.config.registry_max_agent_count);

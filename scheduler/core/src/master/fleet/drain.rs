@@ -1,4 +1,4 @@
-//! Agents that are to be emptied, and agents that are to stay empty.
+//! Agent draining and deactivation: DRAIN_AGENT, DEACTIVATE_AGENT and REACTIVATE_AGENT.
 
 use tepui_proto::tepui::agent_link::{Event, event};
 use tepui_proto::v1::{DurationInfo, KillPolicy, TaskState, TaskStatus, task_status::Reason};
@@ -55,7 +55,7 @@ impl Master {
         self.propose_fleet(Operation::ActivateAgent(activate), pending);
     }
 
-    /// Answers for an agent that cannot be changed; returns whether it did.
+    /// Rejects the request if the agent is unknown or is being marked gone. Returns whether it did.
     fn refuse_unknown(&mut self, request: RequestId, id: &AgentId) -> bool {
         if !self.registry.agents.contains_key(id) {
             self.reject(request, 400, format!("agent {id} cannot be found"));
@@ -81,13 +81,13 @@ impl Master {
         self.changed(LocalChange::Agent(id.clone()));
     }
 
-    /// Tells the agent to end what is left on it, if it is being drained. Said again whenever it registers.
+    /// Sends kills for the remaining tasks of a draining agent. Called again whenever the agent re-registers.
     pub(in super::super) fn kill_drained_tasks(&mut self, id: &AgentId) {
         let drain = self.registry.agents.get(id).and_then(|record| record.drain.clone());
         let Some(drain) = drain.filter(|drain| !drain.drained) else { return };
         for key in self.registry.tasks_on(id) {
             let Some(record) = self.registry.tasks.get(&key).cloned() else { continue };
-            // Those of a framework that is gone are ended already.
+            // Tasks of a removed framework are already being shut down.
             let ended = self.reports.seen(&key).is_some_and(|seen| seen.latest.is_terminal());
             if ended || record.state().is_terminal() || self.registry.is_orphan(&key) {
                 continue;
@@ -109,7 +109,8 @@ impl Master {
         }
     }
 
-    /// A launch that the agent never got, and will not get since it is being drained.
+    /// Reports a task as dropped when its launch never reached the agent and will not be resent, for example because
+    /// the agent is draining.
     pub(in super::super) fn drop_undelivered(
         &mut self,
         key: &TaskKey,
@@ -124,7 +125,7 @@ impl Master {
         self.tell(&key.framework.clone(), status, state);
     }
 
-    /// Looks which agents have become empty.
+    /// Proposes the completion of the drain for each draining agent that has become empty.
     pub(in super::super) fn settle_drains(&mut self) {
         let empty = self.fleet.draining.iter().filter(|id| {
             let here = self.agents.get(*id).is_some_and(|session| session.registered().is_some());
@@ -152,19 +153,20 @@ impl Master {
         }
     }
 
-    /// Whether another drain of the agent is proposed: it would be applied first, and may want another end.
+    /// Returns whether another drain of the agent is in flight. It would be applied first and may change `mark_gone`.
     fn drain_changes(&self, id: &AgentId) -> bool {
         let mut all = self.pipeline.all();
         all.any(|one| matches!(one, Pending::Fleet(FleetPending::Drain { agent, .. }) if agent == id))
     }
 
-    /// What failed is looked at again.
+    /// Retries drain completions whose proposals failed.
     pub(in super::super) fn retry_drains(&mut self) {
         self.fleet.finishing.clear();
         self.settle_drains();
     }
 
-    /// A drain whose outcome nobody heard of may be committed after all, or undone: agents hear of it late, but they do.
+    /// Catches up with drains that were started or ended by proposals with an unknown outcome, so that agents
+    /// eventually learn of them.
     pub(in super::super) fn settle_doubtful_drains(&mut self) {
         let draining = self.registry.agent_index.draining.iter();
         let unseen: Vec<AgentId> =
@@ -192,8 +194,8 @@ impl Master {
     }
 }
 
-/// Returns the policy with which a task of an agent being drained is killed: its own, or the framework's later wish, cut to what
-/// the operator allows. A task without one is cut by its agent, which knows its default.
+/// Returns the kill policy for a task on a draining agent: that of the framework's KILL, or else the task's own, capped
+/// at the operator's maximum grace period. Without a policy, the agent applies the cap to its own default.
 fn kill_policy(record: &TaskRecord, max_grace_ms: Option<u64>) -> Option<KillPolicy> {
     let asked = record.kill.as_ref().and_then(|marker| marker.kill_policy);
     let policy = asked.or_else(|| record.task.as_ref().and_then(|task| task.kill_policy))?;
@@ -203,7 +205,7 @@ fn kill_policy(record: &TaskRecord, max_grace_ms: Option<u64>) -> Option<KillPol
     Some(KillPolicy { grace_period: Some(DurationInfo { nanoseconds: Some(grace.min(max)) }) })
 }
 
-/// Rewrites what an agent that is being drained reports: its kills are the drain's work.
+/// Rewrites a status update from a draining agent so that kills are attributed to the drain.
 pub(in super::super) fn drain_status(
     registry: &Registry,
     agent: Option<&AgentRecord>,

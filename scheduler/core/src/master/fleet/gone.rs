@@ -1,4 +1,4 @@
-//! MARK_AGENT_GONE: an agent that never comes back, by the word of an operator.
+//! Handler of MARK_AGENT_GONE, with which an operator declares that an agent will never return.
 
 use super::super::core::Master;
 use super::super::effect::{Level, Reply};
@@ -23,13 +23,13 @@ impl Master {
         }
     }
 
-    /// Whether the agent is about to be marked gone.
+    /// Returns whether a proposal to mark the agent gone is in flight.
     pub(super) fn going(&self, id: &AgentId) -> bool {
         let gone = |pending: &Pending| matches!(pending, Pending::Fleet(FleetPending::Gone { agent, .. }) if agent == id);
         self.pipeline.all().any(gone)
     }
 
-    /// Whether something is proposed that changes where the agent stands.
+    /// Returns whether a proposal that changes the agent's state is in flight.
     fn in_transition(&self, id: &AgentId) -> bool {
         self.pipeline.all().any(|pending| match pending {
             Pending::Registration { agent, .. }

@@ -1,11 +1,13 @@
-//! Inverse offers: whoever uses an agent on a scheduled machine is asked to leave it in time. The answer is noted and shown to
-//! operators; it changes nothing by itself.
+//! Inverse offers: ask frameworks to vacate agents on machines that are scheduled for maintenance.
+//!
+//! A response is recorded and shown to operators, and has no other effect.
 //!
 //! ```text
-//! uses a scheduled agent ──► inverse offer ──ACCEPT, DECLINE──► status, filter ──filter ends──► inverse offer …
-//!                                 └──timeout, agent away, schedule changed──► RESCIND_INVERSE_OFFER
+//! uses a scheduled agent ──► inverse offer ──ACCEPT, DECLINE──► status, filter ──filter expires──► inverse offer …
+//!                                 └──timeout, agent disconnected, schedule changed──► RESCIND_INVERSE_OFFER
 //! ```
-//! Leader-local, like offers.
+//!
+//! Like offers, inverse offers are leader-local.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,12 +28,12 @@ type Pair = (AgentId, FrameworkId);
 
 #[derive(Debug, Default)]
 pub(super) struct Inverse {
-    /// Those that are out.
+    /// Outstanding inverse offers.
     offers: BTreeMap<OfferId, Pair>,
     by_pair: BTreeMap<Pair, OfferId>,
-    /// Not asked again before this cluster time.
+    /// Decline filters: the cluster time before which no new inverse offer is sent.
     filters: BTreeMap<Pair, u64>,
-    /// Agents whose users may have to be asked.
+    /// Agents whose frameworks may need an inverse offer.
     dirty: BTreeSet<AgentId>,
     armed: bool,
 }
@@ -45,7 +47,7 @@ impl Inverse {
 }
 
 impl Master {
-    /// Somebody may use this agent who was not asked yet.
+    /// Schedules a check for frameworks that use this agent and have no inverse offer for it yet.
     pub(in super::super) fn ask_inverse(&mut self, agent: &AgentId) {
         if self.fleet.unavailable.contains_key(agent) && self.fleet.inverse.dirty.insert(agent.clone()) {
             self.arm_inverse();
@@ -86,7 +88,7 @@ impl Master {
         self.arm_inverse();
     }
 
-    /// Mints an inverse offer for each framework that uses the agent and was not asked.
+    /// Creates an inverse offer for each framework that uses the agent and has neither an outstanding one nor a filter.
     fn inverse_offers_of(&mut self, agent: &AgentId) -> Vec<InverseOffer> {
         let Some(unavailability) = self.fleet.unavailable.get(agent).copied() else { return Vec::new() };
         let registered = self.agents.get(agent).is_some_and(|session| session.registered().is_some());
@@ -123,7 +125,7 @@ impl Master {
         minted
     }
 
-    /// ACCEPT_INVERSE_OFFERS and DECLINE_INVERSE_OFFERS; ids that are not out are ignored.
+    /// Handles ACCEPT_INVERSE_OFFERS and DECLINE_INVERSE_OFFERS. Ignores IDs that are not outstanding.
     pub(in super::super) fn on_inverse_answer(
         &mut self,
         framework: &FrameworkId,
@@ -136,7 +138,7 @@ impl Master {
         for id in ids.iter().map(OfferId::from) {
             if self.fleet.inverse.offers.get(&id).is_none_or(|(_, owner)| owner != framework) {
                 self.warn(format!(
-                    "'inverse_offer_ids' names '{id}', which is no inverse offer to this framework now"
+                    "'inverse_offer_ids' names '{id}', which is not an outstanding inverse offer to this framework"
                 ));
                 continue;
             }
@@ -179,7 +181,7 @@ impl Master {
         }
     }
 
-    /// REVIVE takes refusals of inverse offers back, too.
+    /// Clears a framework's inverse offer filters on REVIVE.
     pub(in super::super) fn revive_inverse(&mut self, framework: &FrameworkId) {
         self.forget_filters(|(_, owner), _| owner == framework);
     }
@@ -215,14 +217,14 @@ impl Master {
         Some(pair)
     }
 
-    /// The agent is away: nobody need leave it before it is back.
+    /// Rescinds the inverse offers of a disconnected agent. Frameworks need not vacate it until it re-registers.
     pub(in super::super) fn rescind_inverse_of_agent(&mut self, agent: &AgentId) {
         for id in self.fleet.inverse.of_agent(agent) {
             self.rescind_inverse(&id);
         }
     }
 
-    /// The agent's time changed: all that was asked and answered is void.
+    /// Discards an agent's inverse offers, filters and responses after its unavailability changed.
     pub(super) fn forget_inverse_of_agent(&mut self, agent: &AgentId) {
         self.rescind_inverse_of_agent(agent);
         self.fleet.inverse.filters.retain(|(at, _), _| at != agent);
@@ -233,7 +235,7 @@ impl Master {
         }
     }
 
-    /// A framework came or went.
+    /// Updates inverse offers after a framework connected, disconnected or was removed.
     pub(in super::super) fn refresh_inverse_of(&mut self, framework: &FrameworkId) {
         if self.fleet.unavailable.is_empty() {
             return;

@@ -1,4 +1,4 @@
-//! The maintenance schedule: which agents are concerned, and machines that are taken down and brought up.
+//! Maintenance primitives: schedule updates, taking machines down and up, and tracking the affected agents.
 
 use std::collections::BTreeSet;
 
@@ -84,12 +84,13 @@ impl Master {
         self.refresh_machines();
     }
 
-    /// Finds the agents on scheduled machines. What is offered of those whose time changed is offered anew, with their time.
+    /// Finds the agents on scheduled machines. If an agent's unavailability changed, its offers are rescinded so that
+    /// new ones carry the new value.
     pub(super) fn refresh_machines(&mut self) {
         if self.registry.machines.is_empty() {
             self.fleet.unseen.extend(self.fleet.unavailable.keys().cloned());
         } else {
-            // In one piece, which takes a tenth of the time that one after the other would.
+            // Building the set in bulk takes a tenth of the time of individual inserts.
             let gone = self.fleet.unavailable.keys().filter(|id| !self.registry.agents.contains_key(*id));
             let gone: Vec<AgentId> = gone.cloned().collect();
             self.fleet.unseen = self.registry.agents.keys().cloned().collect();
@@ -98,15 +99,15 @@ impl Master {
         self.refresh_some_machines();
     }
 
-    /// One slice of the agents that are to be looked at; the next turn goes on with the rest. Each is judged by the schedule
-    /// as it is then, so a schedule that changes in between is met by all.
+    /// Checks one slice of the pending agents and leaves the rest to the next turn. Each agent is checked against the
+    /// current schedule, so all agents converge even if it changes in between.
     pub(super) fn refresh_some_machines(&mut self) {
         for _ in 0..SLICE {
             let Some(id) = self.fleet.unseen.pop_first() else { return };
             self.refresh_machine_of(&id);
         }
         if !self.fleet.unseen.is_empty() {
-            // The rest follows at once, but in a turn of its own.
+            // Continue immediately, but in a separate turn.
             self.timers.arm(self.now.cluster_ms + 1, Timer::Fleet(FleetTimer::Machines));
         }
     }

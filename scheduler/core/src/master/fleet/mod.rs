@@ -1,14 +1,15 @@
-//! What operators do with agents and machines, and how agents that fell silent are given up.
+//! Fleet management: operator calls on agents and machines, and the removal of unresponsive agents.
 //!
 //! ```text
-//! drain     DRAIN_AGENT, DEACTIVATE_AGENT, REACTIVATE_AGENT: empties an agent, keeps it empty
-//! gone      MARK_AGENT_GONE: an agent that never comes back
-//! machines  the maintenance schedule, machines down and up
-//! inverse   inverse offers: asks for the resources of scheduled machines back
-//! removals  how fast silent agents are given up, and when not at all
-//! collect   agents that were unreachable or gone for too long are forgotten
+//! drain     DRAIN_AGENT, DEACTIVATE_AGENT, REACTIVATE_AGENT: empty an agent and keep it empty
+//! gone      MARK_AGENT_GONE: remove an agent permanently
+//! machines  maintenance schedule, taking machines down and up
+//! inverse   inverse offers: ask frameworks to vacate scheduled machines
+//! removals  rate limit and safety limit for marking agents unreachable
+//! collect   garbage collection of unreachable and gone agents
 //! ```
-//! Owns the leader-local part of all this; what must last is in the Registry.
+//!
+//! This module holds the leader-local state. Durable state is in the registry.
 
 mod collect;
 mod drain;
@@ -35,65 +36,65 @@ use super::timers::Timer;
 use crate::ids::{AgentId, OfferId};
 use crate::registry::{Operation, Outcome};
 
-/// Agents looked at in one turn, so that no turn is long.
+/// Maximum number of agents processed in one turn, to keep turns short.
 const SLICE: usize = 512;
 
-/// What operators ask for, with the shape of each part checked.
+/// An operator call on agents or machines, with its fields already checked for syntax.
 #[derive(Clone, Debug)]
 pub enum FleetCall {
-    /// Empty an agent; tasks get at most so many milliseconds between being asked and being forced.
+    /// Drains an agent. `max_grace_ms` caps the kill grace period of its tasks.
     Drain {
         agent: AgentId,
         max_grace_ms: Option<u64>,
         mark_gone: bool,
     },
-    /// Offer nothing of an agent any more; its tasks go on.
+    /// Stops offering an agent's resources. Its tasks keep running.
     Deactivate(AgentId),
-    /// Offer an agent again.
+    /// Resumes offering an agent's resources.
     Reactivate(AgentId),
-    /// An agent will never come back.
+    /// Declares that an agent will never return.
     MarkGone(AgentId),
-    /// The whole maintenance schedule.
+    /// Replaces the whole maintenance schedule.
     UpdateSchedule(v1::maintenance::Schedule),
     StartMaintenance(Vec<v1::MachineId>),
     StopMaintenance(Vec<v1::MachineId>),
 }
 
-/// Numbers of one leadership, for metrics; they begin at zero with it.
+/// Agent counters for metrics. They start at zero with each leadership.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FleetCounters {
     pub registrations: u64,
     pub reregistrations: u64,
-    /// Agents that are no more, for whatever reason.
+    /// Agents removed for any reason.
     pub removals: u64,
-    /// Of these: silent for too long.
+    /// Removals of agents that were unresponsive for too long.
     pub removals_unhealthy: u64,
-    /// Of these: said farewell, or removed by an operator.
+    /// Removals of agents that unregistered or were removed by an operator.
     pub removals_unregistered: u64,
-    /// Silent ones that did not come back after a change of leader.
+    /// Agents that did not re-register after a leader change.
     pub recovery_removals: u64,
     pub unreachable_scheduled: u64,
     pub unreachable_completed: u64,
     pub unreachable_canceled: u64,
 }
 
-/// What is due.
+/// Timers of fleet management.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum FleetTimer {
-    /// The next silent agent may be given up.
+    /// Marks the next queued agent unreachable.
     Removal,
-    /// Old entries of the Registry are looked for.
+    /// Runs registry garbage collection.
     Collect,
-    /// More agents are to be held against the maintenance schedule.
+    /// Checks more agents against the maintenance schedule.
     Machines,
-    /// Inverse offers are to be made.
+    /// Sends pending inverse offers.
     Inverse,
     InverseExpiry(OfferId),
-    /// A refusal of an inverse offer ends.
+    /// Expires the decline filter of an inverse offer.
     InverseFilter,
 }
 
-/// Why something was proposed; a `request` is answered when it is settled.
+/// The purpose of a fleet proposal. A `request` gets its response when the outcome is known.
 #[derive(Debug)]
 pub(super) enum FleetPending {
     Drain { agent: AgentId, request: RequestId },
@@ -104,17 +105,17 @@ pub(super) enum FleetPending {
     Prune,
 }
 
-/// The leader's own knowledge.
+/// Leader-local fleet state.
 #[derive(Debug, Default)]
 pub(super) struct Fleet {
-    /// Agents being drained that are not empty yet.
+    /// Draining agents that are not empty yet.
     draining: BTreeSet<AgentId>,
-    /// Of these: their emptiness is proposed.
+    /// Draining agents whose drain completion has been proposed.
     finishing: BTreeSet<AgentId>,
     removals: Removals,
-    /// Agents on scheduled machines that are not down, with the time.
+    /// Unavailability of the agents on scheduled machines that are not down.
     unavailable: BTreeMap<AgentId, v1::Unavailability>,
-    /// Agents to be held against the schedule.
+    /// Agents that remain to be checked against the schedule.
     unseen: BTreeSet<AgentId>,
     inverse: Inverse,
 }
@@ -177,7 +178,7 @@ impl Master {
 
     pub(super) fn fleet_failed(&mut self, pending: FleetPending, reason: &str) {
         if matches!(&pending, FleetPending::Drain { agent, .. } if self.fleet.draining.contains(agent)) {
-            // The end of an earlier one may have waited for it.
+            // The completion of an earlier drain may have been waiting for this proposal.
             self.timers.arm(self.now.cluster_ms + RETRY_MS, Timer::Retry);
         }
         match pending {
@@ -188,14 +189,14 @@ impl Master {
                 self.reject(request, 503, format!("the change was not committed: {reason}"));
             }
             FleetPending::Drained { .. } | FleetPending::Gone { request: None, .. } => {
-                // Not at once: whatever made this one fail would make the next one fail.
+                // Delay the retry: an immediate one would fail for the same reason.
                 self.timers.arm(self.now.cluster_ms + RETRY_MS, Timer::Retry);
             }
             FleetPending::Prune => {}
         }
     }
 
-    /// Answers an operator; returns whether the wish was fulfilled.
+    /// Responds to the operator and returns whether the operation succeeded.
     fn settled(&mut self, request: RequestId, outcome: &Outcome) -> bool {
         if let Outcome::Refused(refusal) = outcome {
             self.reject(request, 400, refusal.to_string());
@@ -209,7 +210,7 @@ impl Master {
         self.propose(operation, Pending::Fleet(pending));
     }
 
-    /// Tells an agent to stop everything and leave.
+    /// Sends an agent SHUTDOWN, which makes it stop all its tasks and exit.
     fn order_shutdown(&mut self, agent: &AgentId, message: &str) {
         let shutdown = event::Shutdown { message: Some(message.to_owned()) };
         self.send_to_agent(

@@ -1,7 +1,9 @@
-//! How fast silent agents are given up. With a limit they queue, and whoever speaks up in time is spared.
+//! Rate limit for marking unresponsive agents unreachable.
 //!
-//! After a change of leader, when more agents are missing than the operator finds believable, none is given up: then it is the
-//! network that is broken, not the agents.
+//! With a limit, agents wait in a queue, and the removal of an agent that responds in time is canceled.
+//!
+//! If more agents are missing after a leader change than the operator's limit allows, none is marked unreachable: a
+//! network failure is then more likely than agent failures.
 
 use std::collections::BTreeMap;
 
@@ -14,14 +16,14 @@ use crate::ids::AgentId;
 #[derive(Debug, Default)]
 pub(super) struct Removals {
     queued: u64,
-    /// Who is to be given up, in the order in which they fell silent.
+    /// Agents to mark unreachable, in the order in which they timed out.
     queue: BTreeMap<u64, AgentId>,
     places: BTreeMap<AgentId, u64>,
-    /// Cluster time before which none may be given up.
+    /// Earliest cluster time of the next removal.
     next_ms: u64,
-    /// Agents that a change of leader could have cost.
+    /// Number of reachable agents in the registry when this leadership began.
     recovered: usize,
-    /// Too many of them are missing: looked at again then.
+    /// Time of the next check while too many of those agents are missing.
     hold_until_ms: u64,
 }
 
@@ -37,7 +39,7 @@ impl Master {
         self.fleet.removals.recovered = self.registry.reachable_agents();
     }
 
-    /// An agent was silent for too long: it is given up, now or when its turn comes.
+    /// Marks an agent that timed out unreachable, immediately or when the rate limit allows.
     pub(in super::super) fn give_up(&mut self, id: &AgentId) {
         let removals = &mut self.fleet.removals;
         if removals.places.contains_key(id) {
@@ -54,25 +56,25 @@ impl Master {
         let at_ms = removals.next_ms.max(self.now.cluster_ms);
         if at_ms > self.now.cluster_ms || removals.queue.len() > 1 {
             let fields = vec![("agent_id", id.to_string())];
-            self.note(Level::Info, "agent waits to be given up: removals are limited", fields);
+            self.note(Level::Info, "agent removal delayed by the rate limit", fields);
             self.timers.arm(at_ms, Timer::Fleet(FleetTimer::Removal));
         } else {
             self.removals_due();
         }
     }
 
-    /// Whether the agent waits to be given up.
+    /// Returns whether the agent is queued to be marked unreachable.
     pub(in super::super) fn waits_to_be_given_up(&self, id: &AgentId) -> bool {
         self.fleet.removals.places.contains_key(id)
     }
 
-    /// The agent was heard of.
+    /// Cancels the queued removal of an agent that has responded.
     pub(in super::super) fn spare(&mut self, id: &AgentId) {
         if self.fleet.removals.take(id) {
             self.view.counters.unreachable_canceled += 1;
             self.note(
                 Level::Info,
-                "agent is spared: it spoke up in time",
+                "agent responded in time, removal canceled",
                 vec![("agent_id", id.to_string())],
             );
         }
@@ -93,14 +95,15 @@ impl Master {
     fn give_up_now(&mut self, id: &AgentId) {
         self.view.counters.unreachable_completed += 1;
         if let Some(connection) = self.agents.get(id).map(|session| session.connection) {
-            self.note(Level::Warn, "agent does not answer pings", vec![("agent_id", id.to_string())]);
+            self.note(Level::Warn, "agent does not respond to pings", vec![("agent_id", id.to_string())]);
             self.close(connection);
             self.agent_stream_ended(id, connection);
         }
         self.propose_unreachable(id);
     }
 
-    /// Cluster time before which no agent may be given up that a change of leader may have cost; nothing if it may.
+    /// Returns the cluster time until which agents missing since the leader change must not be marked unreachable, or
+    /// `None` if they may be now.
     pub(in super::super) fn held_until_ms(&mut self) -> Option<u64> {
         let limit = u64::from(self.config.recovery_agent_removal_limit_percent);
         if limit >= 100 {
@@ -115,7 +118,7 @@ impl Master {
             let fields = vec![("missing", missing.to_string()), ("known", known.to_string())];
             self.note(
                 Level::Warn,
-                "too many agents are missing after a change of leader: none is given up",
+                "too many agents are missing after a leader change, not marking any unreachable",
                 fields,
             );
             self.fleet.removals.hold_until_ms = self.now.cluster_ms + self.config.agent_grace_ms.max(1_000);

@@ -1,4 +1,4 @@
-//! Agents that are away, for a while or for good: who hears of it, what is lost, and what is said of operations there.
+//! Tests of disconnected and unreachable agents: notifications, lost tasks and executors, and operation reconciliation.
 
 use tepui_proto::v1::framework_info::{Capability, capability::Type as Can};
 use tepui_proto::v1::scheduler::{Call, call, event};
@@ -15,7 +15,7 @@ fn on(agent: &AgentPeer, mut info: v1::TaskInfo) -> v1::TaskInfo {
     info
 }
 
-/// A framework that knows of partitions and of checkpoints as told.
+/// Subscribes a partition-aware framework with the given checkpoint setting.
 fn framework(harness: &mut Harness, name: &str, checkpoint: bool) -> FrameworkPeer {
     let mut info = framework_info(name);
     info.checkpoint = Some(checkpoint);
@@ -23,7 +23,7 @@ fn framework(harness: &mut Harness, name: &str, checkpoint: bool) -> FrameworkPe
     harness.framework_with(info)
 }
 
-/// Runs one task of this framework on the agent and keeps all else from it.
+/// Runs one task of this framework on the agent and declines the rest of the offer.
 fn run(harness: &mut Harness, agent: &mut AgentPeer, peer: &FrameworkPeer, info: v1::TaskInfo) {
     let offer = harness.offer(peer);
     let id = info.name().to_owned();
@@ -35,7 +35,7 @@ fn run(harness: &mut Harness, agent: &mut AgentPeer, peer: &FrameworkPeer, info:
 }
 
 #[test]
-fn a_broken_connection_costs_a_loose_framework_its_executors_too_however_much_it_knows() {
+fn a_disconnect_removes_the_executors_of_a_partition_aware_framework_without_checkpointing() {
     let mut harness = Harness::new();
     let mut agent = harness.agent("cpus:4;mem:1024");
     let loose = framework(&mut harness, "loose", false);
@@ -47,7 +47,7 @@ fn a_broken_connection_costs_a_loose_framework_its_executors_too_however_much_it
     let status = harness.update(&loose);
     assert_eq!((status.state(), status.reason()), (TaskState::TaskLost, Reason::AgentDisconnected));
     assert_eq!((status.uuid.clone(), status.source()), (None, v1::task_status::Source::Master));
-    assert_eq!(harness.events(&firm), [], "its tasks go on");
+    assert_eq!(harness.events(&firm), [], "its tasks keep running");
     let left: Vec<_> =
         harness.registry.executors_on(&agent.id).map(|(key, _)| key.framework.clone()).collect();
     assert_eq!(left, std::slice::from_ref(&firm.id));
@@ -56,14 +56,14 @@ fn a_broken_connection_costs_a_loose_framework_its_executors_too_however_much_it
 }
 
 #[test]
-fn everybody_hears_of_an_unreachable_agent_and_nobody_keeps_an_offer_of_it() {
+fn an_unreachable_agent_is_reported_to_all_frameworks_and_its_offers_are_rescinded() {
     let mut harness = Harness::new();
     let agent = harness.agent("cpus:4;mem:1024");
     let holder = harness.framework("holder");
     harness.offer(&holder);
     let other = harness.framework("other");
     harness.events(&other);
-    // It goes silent, but its connection stays.
+    // The agent stops responding, but its connection stays open.
     harness.advance(60_000);
     let types = |harness: &mut Harness, peer: &FrameworkPeer| {
         let events = harness.events(peer).into_iter();
@@ -79,7 +79,7 @@ fn everybody_hears_of_an_unreachable_agent_and_nobody_keeps_an_offer_of_it() {
 }
 
 #[test]
-fn the_id_of_a_task_that_is_unreachable_is_taken() {
+fn the_id_of_an_unreachable_task_stays_in_use() {
     let mut harness = Harness::new();
     let mut agent = harness.agent("cpus:4;mem:1024");
     let peer = framework(&mut harness, "f", true);
@@ -95,10 +95,10 @@ fn the_id_of_a_task_that_is_unreachable_is_taken() {
     assert_eq!((status.state(), status.reason()), (TaskState::TaskError, Reason::TaskInvalid));
     assert!(status.message().contains("in use"), "{status:?}");
     let record = harness.registry.tasks.values().next().unwrap();
-    assert!(record.unreachable_wall_ms.is_some(), "the first one is still awaited");
+    assert!(record.unreachable_wall_ms.is_some(), "the first task is still unreachable");
 }
 
-/// Asks for one operation, on an agent if one is named.
+/// Reconciles one unknown operation, optionally naming an agent.
 fn ask(harness: &mut Harness, peer: &FrameworkPeer, agent: Option<&str>) -> OperationState {
     let operation = call::reconcile_operations::Operation {
         operation_id: Some(v1::OperationId { value: Some("unknown".to_owned()) }),
@@ -117,7 +117,7 @@ fn ask(harness: &mut Harness, peer: &FrameworkPeer, agent: Option<&str>) -> Oper
 }
 
 #[test]
-fn an_unknown_operation_is_answered_by_where_its_agent_is() {
+fn the_state_of_an_unknown_operation_follows_the_state_of_its_agent() {
     use OperationState::{
         OperationGoneByOperator, OperationRecovering, OperationUnknown, OperationUnreachable,
     };
@@ -131,12 +131,12 @@ fn an_unknown_operation_is_answered_by_where_its_agent_is() {
     assert_eq!(ask(&mut harness, &peer, None), OperationUnknown);
     harness.elect();
     let peer = harness.resubscribe(&peer);
-    assert_eq!(ask(&mut harness, &peer, Some(&id)), OperationRecovering, "it may still come back");
+    assert_eq!(ask(&mut harness, &peer, Some(&id)), OperationRecovering, "the agent may still re-register");
     assert_eq!(ask(&mut harness, &peer, None), OperationUnknown);
     harness.register(&mut agent);
     assert_eq!(ask(&mut harness, &peer, Some(&id)), OperationUnknown);
     harness.break_stream(agent.connection);
-    assert_eq!(ask(&mut harness, &peer, Some(&id)), OperationUnknown, "away is not unreachable yet");
+    assert_eq!(ask(&mut harness, &peer, Some(&id)), OperationUnknown, "disconnected, not yet unreachable");
     harness.advance(60_000);
     assert_eq!(ask(&mut harness, &peer, Some(&id)), OperationUnreachable);
     assert_eq!(order(&mut harness, FleetCall::MarkGone(agent.id.clone())), 200);

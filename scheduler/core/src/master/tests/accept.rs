@@ -1,4 +1,4 @@
-//! ACCEPT: tasks become launches, everything else comes back.
+//! Tests of ACCEPT: tasks are launched and unused resources are offered again.
 
 use tepui_proto::tepui::agent_link::event::Type as Order;
 use tepui_proto::v1::framework_info::{Capability, capability};
@@ -48,12 +48,12 @@ fn the_resources_of_an_ended_task_are_free_at_once() {
     assert!(amount_to(&offer.resources, "cpus:4;mem:1024"), "before the report is committed");
     harness.accept(&peer, &[&offer], vec![task("next", "cpus:4;mem:1024")]);
     harness.commit();
-    assert_eq!(harness.registry.tasks.len(), 2, "the report went ahead of the launch in the log");
+    assert_eq!(harness.registry.tasks.len(), 2, "the report precedes the launch in the log");
     harness.registry.check_capacity();
 }
 
 #[test]
-fn one_bad_offer_spoils_the_whole_call() {
+fn one_invalid_offer_fails_the_whole_call() {
     let mut harness = Harness::new();
     harness.agent("cpus:4;mem:1024");
     let peer = aware(&mut harness);
@@ -71,11 +71,11 @@ fn one_bad_offer_spoils_the_whole_call() {
         assert_eq!(status.uuid, None);
     }
     let again = harness.offer(&peer);
-    assert_eq!(again.resources, offer.resources, "the good offer came back without a filter");
+    assert_eq!(again.resources, offer.resources, "the valid offer is recovered without a filter");
 }
 
 #[test]
-fn frameworks_that_know_no_dropped_are_told_lost() {
+fn frameworks_that_are_not_partition_aware_get_lost_instead_of_dropped() {
     let mut harness = Harness::new();
     harness.agent("cpus:4;mem:1024");
     let peer = harness.framework("f");
@@ -89,7 +89,7 @@ fn frameworks_that_know_no_dropped_are_told_lost() {
 }
 
 #[test]
-fn offers_of_others_are_not_taken() {
+fn a_framework_cannot_use_the_offers_of_another() {
     let mut harness = Harness::new();
     harness.agent("cpus:4;mem:1024");
     let owner = harness.framework("f");
@@ -103,7 +103,7 @@ fn offers_of_others_are_not_taken() {
 }
 
 #[test]
-fn a_bad_task_stops_no_other() {
+fn an_invalid_task_does_not_affect_the_others() {
     let mut harness = Harness::new();
     let agent = harness.agent("cpus:4;mem:1024");
     let peer = harness.framework("f");
@@ -130,7 +130,7 @@ fn a_bad_task_stops_no_other() {
 }
 
 #[test]
-fn a_task_id_in_use_is_refused_while_the_first_is_pending_too() {
+fn the_task_id_of_a_pending_launch_is_rejected_as_in_use() {
     let mut harness = Harness::new();
     harness.agent("cpus:4;mem:1024");
     let peer = harness.framework("f");
@@ -157,7 +157,7 @@ fn no_operations_means_decline() {
 }
 
 #[test]
-fn groups_and_unknown_operations_are_answered() {
+fn invalid_task_groups_and_operations_get_error_statuses() {
     let mut harness = Harness::new();
     harness.agent("cpus:4;mem:1024");
     let peer = harness.framework("f");
@@ -189,7 +189,7 @@ fn groups_and_unknown_operations_are_answered() {
     assert_eq!((update.state(), update.reason()), (TaskState::TaskError, Reason::TaskGroupInvalid));
     let operation = told.iter().find_map(|event| event.update_operation_status.clone()).unwrap();
     assert_eq!(operation.status.unwrap().state(), v1::OperationState::OperationError);
-    assert_eq!(harness.registry.tasks.len(), 1, "a bad operation is dropped alone");
+    assert_eq!(harness.registry.tasks.len(), 1, "only the invalid operations fail");
 }
 
 #[test]
@@ -211,7 +211,7 @@ fn offers_of_one_agent_can_be_used_together() {
 }
 
 #[test]
-fn an_agent_that_leaves_before_the_commit_drops_the_launch() {
+fn a_launch_on_a_disconnected_agent_is_dropped() {
     let mut harness = Harness::new();
     let agent = harness.agent("cpus:4;mem:1024");
     let peer = aware(&mut harness);
@@ -249,7 +249,7 @@ fn a_proposal_of_unknown_outcome_stays_charged() {
     harness.hold();
     harness.accept(&peer, &[&offer], vec![task("t", "cpus:4;mem:1024")]);
     harness.lose(true);
-    assert_eq!(harness.offers(&peer), [], "nobody else gets these resources");
+    assert_eq!(harness.offers(&peer), [], "the resources are not offered again");
     harness.reconcile(&peer, &[("t", None)]);
     assert_eq!(harness.update(&peer).state(), TaskState::TaskStaging);
 }

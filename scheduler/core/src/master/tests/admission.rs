@@ -1,4 +1,4 @@
-//! Who may call: the rows of the admission table, in their order.
+//! Tests of scheduler call admission: each check and their order.
 
 use tepui_proto::v1::scheduler::{Call, call};
 
@@ -22,7 +22,7 @@ fn status_of(harness: &mut Harness, peer: &FrameworkPeer, principal: Option<&str
 }
 
 #[test]
-fn the_first_failing_row_decides() {
+fn the_first_failing_check_determines_the_status() {
     let mut harness = Harness::new();
     let mut info = framework_info("f");
     info.principal = Some("alice".to_owned());
@@ -40,11 +40,11 @@ fn the_first_failing_row_decides() {
 
     harness.break_stream(peer.connection);
     assert_eq!(status_of(&mut harness, &peer, None), 403, "not connected");
-    assert_eq!(status_of(&mut harness, &peer, Some("bob")), 400, "the principal comes before the connection");
+    assert_eq!(status_of(&mut harness, &peer, Some("bob")), 400, "the principal is checked first");
 }
 
 #[test]
-fn calls_without_their_member_are_bad() {
+fn calls_without_their_required_field_are_rejected() {
     let mut harness = Harness::new();
     let peer = harness.framework("f");
     assert_eq!(harness.bare(&peer, call::Type::Kill), 400);
@@ -64,7 +64,7 @@ fn a_request_is_accepted_and_ignored() {
 }
 
 #[test]
-fn nobody_is_served_before_the_lead_is_taken() {
+fn no_call_is_served_before_take_lead_is_applied() {
     let mut harness = Harness::new();
     harness.held = true;
     harness.elect();

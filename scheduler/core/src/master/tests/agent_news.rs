@@ -1,5 +1,5 @@
-//! What agents are told so that they can show it. That it is what the leader knows is checked by the harness after every input of
-//! every story.
+//! Tests of the display-only state sent to agents. In every test, the harness also checks after each input that this
+//! state matches the leader's.
 
 use tepui_proto::tepui::agent_link::event::Type as News;
 use tepui_proto::tepui::agent_link::{Event, event};
@@ -12,17 +12,17 @@ use super::running;
 use crate::master::FleetCall;
 use crate::testing::{AgentPeer, FrameworkPeer, Harness, named, reserve, reserved, uuid};
 
-/// Reserves a processor for `web` under this id, and takes what the framework is told.
+/// Reserves one CPU for `web` with this operation ID and returns the operation's status.
 fn reserve_named(harness: &mut Harness, peer: &FrameworkPeer, id: &str) -> v1::OperationStatus {
     let offer = harness.offer(peer);
     let operation = named(id, reserve(reserved("cpus:1", &["web"])));
     assert_eq!(harness.accept_with(peer, &[&offer], vec![operation], Some(0.0)), 202);
     let mut told = told(harness, peer);
     told.retain(|status| status.operation_id.as_ref().is_some_and(|known| known.value() == id));
-    told.pop().expect("an end")
+    told.pop().expect("a terminal status")
 }
 
-/// Acknowledges it, and lets the news of that reach the agent.
+/// Acknowledges an operation status and waits until the change reaches the agent.
 fn acknowledge(harness: &mut Harness, peer: &FrameworkPeer, status: &v1::OperationStatus) {
     super::operations::acknowledge(harness, peer, status);
     harness.advance(200);
@@ -49,9 +49,9 @@ fn draining(event: &Event) -> event::UpdateDrain {
 }
 
 #[test]
-fn an_agent_hears_of_operations_until_they_are_acknowledged() {
+fn an_agent_shows_operations_until_they_are_acknowledged() {
     let (mut harness, agent, peer) = story();
-    assert_eq!(harness.news(&agent), [], "there is nothing to say to a new agent");
+    assert_eq!(harness.news(&agent), [], "a new agent is sent nothing");
     let status = reserve_named(&mut harness, &peer, "one");
     let news = harness.news(&agent);
     let update = operations(&news[0]);
@@ -77,7 +77,7 @@ fn an_agent_hears_of_operations_until_they_are_acknowledged() {
 }
 
 #[test]
-fn an_agent_does_not_hear_of_the_operations_of_others() {
+fn an_agent_receives_only_its_own_operations() {
     let (mut harness, agent, peer) = story();
     let other = harness.agent("cpus:4;mem:1024;disk:1000");
     for offer in harness.offers(&peer) {
@@ -92,7 +92,7 @@ fn an_agent_does_not_hear_of_the_operations_of_others() {
 }
 
 #[test]
-fn an_agent_hears_that_operations_ended_with_their_framework() {
+fn framework_removal_clears_its_operations_on_the_agent() {
     let (mut harness, agent, peer) = story();
     reserve_named(&mut harness, &peer, "one");
     harness.news(&agent);
@@ -102,14 +102,14 @@ fn an_agent_hears_that_operations_ended_with_their_framework() {
 }
 
 #[test]
-fn an_agent_that_is_back_is_told_all_of_it_anew() {
+fn a_reregistered_agent_receives_the_full_state() {
     let (mut harness, mut agent, peer) = story();
     let status = reserve_named(&mut harness, &peer, "one");
     reserve_named(&mut harness, &peer, "two");
     harness.take_resources(&mut agent);
     harness.orders(&agent);
     harness.news(&agent);
-    // Its process starts again.
+    // The agent process restarts.
     harness.break_stream(agent.connection);
     harness.forget_shown(&agent);
     harness.register(&mut agent);
@@ -118,7 +118,7 @@ fn an_agent_that_is_back_is_told_all_of_it_anew() {
     let update = operations(&news[1]);
     assert_eq!((news.len(), update.reset, ids(&update)), (2, Some(true), vec!["one", "two"]));
     assert_eq!(harness.shown(&agent).operations.len(), 2);
-    // What was acknowledged while it was away is void.
+    // An operation acknowledged while the agent was disconnected is removed.
     harness.break_stream(agent.connection);
     acknowledge(&mut harness, &peer, &status);
     harness.register(&mut agent);
@@ -128,7 +128,7 @@ fn an_agent_that_is_back_is_told_all_of_it_anew() {
 }
 
 #[test]
-fn a_new_leader_tells_an_agent_what_the_registry_holds() {
+fn a_new_leader_sends_an_agent_the_state_in_the_registry() {
     let (mut harness, mut agent, peer) = story();
     let status = reserve_named(&mut harness, &peer, "one");
     harness.take_resources(&mut agent);
@@ -140,13 +140,13 @@ fn a_new_leader_tells_an_agent_what_the_registry_holds() {
     harness.register(&mut agent);
     let news = harness.news(&agent);
     assert_eq!(ids(&operations(&news[1])).len(), 0);
-    assert_eq!(operations(&news[1]).reset, Some(true), "it still shows the one of the former leader");
+    assert_eq!(operations(&news[1]).reset, Some(true), "the previous leader's list is reset");
     assert!(harness.shown(&agent).operations.is_empty());
     assert!(news.iter().all(|event| event.epoch == Some(2)));
 }
 
 #[test]
-fn an_agent_hears_of_its_drain_until_nothing_is_left_on_it() {
+fn an_agent_shows_its_drain_until_it_is_empty() {
     let (mut harness, mut agent, peer) = running();
     harness.news(&agent);
     drain(&mut harness, &agent, None);
@@ -158,7 +158,7 @@ fn an_agent_hears_of_its_drain_until_nothing_is_left_on_it() {
     drain(&mut harness, &agent, Some(5_000));
     let shortened = draining(&harness.news(&agent)[0]).config.unwrap();
     assert_eq!(shortened.max_grace_period.and_then(|grace| grace.nanoseconds), Some(5_000_000_000));
-    // A restart of the agent and a change of leader tell it again.
+    // The drain is sent again after an agent restart and after a leader change.
     harness.break_stream(agent.connection);
     harness.register(&mut agent);
     assert_eq!(draining(&harness.news(&agent)[0]).config, Some(shortened));
@@ -170,17 +170,17 @@ fn an_agent_hears_of_its_drain_until_nothing_is_left_on_it() {
     harness.events(&peer);
     harness.report(&mut agent, "t", TaskState::TaskKilled, uuid(2));
     let status = harness.update(&peer);
-    assert_eq!(harness.news(&agent), [], "the end is not acknowledged");
+    assert_eq!(harness.news(&agent), [], "the terminal update is not acknowledged");
     harness.acknowledge(&peer, &status);
     harness.advance(200);
     let news = harness.news(&agent);
     assert_eq!((news.len(), draining(&news[0])), (1, event::UpdateDrain::default()), "drained");
     assert_eq!(order(&mut harness, FleetCall::Reactivate(agent.id.clone())), 200);
-    assert_eq!(harness.news(&agent), [], "it does not call itself draining");
+    assert_eq!(harness.news(&agent), [], "the drain status is already cleared");
 }
 
 #[test]
-fn an_agent_that_was_away_hears_of_its_drain_when_it_is_back() {
+fn a_disconnected_agent_receives_its_drain_when_it_reregisters() {
     let (mut harness, mut agent, _) = running();
     harness.break_stream(agent.connection);
     drain(&mut harness, &agent, None);
@@ -190,7 +190,7 @@ fn an_agent_that_was_away_hears_of_its_drain_when_it_is_back() {
 }
 
 #[test]
-fn a_drain_that_is_committed_although_nobody_was_told_begins() {
+fn a_drain_committed_after_an_unknown_outcome_starts() {
     let (mut harness, mut agent, peer) = running();
     harness.hold();
     let call = FleetCall::Drain { agent: agent.id.clone(), max_grace_ms: None, mark_gone: false };

@@ -1,4 +1,4 @@
-//! Agents: pings, silence, absence, loss, return.
+//! Tests of agent sessions: pings, disconnection, unreachability and re-registration.
 
 use tepui_proto::tepui::agent_link::event::Type as Order;
 use tepui_proto::tepui::agent_link::{Call, call};
@@ -12,7 +12,7 @@ use crate::registry::encode_envelope;
 use crate::testing::{Harness, framework_info, launch, task, uuid};
 
 #[test]
-fn pings_come_every_interval_and_answers_keep_the_agent() {
+fn pings_are_sent_every_interval_and_pongs_keep_the_agent_connected() {
     let mut harness = Harness::new();
     let agent = harness.agent("cpus:1;mem:64");
     for _ in 0..20 {
@@ -24,7 +24,7 @@ fn pings_come_every_interval_and_answers_keep_the_agent() {
 }
 
 #[test]
-fn a_silent_agent_is_given_up_after_five_pings() {
+fn an_agent_is_marked_unreachable_after_five_missed_pings() {
     let mut harness = Harness::new();
     let agent = harness.agent("cpus:1;mem:64");
     let peer = harness.framework("f");
@@ -40,7 +40,7 @@ fn a_silent_agent_is_given_up_after_five_pings() {
 }
 
 #[test]
-fn a_broken_stream_rescinds_offers_and_gives_time() {
+fn a_broken_stream_rescinds_offers_and_leaves_time_to_reregister() {
     let (mut harness, mut agent, peer) = running();
     harness.bare(&peer, v1::scheduler::call::Type::Revive);
     let offer = harness.offer(&peer);
@@ -51,7 +51,7 @@ fn a_broken_stream_rescinds_offers_and_gives_time() {
     harness.advance(24_000);
     assert_eq!(harness.events(&peer), []);
     harness.register(&mut agent);
-    assert_eq!(harness.orders(&agent), [], "nothing to settle");
+    assert_eq!(harness.orders(&agent), [], "nothing to reconcile");
     assert_eq!(harness.offer(&peer).resources, offer.resources);
     let record = harness.registry.tasks.values().next().unwrap();
     assert_eq!(record.state(), TaskState::TaskRunning);
@@ -109,7 +109,7 @@ fn tasks_of_an_unreachable_agent_are_lost_or_unreachable_and_come_back() {
 }
 
 #[test]
-fn an_agent_that_says_farewell_is_gone_for_good() {
+fn an_agent_that_unregisters_is_removed_permanently() {
     let (mut harness, mut agent, peer) = running();
     let unregister = Call { r#type: Some(call::Type::Unregister as i32), ..Default::default() };
     assert_eq!(harness.agent_call(&agent, unregister), 202);
@@ -135,11 +135,11 @@ fn calls_on_an_old_stream_make_the_agent_register_again() {
     assert_eq!(harness.agent_call(&agent, pong), 202);
     harness.break_stream(old.connection);
     let record = harness.registry.agents.get(&agent.id).unwrap();
-    assert!(harness.registry.agent_connected(record), "the end of the old stream means nothing");
+    assert!(harness.registry.agent_connected(record), "closing the old stream has no effect");
 }
 
 #[test]
-fn a_return_that_is_committed_after_its_stream_broke_is_told_all_the_same() {
+fn returned_tasks_are_reported_even_if_the_stream_breaks_before_the_commit() {
     let (mut harness, mut agent, peer) = running();
     harness.break_stream(agent.connection);
     harness.advance(26_000);
@@ -153,11 +153,11 @@ fn a_return_that_is_committed_after_its_stream_broke_is_told_all_the_same() {
     let told: Vec<_> = told.iter().map(|status| (status.state(), status.reason())).collect();
     assert_eq!(told, [(TaskState::TaskRunning, Reason::AgentReregistered)]);
     harness.register(&mut agent);
-    assert_eq!(harness.statuses(&peer), [], "once is enough");
+    assert_eq!(harness.statuses(&peer), [], "the update is sent only once");
 }
 
 #[test]
-fn a_framework_that_only_an_agent_remembers_does_not_stay_for_ever() {
+fn a_framework_recovered_from_an_agent_is_eventually_removed() {
     let (_, mut agent, peer) = running();
     let mut harness = Harness::new();
     harness.register(&mut agent);

@@ -1,4 +1,5 @@
-//! ATTACH: who stands as he is known is back with next to nothing said; who does not tells everything, and is believed.
+//! Tests of re-registration by state digest (ATTACH): a matching digest is sufficient, and otherwise the agent sends
+//! its full state, which the master adopts.
 
 use tepui_proto::tepui::agent_link::event::Type as Order;
 use tepui_proto::v1::TaskState;
@@ -10,7 +11,7 @@ use crate::master::{Config, FleetCall, Input, OperatorCall};
 use crate::registry::{Operation, decode_envelope};
 use crate::testing::{AgentPeer, Harness, amount_to, uuid};
 
-/// Entries of the log by which agents came back: how many each, and whether with their whole word.
+/// Returns the re-registration entries in the log: the number of agents in each, and whether it carries a full state.
 fn returns(harness: &Harness) -> Vec<(usize, bool)> {
     let operations = harness.log.iter().filter_map(|bytes| decode_envelope(bytes.clone()).ok()?.operation);
     let returns = operations.filter_map(|operation| match operation {
@@ -27,7 +28,7 @@ fn attach(harness: &mut Harness, agent: &mut AgentPeer) {
 }
 
 #[test]
-fn an_agent_that_stands_as_it_is_known_is_back_without_telling_anything() {
+fn an_agent_with_a_matching_digest_reregisters_without_its_full_state() {
     let (mut harness, mut agent, peer) = running();
     harness.elect();
     let peer = harness.resubscribe(&peer);
@@ -43,11 +44,11 @@ fn an_agent_that_stands_as_it_is_known_is_back_without_telling_anything() {
         harness.advance(5_000);
         harness.pong(&agent);
     }
-    assert!(harness.registry.agents[&agent.id].unreachable_ms.is_none(), "it is not awaited any more");
+    assert!(harness.registry.agents[&agent.id].unreachable_ms.is_none(), "its deadline was canceled");
 }
 
 #[test]
-fn one_that_stands_otherwise_tells_everything_and_is_believed() {
+fn an_agent_with_a_different_digest_sends_its_full_state_which_is_adopted() {
     let (mut harness, mut agent, peer) = running();
     harness.elect();
     let peer = harness.resubscribe(&peer);
@@ -55,15 +56,15 @@ fn one_that_stands_otherwise_tells_everything_and_is_believed() {
     attach(&mut harness, &mut agent);
     assert_eq!(harness.order_types(&agent), [Order::TellAll]);
     assert!(!harness.registry.agent_connected(&harness.registry.agents[&agent.id]));
-    assert_eq!(harness.offers(&peer), [], "nothing is offered of what nobody is sure of");
+    assert_eq!(harness.offers(&peer), [], "an unconfirmed agent is not offered");
     assert_eq!(harness.tell(&agent), 202);
     assert_eq!(harness.order_types(&agent), [Order::Registered]);
     assert_eq!(harness.registry.tasks[&TaskKey::new(peer.id.clone(), "t")].state(), TaskState::TaskKilling);
-    assert_eq!(harness.tell(&agent), 400, "nobody asked");
+    assert_eq!(harness.tell(&agent), 400, "the full state was not requested");
 }
 
 #[test]
-fn what_is_committed_between_the_comparison_and_the_entry_counts() {
+fn the_digest_is_compared_again_when_the_entry_is_applied() {
     let (mut harness, mut agent, peer) = running();
     harness.elect();
     harness.hold();
@@ -76,7 +77,7 @@ fn what_is_committed_between_the_comparison_and_the_entry_counts() {
 }
 
 #[test]
-fn one_that_was_given_up_or_never_known_tells_everything() {
+fn an_unreachable_or_unknown_agent_must_send_its_full_state() {
     let (mut harness, mut agent, peer) = running();
     harness.elect();
     let peer = harness.resubscribe(&peer);
@@ -94,7 +95,7 @@ fn one_that_was_given_up_or_never_known_tells_everything() {
 }
 
 #[test]
-fn one_that_comes_on_another_stream_and_leaves_without_a_word_is_away() {
+fn closing_a_new_stream_without_sending_the_full_state_disconnects_the_agent() {
     let (mut harness, mut agent, _) = running();
     agent.tasks[0].state = Some(TaskState::TaskKilling as i32);
     attach(&mut harness, &mut agent);
@@ -103,9 +104,9 @@ fn one_that_comes_on_another_stream_and_leaves_without_a_word_is_away() {
     assert!(!harness.registry.agent_connected(&harness.registry.agents[&agent.id]));
 }
 
-/// What was offered of it is taken back at once, not when its registration is committed.
+/// The agent's offers are rescinded immediately, without waiting for its registration to commit.
 #[test]
-fn one_that_comes_on_another_stream_and_leaves_before_it_is_registered_there_is_away() {
+fn closing_a_new_stream_before_the_commit_disconnects_the_agent() {
     let mut harness = Harness::new();
     let mut agent = harness.agent("cpus:4;mem:1024");
     let peer = harness.framework("f");
@@ -119,9 +120,10 @@ fn one_that_comes_on_another_stream_and_leaves_before_it_is_registered_there_is_
     assert!(!harness.registry.agent_connected(&harness.registry.agents[&agent.id]));
 }
 
-/// Its deadline passes while its entry is on the way, and it leaves before that fails or says that it stands otherwise.
+/// The agent's deadline passes while its entry is in flight. It disconnects before the entry fails or finds a digest
+/// mismatch.
 #[test]
-fn one_that_leaves_before_its_entry_comes_to_nothing_is_given_up() {
+fn an_agent_that_disconnects_before_its_entry_fails_becomes_unreachable() {
     for fails in [true, false] {
         let (mut harness, mut agent, peer) = running();
         harness.elect();
@@ -143,7 +145,7 @@ fn one_that_leaves_before_its_entry_comes_to_nothing_is_given_up() {
 }
 
 #[test]
-fn one_that_is_marked_gone_on_its_way_back_is_sent_away_once() {
+fn an_agent_marked_gone_during_reregistration_is_shut_down() {
     let (mut harness, mut agent, _) = running();
     harness.elect();
     harness.hold();
@@ -157,14 +159,14 @@ fn one_that_is_marked_gone_on_its_way_back_is_sent_away_once() {
 }
 
 #[test]
-fn one_that_is_asked_and_says_nothing_does_not_stay_known_for_ever() {
+fn an_agent_that_never_sends_its_full_state_becomes_unreachable() {
     let (mut harness, mut agent, _) = running();
     harness.elect();
     agent.tasks.clear();
     harness.advance(40_000);
     attach(&mut harness, &mut agent);
     harness.advance(25_000);
-    assert!(!harness.is_closed(agent.connection), "the grace is over, but it is here");
+    assert!(!harness.is_closed(agent.connection), "connected despite the expired grace period");
     harness.advance(10_000);
     assert!(harness.is_closed(agent.connection));
     harness.advance(2_000);
@@ -172,7 +174,7 @@ fn one_that_is_asked_and_says_nothing_does_not_stay_known_for_ever() {
 }
 
 #[test]
-fn an_entry_that_fails_makes_agents_come_again() {
+fn a_failed_entry_makes_its_agents_reconnect() {
     let (mut harness, mut agent, _) = running();
     harness.elect();
     harness.hold();
@@ -184,7 +186,7 @@ fn an_entry_that_fails_makes_agents_come_again() {
 }
 
 #[test]
-fn a_storm_of_agents_takes_few_entries_and_no_turn_welcomes_many() {
+fn a_reregistration_storm_takes_few_entries_and_bounded_work_per_turn() {
     let mut harness = Harness::new();
     let mut agents: Vec<AgentPeer> = (0..800).map(|_| harness.agent("cpus:1;mem:64")).collect();
     harness.elect();
@@ -214,7 +216,7 @@ fn a_storm_of_agents_takes_few_entries_and_no_turn_welcomes_many() {
 }
 
 #[test]
-fn where_many_are_missing_the_first_waits_for_others_and_what_can_wait_for_the_next() {
+fn entries_and_offers_wait_for_more_agents_while_many_are_missing() {
     let mut harness = Harness::new();
     let mut agents: Vec<AgentPeer> = (0..200).map(|_| harness.agent("cpus:1;mem:64")).collect();
     let peer = harness.framework("f");
@@ -227,13 +229,13 @@ fn where_many_are_missing_the_first_waits_for_others_and_what_can_wait_for_the_n
     harness.advance(20);
     assert_eq!(harness.order_types(&agents[0]), [Order::Registered]);
     harness.advance(50);
-    assert_eq!(harness.events(&peer), [], "the next ones come first");
+    assert_eq!(harness.events(&peer), [], "offers wait for more agents");
     harness.advance(150);
-    assert_eq!(harness.offers(&peer).len(), 1, "but none came");
+    assert_eq!(harness.offers(&peer).len(), 1, "no more agents arrived");
 }
 
 #[test]
-fn offers_and_answers_wait_for_agents_on_their_way_back_but_not_for_long() {
+fn offers_and_reconciliation_wait_a_bounded_time_for_reregistering_agents() {
     for comes in [true, false] {
         let (mut harness, mut agent, peer) = running();
         let mut other = harness.agent("cpus:1;mem:64");
@@ -256,7 +258,7 @@ fn offers_and_answers_wait_for_agents_on_their_way_back_but_not_for_long() {
     }
 }
 
-/// Without a delay the leader would ask in every turn, and with a long one its offers would come as much later.
+/// With the configured delay, zero would make the leader retry in every turn, and a long one would make offers late.
 #[test]
 fn offers_that_waited_for_agents_follow_soon_whatever_their_usual_delay() {
     for allocation_delay_ms in [0, 4_000] {
@@ -269,7 +271,7 @@ fn offers_that_waited_for_agents_follow_soon_whatever_their_usual_delay() {
         for agent in &mut agents {
             attach(&mut harness, agent);
         }
-        // The first is back, the second on its way.
+        // The first agent is registered, and the second one's entry is in flight.
         harness.commit_first(1);
         assert_eq!(harness.order_types(&agents[0]), [Order::Registered]);
         harness.advance(allocation_delay_ms + 10);
@@ -285,7 +287,7 @@ fn offers_that_waited_for_agents_follow_soon_whatever_their_usual_delay() {
 }
 
 #[test]
-fn agents_hear_where_the_masters_are_when_they_come_and_when_that_changes() {
+fn agents_receive_the_master_list_on_registration_and_on_change() {
     let mut harness = Harness::new();
     harness.input(Input::Masters(vec!["a:1".to_owned(), "b:2".to_owned()]));
     let mut agent = harness.agent("cpus:1;mem:64");
@@ -294,7 +296,7 @@ fn agents_hear_where_the_masters_are_when_they_come_and_when_that_changes() {
     let told = harness.order(&agent).registered.unwrap().masters;
     assert_eq!(told, ["a:1", "b:2"]);
     harness.input(Input::Masters(vec!["a:1".to_owned(), "b:2".to_owned()]));
-    assert_eq!(harness.order_types(&agent), [], "they know");
+    assert_eq!(harness.order_types(&agent), [], "an unchanged list is not sent");
     harness.input(Input::Masters(vec!["b:2".to_owned(), "c:3".to_owned()]));
     let told = harness.order(&agent);
     assert_eq!(told.r#type(), Order::UpdateMasters);
@@ -305,7 +307,7 @@ fn agents_hear_where_the_masters_are_when_they_come_and_when_that_changes() {
 }
 
 #[test]
-fn a_launch_that_the_agent_took_and_nobody_heard_of_is_settled_by_its_standing() {
+fn a_matching_digest_confirms_a_launch_whose_acceptance_was_not_committed() {
     let mut harness = Harness::new();
     let (mut agent, peer) = super::launched(&mut harness);
     harness.take_launch(&mut agent);
@@ -323,7 +325,7 @@ fn a_launch_that_the_agent_took_and_nobody_heard_of_is_settled_by_its_standing()
 }
 
 #[test]
-fn among_many_one_that_stands_otherwise_is_found_out_by_the_log() {
+fn a_digest_mismatch_in_a_batch_is_detected_when_the_entry_is_applied() {
     let (mut harness, mut agent, peer) = running();
     let mut others: Vec<AgentPeer> = (0..200).map(|_| harness.agent("cpus:1;mem:64")).collect();
     harness.elect();

@@ -1,4 +1,4 @@
-//! Agents that operators empty, deactivate and mark gone.
+//! Tests of draining, deactivating and marking agents gone.
 
 use tepui_proto::tepui::agent_link::event::Type as Order;
 use tepui_proto::v1::framework_info::{Capability, capability};
@@ -11,12 +11,12 @@ use crate::ids::AgentId;
 use crate::master::{FleetCall, Input, OperatorCall, Reply};
 use crate::testing::{AgentPeer, FrameworkPeer, Harness, framework_info, launch, task, uuid};
 
-/// Makes a call; returns its status.
+/// Makes a fleet call and returns its HTTP status.
 pub(super) fn order(harness: &mut Harness, call: FleetCall) -> u16 {
     match harness.operator(OperatorCall::Fleet(call), None) {
         Some(Reply::Ok) => 200,
         Some(Reply::Rejected { status, .. }) => status,
-        other => panic!("no plain reply: {other:?}"),
+        other => panic!("unexpected reply: {other:?}"),
     }
 }
 
@@ -38,7 +38,7 @@ fn aware() -> v1::FrameworkInfo {
     info
 }
 
-/// Like `running` with a framework that knows of partitions, and a grace of the task's own.
+/// Like `running`, with a partition-aware framework and a task that has its own kill grace period.
 fn aware_running() -> (Harness, AgentPeer, FrameworkPeer) {
     let mut harness = Harness::new();
     let mut agent = harness.agent("cpus:4;mem:1024");
@@ -59,7 +59,7 @@ fn aware_running() -> (Harness, AgentPeer, FrameworkPeer) {
     (harness, agent, peer)
 }
 
-/// The agent ends its task, and the end is acknowledged.
+/// Reports the task as killed and acknowledges the update.
 fn end(harness: &mut Harness, agent: &mut AgentPeer, peer: &FrameworkPeer) -> v1::TaskStatus {
     harness.report(agent, "t", TaskState::TaskKilled, uuid(2));
     let status = harness.update(peer);
@@ -87,7 +87,7 @@ fn a_drained_agent_is_emptied_and_offered_again_when_it_is_reactivated() {
     assert_eq!(rescinded[0].rescind.as_ref().unwrap().offer_id, offer.id);
     let kill = harness.order(&agent);
     assert_eq!(kill.r#type(), Order::KillTask);
-    assert_eq!(kill.kill_task.unwrap().kill_policy, None, "its own grace");
+    assert_eq!(kill.kill_task.unwrap().kill_policy, None, "the default grace period applies");
     assert_eq!(reactivate(&mut harness, &agent), 400, "still draining");
 
     harness.report(&mut agent, "t", TaskState::TaskKilled, uuid(2));
@@ -95,11 +95,11 @@ fn a_drained_agent_is_emptied_and_offered_again_when_it_is_reactivated() {
     assert_eq!((status.state(), status.reason()), (TaskState::TaskKilled, Reason::AgentDraining));
     harness.advance(5_000);
     harness.pong(&agent);
-    assert!(!drained(&harness, &agent), "the end is not acknowledged");
+    assert!(!drained(&harness, &agent), "the terminal update is not acknowledged");
     harness.acknowledge(&peer, &status);
     harness.advance(200);
     assert!(drained(&harness, &agent));
-    assert_eq!(harness.offers(&peer), [], "nothing of it is offered");
+    assert_eq!(harness.offers(&peer), [], "the agent is not offered");
 
     assert_eq!(reactivate(&mut harness, &agent), 200);
     assert_eq!(harness.offers(&peer).len(), 1);
@@ -107,7 +107,7 @@ fn a_drained_agent_is_emptied_and_offered_again_when_it_is_reactivated() {
 }
 
 #[test]
-fn no_grace_is_longer_than_the_operator_allows() {
+fn grace_periods_are_capped_at_the_operators_maximum() {
     for (max_ms, expected) in
         [(None, None), (Some(5_000), Some(5_000_000_000)), (Some(90_000), Some(60_000_000_000))]
     {
@@ -116,7 +116,7 @@ fn no_grace_is_longer_than_the_operator_allows() {
         let kill = harness.order(&agent).kill_task.unwrap();
         let expected = expected.or(Some(60_000_000_000));
         assert_eq!(nanoseconds(kill.kill_policy), expected, "{max_ms:?}");
-        assert_eq!(kill.max_grace_ms, max_ms, "for tasks whose grace only their agent knows");
+        assert_eq!(kill.max_grace_ms, max_ms, "caps the agent's default grace period");
     }
 }
 
@@ -147,7 +147,7 @@ fn with_mark_gone_tasks_are_gone_by_operator_and_then_the_agent_is() {
 }
 
 #[test]
-fn a_launch_on_its_way_is_dropped_with_the_reason() {
+fn a_launch_in_flight_is_dropped_with_reason_draining() {
     let mut harness = Harness::new();
     let agent = harness.agent("cpus:4;mem:1024");
     let peer = harness.framework_with(aware());
@@ -161,7 +161,7 @@ fn a_launch_on_its_way_is_dropped_with_the_reason() {
         }),
         None,
     );
-    assert_eq!(request, None, "the answer waits for the log");
+    assert_eq!(request, None, "the response waits for the commit");
     harness.accept(&peer, &[&offer], vec![task("late", "cpus:1;mem:64")]);
     harness.commit();
     let status = harness.update(&peer);
@@ -171,7 +171,7 @@ fn a_launch_on_its_way_is_dropped_with_the_reason() {
 }
 
 #[test]
-fn a_launch_that_an_absent_agent_never_got_is_dropped_when_it_is_back() {
+fn an_undelivered_launch_is_dropped_when_the_draining_agent_reregisters() {
     let mut harness = Harness::new();
     let (mut agent, peer) = super::launched(&mut harness);
     harness.break_stream(agent.connection);
@@ -186,13 +186,13 @@ fn a_launch_that_an_absent_agent_never_got_is_dropped_when_it_is_back() {
 }
 
 #[test]
-fn an_absent_agent_is_drained_when_it_is_back() {
+fn a_disconnected_agent_is_drained_when_it_reregisters() {
     let (mut harness, mut agent, peer) = aware_running();
     harness.break_stream(agent.connection);
     assert_eq!(drain(&mut harness, &agent, Some(7), false), 200);
     harness.advance(30_000);
     assert!(record(&harness, &agent).unreachable_ms.is_some());
-    assert!(!drained(&harness, &agent), "nobody knows whether it is empty");
+    assert!(!drained(&harness, &agent), "an unreachable agent is not known to be empty");
     harness.events(&peer);
     harness.register(&mut agent);
     let kill = harness.order(&agent);
@@ -203,7 +203,7 @@ fn an_absent_agent_is_drained_when_it_is_back() {
 }
 
 #[test]
-fn a_new_leader_goes_on_draining() {
+fn a_new_leader_continues_a_drain() {
     let (mut harness, mut agent, peer) = aware_running();
     drain(&mut harness, &agent, Some(7), false);
     harness.elect();
@@ -215,12 +215,12 @@ fn a_new_leader_goes_on_draining() {
     assert!(drained(&harness, &agent));
     harness.elect();
     harness.register(&mut agent);
-    assert!(drained(&harness, &agent), "and it stays so");
+    assert!(drained(&harness, &agent), "still drained after a leader change");
     assert_eq!(harness.orders(&agent), []);
 }
 
 #[test]
-fn an_emptiness_that_could_not_be_committed_is_committed_later() {
+fn a_drain_completion_that_fails_to_commit_is_retried() {
     let mut harness = Harness::new();
     let agent = harness.agent("cpus:1;mem:64");
     harness.hold();
@@ -230,14 +230,14 @@ fn an_emptiness_that_could_not_be_committed_is_committed_later() {
     assert_eq!(input, 1);
     harness.commit();
     assert!(drained(&harness, &agent), "at once");
-    // The same with a log that fails.
+    // Repeat with a failing log.
     assert_eq!(reactivate(&mut harness, &agent), 200);
     drain_but_fail(&mut harness, &agent);
     harness.advance(1_000);
     assert!(drained(&harness, &agent));
 }
 
-/// The drain commits, the first word of its end does not.
+/// Commits a drain, then fails the first proposals that would complete it.
 fn drain_but_fail(harness: &mut Harness, agent: &AgentPeer) {
     let (mut other, peer) = (harness.agent("cpus:1;mem:64"), harness.framework("busy"));
     let offers = harness.offers(&peer);
@@ -264,25 +264,25 @@ fn a_deactivated_agent_keeps_its_tasks_and_is_not_offered() {
     harness.bare(&peer, v1::scheduler::call::Type::Revive);
     harness.offer(&peer);
     assert_eq!(order(&mut harness, FleetCall::Deactivate(agent.id.clone())), 200);
-    assert_eq!(order(&mut harness, FleetCall::Deactivate(agent.id.clone())), 200, "twice is as good");
+    assert_eq!(order(&mut harness, FleetCall::Deactivate(agent.id.clone())), 200, "idempotent");
     let types: Vec<_> = harness.events(&peer).iter().map(|event| event.r#type()).collect();
     assert_eq!(types, [event::Type::Rescind]);
     assert_eq!(harness.orders(&agent), []);
     harness.elect();
     let peer = harness.resubscribe(&peer);
     harness.register(&mut agent);
-    assert_eq!(harness.offers(&peer), [], "a new leader knows");
+    assert_eq!(harness.offers(&peer), [], "still deactivated after a leader change");
     assert_eq!(reactivate(&mut harness, &agent), 200);
     assert_eq!(harness.offers(&peer).len(), 1);
 }
 
 #[test]
-fn a_gone_agent_is_told_to_leave_and_never_admitted_again() {
+fn a_gone_agent_is_shut_down_and_never_admitted_again() {
     let (mut harness, mut agent, peer) = aware_running();
     let gone = |agent: &AgentPeer| FleetCall::MarkGone(agent.id.clone());
     assert_eq!(order(&mut harness, FleetCall::MarkGone(AgentId::from("nobody"))), 404);
     assert_eq!(order(&mut harness, gone(&agent)), 200);
-    assert_eq!(order(&mut harness, gone(&agent)), 200, "twice is as good");
+    assert_eq!(order(&mut harness, gone(&agent)), 200, "idempotent");
     let status = harness.events(&peer)[0].update.clone().unwrap().status.unwrap();
     let expected = (TaskState::TaskGoneByOperator, Reason::AgentRemovedByOperator);
     assert_eq!((status.state(), status.reason()), expected);
@@ -299,11 +299,11 @@ fn a_gone_agent_is_told_to_leave_and_never_admitted_again() {
 }
 
 #[test]
-fn an_agent_in_the_midst_of_a_change_is_not_changed() {
+fn calls_on_an_agent_in_transition_are_rejected() {
     let (mut harness, mut agent, _) = aware_running();
     harness.hold();
     let gone = || OperatorCall::Fleet(FleetCall::MarkGone(agent.id.clone()));
-    assert_eq!(harness.operator(gone(), None), None, "the answer waits for the log");
+    assert_eq!(harness.operator(gone(), None), None, "the response waits for the commit");
     let refused = |harness: &mut Harness, call| match harness.operator(call, None) {
         Some(Reply::Rejected { status, .. }) => status,
         other => panic!("{other:?}"),
@@ -320,7 +320,7 @@ fn an_agent_in_the_midst_of_a_change_is_not_changed() {
 }
 
 #[test]
-fn a_driver_is_no_worse_for_a_drain() {
+fn a_drain_moves_a_driver_without_using_its_restart_budget() {
     use tepui_proto::tepui::operator::DriverState;
     let mut harness = Harness::new();
     let mut agent = harness.agent("cpus:4;mem:1024");
@@ -336,7 +336,7 @@ fn a_driver_is_no_worse_for_a_drain() {
     harness.advance(300);
     let driver = harness.registry.driver("d").unwrap();
     assert_eq!(driver.state(), DriverState::DriverQueued);
-    assert!(driver.failed_at_ms.is_empty(), "it costs nothing");
+    assert!(driver.failed_at_ms.is_empty(), "no failure is counted");
     assert!(drained(&harness, &agent));
     let mut other = harness.agent("cpus:4;mem:1024");
     harness.advance(100);
@@ -344,7 +344,7 @@ fn a_driver_is_no_worse_for_a_drain() {
 }
 
 #[test]
-fn an_explanation_tells_what_operators_did_from_an_agent_that_is_away() {
+fn explain_offers_distinguishes_deactivated_draining_and_disconnected_agents() {
     fn why(harness: &mut Harness, peer: &FrameworkPeer) -> String {
         let explained = harness.operate(OperatorCall::ExplainOffers(peer.id.clone()), None);
         let role = &explained.explain_offers.unwrap().roles[0];
@@ -367,7 +367,7 @@ fn an_explanation_tells_what_operators_did_from_an_agent_that_is_away() {
 }
 
 #[test]
-fn of_two_drains_the_last_that_is_committed_says_whether_the_agent_is_gone() {
+fn the_last_committed_drain_decides_whether_the_agent_is_marked_gone() {
     for (first, second_fails) in [(false, false), (true, false), (false, true), (true, true)] {
         let mut harness = Harness::new();
         let agent = harness.agent("cpus:1;mem:64");

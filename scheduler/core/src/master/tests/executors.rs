@@ -1,4 +1,4 @@
-//! Custom executors: what they hold, for how long, and groups of tasks.
+//! Tests of resource accounting for custom executors, and of task groups.
 
 use tepui_proto::tepui::agent_link::event::Type as Order;
 use tepui_proto::v1::task_status::Reason;
@@ -24,7 +24,7 @@ fn executors(harness: &Harness) -> usize {
 }
 
 #[test]
-fn an_executor_on_its_way_is_held_once_whatever_becomes_of_its_launches() {
+fn a_pending_executor_is_charged_once_whatever_the_outcome_of_its_launches() {
     for unknown in [false, true] {
         let mut harness = Harness::new();
         let (agent, peer) = peers(&mut harness);
@@ -35,8 +35,8 @@ fn an_executor_on_its_way_is_held_once_whatever_becomes_of_its_launches() {
         harness.accept(&peer, &[&offer], vec![on(&agent, "b")]);
         let rest = harness.offer(&peer);
         assert!(amount_to(&rest.resources, "cpus:1;mem:864;disk:90"), "{rest:?}");
-        assert_eq!(rest.executor_ids.len(), 1, "an offer names who is on its way, too");
-        // The launch that brings the executor is lost: the other one needs it all the same.
+        assert_eq!(rest.executor_ids.len(), 1, "an offer also lists pending executors");
+        // The launch that starts the executor fails, but the other launch still needs the executor.
         let (proposal, _) = harness.queue.pop_front().unwrap();
         harness.input(Input::ProposalFailed { proposal, unknown, reason: "lost".to_owned() });
         let free = harness.master.allocator.free(&agent.id).to_string();
@@ -69,7 +69,7 @@ fn an_executor_is_charged_once_and_until_it_ends() {
     harness.advance(200);
     assert_eq!(executors(&harness), 1);
 
-    // Another task of it pays for itself alone.
+    // A further task on this executor is charged only for itself.
     harness.accept(&peer, &[&rest], vec![on(&agent, "c")]);
     harness.take_launch(&mut agent);
     harness.report(&mut agent, "c", TaskState::TaskFinished, uuid(3));
@@ -83,7 +83,7 @@ fn an_executor_is_charged_once_and_until_it_ends() {
 }
 
 #[test]
-fn one_that_differs_from_the_live_one_is_refused() {
+fn an_executor_that_differs_from_the_live_one_is_rejected() {
     let mut harness = Harness::new();
     let (mut agent, peer) = peers(&mut harness);
     let offer = harness.offer(&peer);
@@ -101,7 +101,7 @@ fn one_that_differs_from_the_live_one_is_refused() {
 }
 
 #[test]
-fn one_whose_task_never_reached_the_agent_holds_nothing() {
+fn an_executor_whose_task_never_reached_the_agent_is_not_charged() {
     let mut harness = Harness::new();
     let (agent, peer) = peers(&mut harness);
     let offer = harness.offer(&peer);
@@ -114,7 +114,7 @@ fn one_whose_task_never_reached_the_agent_holds_nothing() {
 }
 
 #[test]
-fn an_agent_says_at_its_return_which_executors_live() {
+fn a_reregistering_agent_reports_its_live_executors() {
     let mut harness = Harness::new();
     let (mut agent, peer) = peers(&mut harness);
     let offer = harness.offer(&peer);
@@ -129,13 +129,13 @@ fn an_agent_says_at_its_return_which_executors_live() {
     let connection = agent.connection;
     harness.break_stream(connection);
     harness.register(&mut agent);
-    assert_eq!(harness.registry.executors.len(), 1, "it said so");
+    assert_eq!(harness.registry.executors.len(), 1, "the agent reported the executor");
     agent.executors.clear();
     harness.register(&mut agent);
     assert!(harness.registry.executors.is_empty() && harness.registry.charges.is_empty());
 }
 
-/// An executor whose only task has ended and is forgotten.
+/// Sets up an executor whose only task has terminated and been acknowledged.
 fn idle(harness: &mut Harness) -> (AgentPeer, FrameworkPeer) {
     let (mut agent, peer) = peers(harness);
     let offer = harness.offer(&peer);
@@ -157,14 +157,14 @@ fn an_executor_without_tasks_ends_with_its_framework() {
     let (mut agent, peer) = idle(&mut harness);
     harness.bare(&peer, v1::scheduler::call::Type::Teardown);
     assert_eq!(harness.order_types(&agent), [Order::ShutdownFramework]);
-    assert_eq!(harness.registry.charges.len(), 1, "charged until the agent says that it has ended");
+    assert_eq!(harness.registry.charges.len(), 1, "charged until the agent reports the exit");
     harness.executor_exits(&mut agent, &peer.id, "e", 0);
     harness.advance(200);
     assert!(harness.registry.charges.is_empty() && harness.registry.executors.is_empty());
 }
 
 #[test]
-fn a_refused_launch_leaves_no_executor() {
+fn a_launch_that_the_agent_rejects_leaves_no_executor() {
     for teardown in [false, true] {
         let mut harness = Harness::new();
         let (mut agent, peer) = peers(&mut harness);
@@ -174,12 +174,12 @@ fn a_refused_launch_leaves_no_executor() {
         harness.report(&mut agent, "a", TaskState::TaskFailed, uuid(1));
         harness.advance(200);
         let charged = harness.registry.executors.len();
-        assert_eq!((charged, executors(&harness)), (1, 1), "only the agent knows that there is none");
+        assert_eq!((charged, executors(&harness)), (1, 1), "charged until the agent reports it");
         if teardown {
             harness.bare(&peer, v1::scheduler::call::Type::Teardown);
             let orders = harness.orders(&agent);
             let named = orders.iter().flat_map(|order| &order.charged_executors);
-            assert_eq!(named.map(v1::ExecutorId::value).collect::<Vec<_>>(), ["e"], "so it can say so");
+            assert_eq!(named.map(v1::ExecutorId::value).collect::<Vec<_>>(), ["e"], "the executor is listed");
         }
         harness.executor_exits(&mut agent, &peer.id, "e", -1);
         harness.advance(200);
@@ -189,7 +189,7 @@ fn a_refused_launch_leaves_no_executor() {
 }
 
 #[test]
-fn an_agent_that_was_away_hears_at_its_return_of_executors_without_framework() {
+fn executors_of_a_removed_framework_are_shut_down_when_the_agent_reregisters() {
     let mut harness = Harness::new();
     let (mut agent, peer) = idle(&mut harness);
     harness.break_stream(agent.connection);
@@ -200,7 +200,7 @@ fn an_agent_that_was_away_hears_at_its_return_of_executors_without_framework() {
 }
 
 #[test]
-fn a_group_is_launched_as_one() {
+fn a_task_group_is_launched_atomically() {
     let mut harness = Harness::new();
     let (mut agent, peer) = peers(&mut harness);
     let offer = harness.offer(&peer);
@@ -211,7 +211,7 @@ fn a_group_is_launched_as_one() {
     assert_eq!((run.launch_seq, agent.accepted_launch_seq), (Some(1), 2));
     assert_eq!(harness.order_types(&agent), []);
     let charged = harness.registry.charges.values().next().unwrap().total.to_string();
-    assert_eq!(charged, v1_text("cpus:3;mem:160;disk:10"), "the executor once");
+    assert_eq!(charged, v1_text("cpus:3;mem:160;disk:10"), "the executor is charged once");
 }
 
 fn v1_text(text: &str) -> String {
@@ -219,7 +219,7 @@ fn v1_text(text: &str) -> String {
 }
 
 #[test]
-fn one_bad_member_spoils_its_group_and_no_other() {
+fn an_invalid_task_fails_only_its_own_task_group() {
     let mut harness = Harness::new();
     let (mut agent, peer) = peers(&mut harness);
     let offer = harness.offer(&peer);
@@ -253,7 +253,7 @@ fn one_bad_member_spoils_its_group_and_no_other() {
 }
 
 #[test]
-fn a_kill_before_the_commit_takes_the_group_along() {
+fn a_kill_before_the_commit_kills_the_whole_task_group() {
     let mut harness = Harness::new();
     let (agent, peer) = peers(&mut harness);
     let offer = harness.offer(&peer);
@@ -271,7 +271,7 @@ fn a_kill_before_the_commit_takes_the_group_along() {
 }
 
 #[test]
-fn a_new_leader_delivers_a_group_that_nobody_took() {
+fn a_new_leader_resends_an_undelivered_task_group() {
     let mut harness = Harness::new();
     let (mut agent, peer) = peers(&mut harness);
     let offer = harness.offer(&peer);
@@ -280,7 +280,7 @@ fn a_new_leader_delivers_a_group_that_nobody_took() {
     harness.orders(&agent);
     harness.elect();
     harness.register(&mut agent);
-    assert_eq!(harness.registry.executors.len(), 1, "its tasks are on their way");
+    assert_eq!(harness.registry.executors.len(), 1, "its tasks are still undelivered");
     let run = harness.take_launch(&mut agent);
     assert_eq!(run.task_group.unwrap().tasks.len(), 2);
     assert_eq!(harness.order_types(&agent), [] as [Order; 0]);

@@ -1,4 +1,4 @@
-//! Frameworks come, fail over, go away and end.
+//! Tests of the framework life cycle: subscription, failover, disconnection and removal.
 
 use tepui_proto::tepui::agent_link::event::Type as Order;
 use tepui_proto::v1::framework_info::{Capability, capability};
@@ -47,7 +47,7 @@ fn heartbeats_come_every_interval() {
 }
 
 #[test]
-fn ids_are_counted_and_chosen_ones_are_taken() {
+fn ids_are_sequential_and_client_chosen_ids_are_accepted() {
     let mut harness = Harness::new();
     assert_eq!(harness.framework("a").id.as_str(), "m1-0000");
     assert_eq!(harness.framework("b").id.as_str(), "m1-0001");
@@ -78,7 +78,7 @@ fn a_second_instance_takes_over() {
 }
 
 #[test]
-fn user_and_checkpoint_stay_and_the_rest_changes() {
+fn resubscribing_updates_everything_except_user_and_checkpoint() {
     let mut harness = Harness::new();
     let old = harness.framework("f");
     let mut info = old.info.clone();
@@ -95,7 +95,7 @@ fn user_and_checkpoint_stay_and_the_rest_changes() {
 }
 
 #[test]
-fn another_principal_is_refused() {
+fn another_principal_is_rejected() {
     let mut harness = Harness::new();
     let mut info = framework_info("f");
     info.principal = Some("alice".to_owned());
@@ -135,12 +135,12 @@ fn a_framework_that_does_not_come_back_is_removed_with_its_tasks() {
     assert!(harness.order_types(&agent).contains(&Order::ShutdownFramework));
     let history = harness.registry.history.get(&framework.id).unwrap();
     assert_eq!(history.last().unwrap().state(), TaskState::TaskKilled);
-    assert_eq!(harness.registry.charges.len(), 1, "charged until the agent says that it has ended");
+    assert_eq!(harness.registry.charges.len(), 1, "charged until the agent reports a terminal state");
 
     harness.report(&mut agent, "t", TaskState::TaskKilled, uuid(2));
     harness.advance(200);
     assert!(harness.registry.charges.is_empty());
-    assert_eq!(harness.order_types(&agent), [Order::Acknowledge], "in place of the framework");
+    assert_eq!(harness.order_types(&agent), [Order::Acknowledge], "on the framework's behalf");
     assert!(harness.registry.tasks.is_empty());
 
     let late = harness.subscribe(framework.info.clone(), None);
@@ -148,7 +148,7 @@ fn a_framework_that_does_not_come_back_is_removed_with_its_tasks() {
 }
 
 #[test]
-fn without_a_failover_timeout_a_framework_ends_at_once() {
+fn without_a_failover_timeout_a_framework_is_removed_on_disconnect() {
     let mut harness = Harness::new();
     let mut info = framework_info("f");
     info.failover_timeout = None;
@@ -158,7 +158,7 @@ fn without_a_failover_timeout_a_framework_ends_at_once() {
 }
 
 #[test]
-fn coming_back_stops_the_clock() {
+fn resubscribing_cancels_the_failover_timeout() {
     let mut harness = Harness::new();
     let mut info = framework_info("f");
     info.failover_timeout = Some(10.0);
@@ -170,13 +170,13 @@ fn coming_back_stops_the_clock() {
     assert!(harness.registry.frameworks.contains_key(&peer.id));
     harness.break_stream(peer.connection);
     harness.advance(9_000);
-    assert!(harness.registry.frameworks.contains_key(&peer.id), "a new absence has a new deadline");
+    assert!(harness.registry.frameworks.contains_key(&peer.id), "a new disconnection has a new deadline");
     harness.advance(2_000);
     assert!(harness.registry.completed(&peer.id).is_some());
 }
 
 #[test]
-fn a_stream_that_ends_before_the_commit_leaves_the_framework_away() {
+fn a_stream_that_closes_before_the_commit_leaves_the_framework_disconnected() {
     let mut harness = Harness::new();
     harness.hold();
     let peer = harness.subscribe(framework_info("f"), None);
@@ -203,7 +203,7 @@ fn a_break_during_failover_does_not_disconnect_the_successor() {
 }
 
 #[test]
-fn two_subscriptions_with_the_same_new_id_end_with_the_later() {
+fn the_later_of_two_subscriptions_with_the_same_new_id_wins() {
     let mut harness = Harness::new();
     harness.hold();
     let mut info = framework_info("f");
@@ -218,11 +218,11 @@ fn two_subscriptions_with_the_same_new_id_end_with_the_later() {
 }
 
 #[test]
-fn teardown_ends_everything_at_once() {
+fn teardown_removes_the_framework_and_its_tasks_immediately() {
     let (mut harness, agent, framework) = running();
     assert_eq!(harness.bare(&framework, call::Type::Teardown), 202);
     assert!(harness.is_closed(framework.connection));
-    assert_eq!(harness.events(&framework), [], "the end of its tasks is recorded, not told");
+    assert_eq!(harness.events(&framework), [], "terminal task states are recorded but not sent");
     assert_eq!(harness.order_types(&agent), [Order::ShutdownFramework]);
     let ended = harness.registry.history.get(&framework.id).unwrap().last().unwrap().read();
     assert_eq!(ended.state(), TaskState::TaskKilled);
@@ -240,12 +240,12 @@ fn between_teardown_and_commit_nothing_more_is_allowed() {
     let late = harness.subscribe(framework.info.clone(), None);
     harness.commit();
     assert!(harness.registry.completed(&framework.id).is_some());
-    assert!(harness.error(&late).contains("has been removed"), "told when it is so, and not before");
+    assert!(harness.error(&late).contains("has been removed"), "reported only after the commit");
     assert!(harness.is_closed(late.connection));
 }
 
 #[test]
-fn offers_stay_with_a_framework_until_its_end_is_committed() {
+fn offers_stay_with_a_framework_until_its_removal_is_committed() {
     let mut harness = Harness::new();
     harness.agent("cpus:4;mem:1024");
     let first = harness.framework("f");
@@ -254,16 +254,16 @@ fn offers_stay_with_a_framework_until_its_end_is_committed() {
     harness.hold();
     harness.operator(OperatorCall::Teardown(first.id.clone()), None);
     harness.advance(1_000);
-    assert_eq!(harness.events(&second), [], "the first was not told that he does not have it any more");
+    assert_eq!(harness.events(&second), [], "the first framework still holds the offer");
     harness.lose(false);
     assert_eq!(harness.accept(&first, &[&offer], vec![task("t", "cpus:1;mem:64")]), 202);
-    assert_eq!(harness.registry.tasks.len(), 1, "so it is still good");
+    assert_eq!(harness.registry.tasks.len(), 1, "the offer is still valid");
     harness.operator(OperatorCall::Teardown(first.id.clone()), None);
     assert_eq!(harness.offers(&second).len(), 1);
 }
 
 #[test]
-fn a_launch_on_its_way_dies_with_its_framework() {
+fn a_launch_in_flight_is_dropped_when_its_framework_is_removed() {
     let mut harness = Harness::new();
     let agent = harness.agent("cpus:4;mem:1024");
     let framework = harness.framework("f");

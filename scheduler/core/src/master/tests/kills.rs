@@ -1,4 +1,4 @@
-//! KILL: before the commit, while running, while the agent is away.
+//! Tests of KILL: before the launch is committed, while the task runs, and while the agent is disconnected.
 
 use tepui_proto::tepui::agent_link::event::Type as Order;
 use tepui_proto::v1::scheduler::{Call, call};
@@ -36,7 +36,7 @@ fn a_kill_for_another_agent_is_ignored() {
 }
 
 #[test]
-fn a_kill_before_the_commit_means_never_sent() {
+fn a_task_killed_before_the_commit_is_never_sent() {
     let mut harness = Harness::new();
     let agent = harness.agent("cpus:4;mem:1024");
     let peer = harness.framework("f");
@@ -64,7 +64,7 @@ fn a_kill_of_an_unknown_task_is_a_reconciliation() {
 }
 
 #[test]
-fn a_kill_while_the_agent_is_away_is_told_when_it_is_back() {
+fn a_kill_for_a_disconnected_agent_is_sent_when_it_reregisters() {
     let (mut harness, mut agent, peer) = running();
     harness.break_stream(agent.connection);
     harness.kill(&peer, "t");
@@ -76,7 +76,7 @@ fn a_kill_while_the_agent_is_away_is_told_when_it_is_back() {
 fn a_kill_of_a_launch_that_never_arrived_ends_it_without_the_agent() {
     let mut harness = Harness::new();
     let (mut agent, peer) = launched(&mut harness);
-    // The launch was sent, but the stream broke before the agent had it.
+    // The launch was sent, but the stream broke before the agent received it.
     harness.break_stream(agent.connection);
     harness.kill(&peer, "t");
     harness.register(&mut agent);
@@ -87,7 +87,7 @@ fn a_kill_of_a_launch_that_never_arrived_ends_it_without_the_agent() {
 }
 
 #[test]
-fn a_marker_survives_the_leader() {
+fn a_kill_marker_survives_a_leader_change() {
     let (mut harness, mut agent, peer) = running();
     harness.kill(&peer, "t");
     harness.elect();
@@ -95,9 +95,9 @@ fn a_marker_survives_the_leader() {
     assert_eq!(harness.order_types(&agent), [Order::KillTask]);
 }
 
-/// Its machine was down while the agent was away, so that the task was taken for lost.
+/// The task was reported lost because its machine was taken down while the agent was disconnected.
 #[test]
-fn a_task_that_was_lost_and_is_back_is_killed_as_promised() {
+fn a_lost_task_with_a_pending_kill_is_killed_when_it_returns() {
     for by_digest in [false, true] {
         let (mut harness, mut agent, peer) = running();
         harness.break_stream(agent.connection);
@@ -106,7 +106,7 @@ fn a_task_that_was_lost_and_is_back_is_killed_as_promised() {
         assert_eq!(start(&mut harness, &agent), 200);
         assert_eq!(stop(&mut harness, &agent), 200);
         assert!(harness.registry.tasks.is_empty(), "it is lost");
-        // The first leader that hears of the task dies before it has written down again that it is to be killed.
+        // The first leader to see the task again fails before it commits a new kill marker.
         harness.hold();
         harness.send_register(&mut agent);
         harness.commit_first(1);
@@ -116,7 +116,7 @@ fn a_task_that_was_lost_and_is_back_is_killed_as_promised() {
         harness.held = false;
         harness.elect();
         if by_digest {
-            // As if both knew the same of its last update.
+            // Use the registry's digest, as if both sides agreed on the task's last update.
             let standing = harness.registry.standing(&agent.id).unwrap();
             harness.attach(&mut agent, standing);
         } else {
@@ -128,7 +128,7 @@ fn a_task_that_was_lost_and_is_back_is_killed_as_promised() {
 }
 
 #[test]
-fn a_task_that_was_lost_and_is_back_goes_on_if_nobody_wants_its_end() {
+fn a_lost_task_without_a_pending_kill_keeps_running_when_it_returns() {
     let (mut harness, mut agent, _peer) = running();
     harness.break_stream(agent.connection);
     schedule(&mut harness, &[&agent], 7);

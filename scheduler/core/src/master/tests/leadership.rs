@@ -1,4 +1,4 @@
-//! Leaders change: nothing committed is lost, nobody is punished for the silence.
+//! Tests of leader changes: committed state survives, and the outage does not count against agents or frameworks.
 
 use tepui_proto::v1::TaskState;
 use tepui_proto::v1::scheduler::call;
@@ -9,7 +9,7 @@ use crate::registry::{Envelope, Operation, TakeLead};
 use crate::testing::{Harness, amount_to, framework_info, uuid};
 
 #[test]
-fn a_new_leader_knows_everything_and_nobody_is_connected() {
+fn a_new_leader_has_all_committed_state_and_no_connections() {
     let (mut harness, mut agent, peer) = running();
     harness.elect();
     assert!(harness.master.serving());
@@ -17,7 +17,7 @@ fn a_new_leader_knows_everything_and_nobody_is_connected() {
     assert_eq!(harness.registry.tasks.len(), 1);
     assert!(!harness.registry.agent_connected(harness.registry.agents.values().next().unwrap()));
     let peer = harness.resubscribe(&peer);
-    assert_eq!(harness.offers(&peer), [], "an agent is offered when it is back");
+    assert_eq!(harness.offers(&peer), [], "an agent is offered only after it re-registers");
     harness.register(&mut agent);
     let offer = harness.offer(&peer);
     assert!(amount_to(&offer.resources, "cpus:3;mem:960"), "its task is charged from the first moment");
@@ -43,12 +43,12 @@ fn a_state_that_was_acknowledged_but_not_committed_is_learned_from_the_agent() {
     assert_eq!(
         harness.updates(&peer),
         [("t".to_owned(), TaskState::TaskRunning)],
-        "the agent repeats nothing"
+        "the agent does not retry an acknowledged update"
     );
 }
 
 #[test]
-fn a_state_that_nobody_acknowledged_comes_from_the_agent_alone() {
+fn an_unacknowledged_state_is_sent_only_by_the_agents_retry() {
     let (mut harness, mut agent, peer) = running();
     harness.hold();
     harness.report(&mut agent, "t", TaskState::TaskKilling, uuid(2));
@@ -59,13 +59,13 @@ fn a_state_that_nobody_acknowledged_comes_from_the_agent_alone() {
     harness.register(&mut agent);
     harness.events(&peer);
     harness.reconcile(&peer, &[]);
-    assert_eq!(harness.updates(&peer), [], "the framework may have heard of it");
+    assert_eq!(harness.updates(&peer), [], "the framework may have seen the newer state");
     harness.report(&mut agent, "t", TaskState::TaskKilling, uuid(2));
     assert_eq!(harness.updates(&peer), [("t".to_owned(), TaskState::TaskKilling)]);
 }
 
 #[test]
-fn orders_carry_the_new_epoch() {
+fn agent_events_carry_the_new_epoch() {
     let (mut harness, mut agent, _) = running();
     harness.elect();
     harness.send_register(&mut agent);
@@ -88,16 +88,16 @@ fn an_agent_that_left_just_before_the_leader_did_may_still_come_back() {
     let mut harness = Harness::new();
     let agent = harness.agent("cpus:1;mem:64");
     let peer = harness.framework("f");
-    // That it left is the last thing that the former leader logged.
+    // The disconnection is the last entry that the previous leader logged.
     harness.break_stream(agent.connection);
     harness.elect();
     let record = harness.registry.agents.values().next().unwrap();
     assert!(record.disconnected_ms.is_some() && harness.registry.agent_awaited(record));
     let peer = harness.resubscribe(&peer);
     harness.reconcile(&peer, &[("x", Some(agent.id.as_str()))]);
-    assert_eq!(harness.events(&peer), [], "nobody knows yet whether it runs");
+    assert_eq!(harness.events(&peer), [], "the task's state is not known yet");
     harness.advance(59_000);
-    assert!(harness.registry.agents.values().all(|record| record.unreachable_ms.is_none()), "a full grace");
+    assert!(harness.registry.agents.values().all(|record| record.unreachable_ms.is_none()), "grace period");
     harness.advance(2_000);
     assert!(harness.registry.agents.values().all(|record| record.unreachable_ms.is_some()));
 }
@@ -117,7 +117,7 @@ fn a_framework_that_left_just_before_the_leader_did_gets_ten_seconds() {
 }
 
 #[test]
-fn a_leader_change_gives_lost_agents_up_one_by_one() {
+fn after_a_leader_change_missing_agents_are_marked_unreachable_one_by_one() {
     let mut harness = Harness::new();
     for _ in 0..5 {
         harness.agent("cpus:1;mem:64");
@@ -144,11 +144,11 @@ fn a_leader_change_alone_kills_no_framework() {
     harness.advance(29_000);
     assert!(harness.registry.frameworks.contains_key(&peer.id));
     harness.advance(2_000);
-    assert!(harness.registry.completed(&peer.id).is_some(), "thirty seconds are enough");
+    assert!(harness.registry.completed(&peer.id).is_some(), "the grace period is 30 s");
 }
 
 #[test]
-fn a_framework_that_was_away_keeps_its_deadline_but_gets_ten_seconds() {
+fn a_disconnected_framework_keeps_its_deadline_but_gets_at_least_ten_seconds() {
     for (failover_timeout, left_ms, survives_ms) in [(12.0, 11_000, 9_000), (100.0, 50_000, 49_000)] {
         let mut harness = Harness::new();
         let mut info = framework_info("f");
@@ -165,7 +165,7 @@ fn a_framework_that_was_away_keeps_its_deadline_but_gets_ten_seconds() {
 }
 
 #[test]
-fn time_without_a_leader_counts_against_nobody() {
+fn time_without_a_leader_does_not_count_toward_deadlines() {
     let mut harness = Harness::new();
     let mut info = framework_info("f");
     info.failover_timeout = Some(60.0);
@@ -199,7 +199,7 @@ fn an_idle_cluster_writes_nothing() {
 }
 
 #[test]
-fn time_need_not_be_committed_for_who_is_back() {
+fn time_is_no_longer_committed_after_all_clients_reconnect() {
     let mut harness = Harness::new();
     let mut agent = harness.agent("cpus:1;mem:64");
     let peer = harness.framework("f");
@@ -226,11 +226,11 @@ fn two_leaderships_in_one_batch_are_not_confused() {
     let (first, _) = harness.registry.apply(&envelope);
     harness.registry.apply(&envelope);
     harness.input(Input::Applied { registry: harness.registry.clone(), outcomes: vec![(proposal, first)] });
-    assert!(!harness.master.serving(), "the other one leads");
+    assert!(!harness.master.serving(), "the later leadership wins");
 }
 
 #[test]
-fn an_election_without_a_word_of_the_end_closes_the_old_streams() {
+fn an_election_without_a_prior_deposed_closes_the_old_streams() {
     let (mut harness, agent, peer) = running();
     let (registry, identity) = (harness.registry.clone(), Default::default());
     harness.input(Input::Elected { registry, identity, seed: [9; 32] });
@@ -259,7 +259,7 @@ fn reports_that_were_not_committed_come_again_from_the_agent() {
 }
 
 #[test]
-fn the_deposed_close_everything_and_answer_everyone() {
+fn a_deposed_leader_closes_all_streams_and_responds_to_all_requests() {
     let (mut harness, agent, peer) = running();
     harness.hold();
     let call = OperatorCall::Teardown(peer.id.clone());
@@ -274,7 +274,7 @@ fn the_deposed_close_everything_and_answer_everyone() {
 }
 
 #[test]
-fn whoever_is_superseded_stops_deciding() {
+fn a_superseded_leader_stops_serving() {
     let (mut harness, agent, peer) = running();
     harness.orders(&agent);
     // Another leadership began in the log.
@@ -287,7 +287,7 @@ fn whoever_is_superseded_stops_deciding() {
 }
 
 #[test]
-fn the_lead_is_taken_again_if_the_first_attempt_is_lost() {
+fn take_lead_is_retried_if_the_first_proposal_fails() {
     let mut harness = Harness::new();
     harness.hold();
     harness.elect();
@@ -312,7 +312,7 @@ fn the_same_inputs_give_the_same_outputs() {
 }
 
 #[test]
-fn an_idle_core_is_safe_against_everything() {
+fn an_idle_core_tolerates_unexpected_inputs() {
     let mut master = Master::new(crate::Config::default());
     let mut effects = Vec::new();
     let inputs = [
@@ -328,11 +328,11 @@ fn an_idle_core_is_safe_against_everything() {
         master.handle(Now { cluster_ms: 5, wall_ms: 5 }, input, &mut effects);
         master.check_invariants();
     }
-    assert_eq!(effects.len(), 2, "a stream closed, a request answered: {effects:?}");
+    assert_eq!(effects.len(), 2, "expected one close and one reply: {effects:?}");
 }
 
 #[test]
-fn a_subscription_that_could_not_be_committed_shortens_no_grace() {
+fn a_failed_subscription_does_not_shorten_the_grace_period() {
     let mut harness = Harness::new();
     let mut info = framework_info("f");
     info.failover_timeout = None;

@@ -1,4 +1,4 @@
-//! The cluster's level, and agents that come over from a former cluster.
+//! Tests of the cluster feature level, and of agents that move over from a former cluster.
 
 use tepui_proto::tepui::agent_link::event::Type as Order;
 use tepui_proto::tepui::agent_link::{Call, call};
@@ -12,7 +12,7 @@ use crate::registry::{
 };
 use crate::testing::Harness;
 
-/// The cluster is founded anew under this id, and a master of it elected.
+/// Bootstraps a new cluster with this ID from the current state and elects a master.
 fn refound(harness: &mut Harness, cluster_id: &str) {
     let operation = Some(Operation::Refound(Refound { cluster_id: cluster_id.to_owned() }));
     let envelope = Envelope { epoch: harness.registry.epoch, operation, ..Default::default() };
@@ -20,7 +20,7 @@ fn refound(harness: &mut Harness, cluster_id: &str) {
     harness.elect();
 }
 
-/// REGISTER of an agent that says it belongs to this cluster and has seen this epoch.
+/// Sends REGISTER for an agent that claims this cluster ID and epoch.
 fn register(harness: &mut Harness, agent: &crate::testing::AgentPeer, cluster_id: &str, epoch: u64) -> u64 {
     let connection = harness.next_id();
     let call = Call {
@@ -42,12 +42,12 @@ fn register(harness: &mut Harness, agent: &crate::testing::AgentPeer, cluster_id
 }
 
 #[test]
-fn agents_of_the_former_cluster_come_over_with_their_tasks() {
+fn agents_of_the_former_cluster_register_with_their_tasks() {
     let (mut harness, mut agent, _) = running();
     let epoch = harness.registry.epoch;
     refound(&mut harness, "new");
     assert_eq!(harness.registry.epoch, epoch + 1_000_001);
-    // Leaders that the state never heard of have made epochs of their own.
+    // Leaders missing from the restored state have used higher epochs.
     let connection = register(&mut harness, &agent, "cluster", epoch + 999_999);
     assert!(!harness.is_closed(connection));
     agent.connection = connection;
@@ -56,7 +56,7 @@ fn agents_of_the_former_cluster_come_over_with_their_tasks() {
     assert_eq!(registered.former_cluster_ids, ["cluster"]);
     let task = harness.registry.tasks.values().next().expect("the task");
     assert_eq!((harness.registry.tasks.len(), task.state()), (1, TaskState::TaskRunning));
-    // Twice, and still.
+    // All former cluster IDs are still accepted after a second bootstrap.
     refound(&mut harness, "newer");
     for (cluster, welcome) in [("cluster", true), ("new", true), ("newer", true), ("other", false)] {
         let connection = register(&mut harness, &agent, cluster, 1);
@@ -77,7 +77,7 @@ fn the_level_rises_once_and_only_while_this_master_leads() {
     harness.input(Input::VoterLevel(4));
     harness.input(Input::VoterLevel(4));
     harness.commit();
-    assert_eq!(harness.log.len(), before + 3, "not proposed again while it is under way");
+    assert_eq!(harness.log.len(), before + 3, "not proposed again while in flight");
     harness.hold();
     harness.input(Input::VoterLevel(5));
     harness.fail(false);
@@ -89,7 +89,7 @@ fn the_level_rises_once_and_only_while_this_master_leads() {
     assert_eq!(harness.registry.feature_level, 5);
 }
 
-/// What was committed since, by name.
+/// Returns the names of the relevant operations committed from log index `since` on.
 fn committed(harness: &Harness, since: usize) -> Vec<&'static str> {
     let operations =
         harness.log[since..].iter().filter_map(|one| decode_envelope(one.clone()).ok()?.operation);
@@ -104,7 +104,7 @@ fn committed(harness: &Harness, since: usize) -> Vec<&'static str> {
 }
 
 #[test]
-fn checkpoints_are_made_once_every_master_knows_them() {
+fn consistency_checks_start_once_every_master_supports_them() {
     let mut harness = Harness::of_level(Config::default(), CHECKPOINTS_LEVEL - 1);
     let before = harness.log.len();
     harness.input(Input::Checkpoint(Checkpoint::default()));
@@ -116,7 +116,7 @@ fn checkpoints_are_made_once_every_master_knows_them() {
 }
 
 #[test]
-fn agents_come_back_one_by_one_until_every_master_knows_digests() {
+fn agents_send_their_full_state_until_every_master_supports_digests() {
     let mut harness = Harness::of_level(Config::default(), ATTACH_LEVEL - 1);
     let mut agents: Vec<_> = (0..3).map(|_| harness.agent("cpus:4;mem:1024")).collect();
     for (level, expected) in [(ATTACH_LEVEL - 1, "reregister"), (ATTACH_LEVEL, "attach")] {
@@ -127,7 +127,7 @@ fn agents_come_back_one_by_one_until_every_master_knows_digests() {
             let standing = agent.standing();
             harness.attach(agent, standing);
             if level < ATTACH_LEVEL {
-                assert_eq!(harness.order_types(agent), [Order::TellAll], "it stands as it is known, and yet");
+                assert_eq!(harness.order_types(agent), [Order::TellAll], "even though the digest matches");
                 assert_eq!(harness.tell(agent), 202);
             }
             assert_eq!(harness.order_types(agent), [Order::Registered]);
@@ -138,7 +138,7 @@ fn agents_come_back_one_by_one_until_every_master_knows_digests() {
 }
 
 #[test]
-fn a_cluster_founded_anew_is_not_for_builds_that_know_nothing_of_it() {
+fn bootstrapping_from_state_raises_the_level_to_exclude_older_builds() {
     for (level, then) in [(0, REFOUND_LEVEL), (1, REFOUND_LEVEL), (FEATURE_LEVEL + 1, FEATURE_LEVEL + 1)] {
         let mut harness = Harness::of_level(Config::default(), level);
         refound(&mut harness, "new");

@@ -1,4 +1,4 @@
-//! Maintenance: schedules, inverse offers, machines down and up.
+//! Tests of maintenance: schedules, inverse offers, and taking machines down and up.
 
 use tepui_proto::tepui::agent_link::event::Type as Order;
 use tepui_proto::v1::allocator::inverse_offer_status::Status;
@@ -20,7 +20,7 @@ fn at(start: i64) -> v1::Unavailability {
     v1::Unavailability { start: Some(v1::TimeInfo { nanoseconds: Some(start) }), duration: None }
 }
 
-/// Schedules the machines of these agents.
+/// Schedules maintenance for the machines of these agents.
 pub(super) fn schedule(harness: &mut Harness, agents: &[&AgentPeer], start: i64) -> u16 {
     let machine_ids: Vec<_> = agents.iter().map(|agent| machine(agent)).collect();
     let window = Window { machine_ids, unavailability: Some(at(start)) };
@@ -36,7 +36,7 @@ pub(super) fn stop(harness: &mut Harness, agent: &AgentPeer) -> u16 {
     order(harness, FleetCall::StopMaintenance(vec![machine(agent)]))
 }
 
-/// Takes the inverse offers that are there; nothing else but offers and rescinds may have come.
+/// Returns the inverse offers received. Panics on any other event except offers and rescinds.
 fn inverse(harness: &mut Harness, peer: &FrameworkPeer) -> Vec<v1::InverseOffer> {
     harness.advance(harness.config.allocation_delay_ms);
     let mut found = Vec::new();
@@ -76,7 +76,7 @@ fn answer(
 }
 
 #[test]
-fn offers_of_scheduled_agents_are_made_anew_with_their_time() {
+fn scheduled_agents_are_offered_again_with_their_unavailability() {
     let mut harness = Harness::new();
     let (one, _other) = (harness.agent("cpus:1;mem:64"), harness.agent("cpus:1;mem:64"));
     let peer = harness.framework("f");
@@ -89,7 +89,7 @@ fn offers_of_scheduled_agents_are_made_anew_with_their_time() {
     harness.advance(20);
     let offer = harness.events(&peer).remove(0).offers.unwrap().offers.remove(0);
     assert_eq!((offer.agent_id, offer.unavailability), (Some(one.id.to_proto()), Some(at(7))));
-    // The same again changes nothing; another time does; none takes it away.
+    // The same schedule changes nothing. A new time updates the offer, and an empty schedule clears it.
     assert_eq!(schedule(&mut harness, &[&one], 7), 200);
     assert!(harness.events(&peer).iter().all(|event| event.r#type() == event::Type::InverseOffers));
     for (agents, expected) in [(vec![&one], Some(at(8))), (Vec::new(), None)] {
@@ -109,7 +109,7 @@ fn a_schedule_of_many_agents_takes_several_turns() {
     let agents: Vec<AgentPeer> = (0..MANY).map(|_| harness.agent("cpus:1;mem:64")).collect();
     let peer = harness.framework("f");
     let offered = |harness: &mut Harness| {
-        // The allocator needs two turns for so many.
+        // The allocator needs two turns for this many agents.
         harness.advance(40);
         let offers = harness.events(&peer).into_iter().filter_map(|event| event.offers);
         offers.flat_map(|offers| offers.offers).collect::<Vec<_>>()
@@ -119,7 +119,7 @@ fn a_schedule_of_many_agents_takes_several_turns() {
     let rescinds = |events: Vec<scheduler::Event>| {
         events.into_iter().filter(|event| event.r#type() == event::Type::Rescind).count()
     };
-    assert_eq!(rescinds(harness.events(&peer)), 512, "as many as one turn takes");
+    assert_eq!(rescinds(harness.events(&peer)), 512, "the limit of one turn");
     harness.advance(1);
     assert_eq!(rescinds(harness.events(&peer)), MANY - 512);
     let offers = offered(&mut harness);
@@ -128,7 +128,7 @@ fn a_schedule_of_many_agents_takes_several_turns() {
 }
 
 #[test]
-fn users_of_scheduled_agents_are_asked_and_their_answers_shown() {
+fn frameworks_on_scheduled_agents_get_inverse_offers_and_responses_are_recorded() {
     let (mut harness, agent, peer) = running();
     let idle = harness.framework("idle");
     harness.offers(&idle);
@@ -163,7 +163,7 @@ fn users_of_scheduled_agents_are_asked_and_their_answers_shown() {
     assert_eq!(answer(&mut harness, &peer, offer, false, 1.0), 202, "an old one is ignored");
     assert_eq!(status(&harness), Some(Status::Accept));
     harness.bare(&peer, call::Type::Revive);
-    assert_eq!(inverse(&mut harness, &peer).len(), 1, "REVIVE takes the refusal back");
+    assert_eq!(inverse(&mut harness, &peer).len(), 1, "REVIVE clears the filter");
     assert_eq!(schedule(&mut harness, &[], 0), 200);
     let types: Vec<_> = harness.events(&peer).iter().map(|event| event.r#type()).collect();
     assert!(types.contains(&event::Type::RescindInverseOffer), "{types:?}");
@@ -186,9 +186,9 @@ fn inverse_offers_time_out_and_end_with_the_agents_connection() {
     let rescinded = harness.events(&peer);
     assert_eq!(rescinded[0].rescind_inverse_offer.as_ref().unwrap().inverse_offer_id, second.id);
     harness.register(&mut agent);
-    assert_eq!(inverse(&mut harness, &peer).len(), 1, "asked again when it is back");
+    assert_eq!(inverse(&mut harness, &peer).len(), 1, "sent again after the agent re-registers");
     let back = harness.resubscribe(&peer);
-    assert_eq!(inverse(&mut harness, &back).len(), 1, "and so is a new instance");
+    assert_eq!(inverse(&mut harness, &back).len(), 1, "sent again after a framework failover");
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn a_machine_goes_down_with_its_agents_and_comes_up() {
     assert!(events.iter().any(|event| event.r#type() == event::Type::Failure));
     harness.elect();
     harness.send_register(&mut agent);
-    assert_eq!(harness.order_types(&agent), [Order::Shutdown], "refused, by a new leader too");
+    assert_eq!(harness.order_types(&agent), [Order::Shutdown], "a new leader rejects it too");
     assert_eq!(schedule(&mut harness, &[], 0), 400, "a machine that is down stays in the schedule");
     assert_eq!(stop(&mut harness, &agent), 200);
     agent.tasks.clear();
@@ -219,7 +219,7 @@ fn a_machine_goes_down_with_its_agents_and_comes_up() {
 }
 
 #[test]
-fn bad_schedules_are_refused() {
+fn invalid_schedules_are_rejected() {
     let mut harness = Harness::new();
     let agent = harness.agent("cpus:1;mem:64");
     assert_eq!(schedule(&mut harness, &[&agent, &agent], 7), 400);

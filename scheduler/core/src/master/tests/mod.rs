@@ -1,4 +1,4 @@
-//! Stories about the leading master, told through the harness.
+//! Tests of the leading master, driven through the test harness.
 
 mod absences;
 mod accept;
@@ -38,7 +38,8 @@ use tepui_proto::v1::TaskState;
 
 use crate::testing::{AgentPeer, FrameworkPeer, Harness, task};
 
-/// An agent of four processors, a framework, and a running task `t` of one processor on it. Everything told is taken.
+/// Sets up an agent with four CPUs, a framework, and a running task `t` that uses one CPU. All pending events are
+/// consumed.
 fn running() -> (Harness, AgentPeer, FrameworkPeer) {
     let mut harness = Harness::new();
     let (mut agent, framework) = launched(&mut harness);
@@ -52,7 +53,8 @@ fn running() -> (Harness, AgentPeer, FrameworkPeer) {
     (harness, agent, framework)
 }
 
-/// An agent, a framework, and a task `t` whose launch has been sent. The rest of the offer is refused for a year.
+/// Sets up an agent, a framework, and a task `t` whose launch has been sent. The rest of the offer is declined for a
+/// year.
 fn launched(harness: &mut Harness) -> (AgentPeer, FrameworkPeer) {
     let agent = harness.agent("cpus:4;mem:1024");
     let framework = harness.framework("f");

@@ -1,4 +1,4 @@
-//! What metrics are told of allocation, refusals and operations.
+//! Tests of the metrics for allocation, decline filters and operations.
 
 use tepui_proto::v1::offer::operation::Type;
 use tepui_proto::v1::scheduler::call;
@@ -7,7 +7,7 @@ use crate::master::OperationNumbers;
 use crate::testing::{Harness, create, launch, reserve, reserved, resources, task, unreserve, volume};
 
 #[test]
-fn runs_of_the_allocator_are_counted_with_how_long_they_waited() {
+fn allocation_runs_and_their_latency_are_recorded() {
     let mut harness = Harness::new();
     let before = harness.master.allocation();
     assert_eq!((before.runs, before.waiting), (0, 0));
@@ -20,11 +20,11 @@ fn runs_of_the_allocator_are_counted_with_how_long_they_waited() {
     assert_eq!(after.latency_ms, harness.config.allocation_delay_ms);
     assert_eq!(after.waiting, 0);
     harness.advance(10_000);
-    assert_eq!(harness.master.allocation().runs, after.runs, "nothing to do, nothing done");
+    assert_eq!(harness.master.allocation().runs, after.runs, "no run without a change");
 }
 
 #[test]
-fn refusals_are_counted_by_role_while_they_live() {
+fn active_decline_filters_are_counted_by_role() {
     let mut harness = Harness::new();
     harness.agent("cpus:4;mem:64");
     harness.agent("cpus:4;mem:64");
@@ -36,13 +36,13 @@ fn refusals_are_counted_by_role_while_they_live() {
     }
     assert_eq!(filters(&harness), Some(2));
     harness.advance(10_000);
-    assert_eq!(filters(&harness), Some(1), "one is over");
+    assert_eq!(filters(&harness), Some(1), "one filter has expired");
     harness.bare(&peer, call::Type::Revive);
-    assert_eq!(filters(&harness), None, "REVIVE ends all");
+    assert_eq!(filters(&harness), None, "REVIVE clears all filters");
 }
 
 #[test]
-fn operations_are_counted_by_type_and_by_what_became_of_them() {
+fn operations_are_counted_by_type_and_result() {
     let mut harness = Harness::new();
     let mut agent = harness.agent("cpus:4;disk:100");
     let mut info = crate::testing::framework_info("f");
@@ -55,7 +55,7 @@ fn operations_are_counted_by_type_and_by_what_became_of_them() {
     harness.hold();
     let operations = vec![
         reserve(reserved("cpus:1", &["web"])),
-        // More than there is, and no operation at all.
+        // One operation exceeds the offer, and the other is invalid.
         reserve(reserved("cpus:100", &["web"])),
         create(resources("disk:1")),
     ];
@@ -71,7 +71,7 @@ fn operations_are_counted_by_type_and_by_what_became_of_them() {
         OperationNumbers { total: 2, finished: 1, error: 1, ..Default::default() }
     );
     assert_eq!(of(&harness, Type::Create), OperationNumbers { total: 1, error: 1, ..Default::default() });
-    // What is not committed is dropped.
+    // An operation that fails to commit counts as dropped.
     let offer = harness.offer(&peer);
     harness.hold();
     let mut one = task("t", "cpus:1");
@@ -89,5 +89,5 @@ fn operations_are_counted_by_type_and_by_what_became_of_them() {
     harness.accept_with(&peer, &[&offer], vec![create(vec![volume(1, "web", "v")])], None);
     assert_eq!(of(&harness, Type::Create), OperationNumbers { total: 2, error: 2, ..Default::default() });
     harness.elect();
-    assert_eq!(of(&harness, Type::Reserve), OperationNumbers::default(), "of one leadership");
+    assert_eq!(of(&harness, Type::Reserve), OperationNumbers::default(), "reset by a leader change");
 }

@@ -1,4 +1,4 @@
-//! Offers: made, declined, expired, suppressed, revived.
+//! Tests of offers: contents, decline filters, expiry, suppression and revival.
 
 use tepui_proto::v1;
 use tepui_proto::v1::framework_info::{Capability, capability};
@@ -7,7 +7,7 @@ use tepui_proto::v1::scheduler::{call, event};
 use crate::testing::{Harness, amount_to, framework_info};
 
 #[test]
-fn an_offer_says_everything_about_its_agent() {
+fn an_offer_describes_its_agent() {
     let mut harness = Harness::new();
     let agent = harness.agent("cpus:4;mem:1024;ports:[31000-32000]");
     let peer = harness.framework("f");
@@ -72,7 +72,7 @@ fn keep(harness: &mut Harness, agent: &crate::testing::AgentPeer, ms: u64) {
 }
 
 #[test]
-fn a_filter_of_zero_is_no_filter_and_others_are_not_hidden() {
+fn a_zero_filter_has_no_effect_and_filters_apply_per_framework() {
     let mut harness = Harness::new();
     harness.agent("cpus:4;mem:1024");
     let peer = harness.framework("f");
@@ -81,7 +81,7 @@ fn a_filter_of_zero_is_no_filter_and_others_are_not_hidden() {
     let offer = harness.offer(&peer);
     harness.decline(&peer, &offer, 1000.0);
     let other = harness.framework("g");
-    assert_eq!(harness.offers(&other).len(), 1, "what one refuses the next one gets");
+    assert_eq!(harness.offers(&other).len(), 1, "declined resources go to the next framework");
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn revive_drops_filters() {
 }
 
 #[test]
-fn suppressed_frameworks_are_left_alone_until_they_revive() {
+fn suppressed_frameworks_get_no_offers_until_they_revive() {
     let mut harness = Harness::new();
     let peer = harness.framework("f");
     assert_eq!(harness.bare(&peer, call::Type::Suppress), 202);
@@ -119,7 +119,7 @@ fn suppressing_does_not_rescind() {
 }
 
 #[test]
-fn a_role_that_is_not_subscribed_spoils_the_whole_call() {
+fn a_revive_with_an_unsubscribed_role_is_ignored_entirely() {
     let mut harness = Harness::new();
     harness.agent("cpus:4;mem:1024");
     let peer = harness.framework("f");

@@ -1,4 +1,4 @@
-//! What frameworks hear of calls about operations that cannot be followed.
+//! Tests of the warnings and errors for invalid operations and operation acknowledgements.
 
 use tepui_proto::v1::scheduler::{Call, call};
 use tepui_proto::v1::{self, OperationState};
@@ -7,7 +7,7 @@ use super::operations::{states, story, told};
 use crate::testing::{named, reserve, reserved, uuid};
 
 #[test]
-fn an_acknowledgement_of_nothing_says_which_field_is_wrong() {
+fn an_unmatched_acknowledgement_gets_a_warning_that_names_the_field() {
     let (mut harness, agent, peer) = story();
     let offer = harness.offer(&peer);
     harness.accept_with(&peer, &[&offer], vec![named("o", reserve(reserved("cpus:1", &["web"])))], None);
@@ -51,7 +51,7 @@ fn an_acknowledgement_of_nothing_says_which_field_is_wrong() {
 }
 
 #[test]
-fn an_operation_that_is_too_long_is_refused_with_or_without_an_id() {
+fn an_oversized_operation_is_rejected_with_or_without_an_id() {
     let (mut harness, _agent, peer) = story();
     let offer = harness.offer(&peer);
     let long = || {

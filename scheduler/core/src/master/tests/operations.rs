@@ -1,4 +1,4 @@
-//! Operations in ACCEPT: reservations and volumes are made, used at once, reported, and unmade.
+//! Tests of operations in ACCEPT: creating, using and removing reservations and volumes, and their statuses.
 
 use tepui_proto::tepui::agent_link::event::Type as Order;
 use tepui_proto::v1::framework_info::{Capability, capability::Type as Can};
@@ -12,7 +12,7 @@ use crate::testing::{
     operation, reserve, reserved, resources, shared, shrink, task, unreserve, uuid, volume,
 };
 
-/// A framework of this role with the modern capabilities.
+/// Subscribes a framework in this role with the modern capabilities.
 fn framework(harness: &mut Harness, role: &str) -> FrameworkPeer {
     framework_that(harness, role, &[Can::ReservationRefinement, Can::SharedResources])
 }
@@ -42,7 +42,7 @@ fn total(harness: &Harness, agent: &AgentPeer) -> String {
     crate::registry::unallocated(harness.registry.agents[&agent.id].total()).to_string()
 }
 
-/// What was told of operations, as (id, state, to be acknowledged); nothing else may have come but offers and what agents do.
+/// Returns the operation statuses received. Panics on any other event except OFFERS, RESCIND and FAILURE.
 pub(super) fn told(harness: &mut Harness, peer: &FrameworkPeer) -> Vec<v1::OperationStatus> {
     let mut statuses = Vec::new();
     for event in harness.events(peer) {
@@ -99,7 +99,7 @@ fn a_pipeline_reserves_creates_and_launches_in_one_call() {
         "cpus:2;cpus(web, dynamic):2;disk:900;disk(web, dynamic)[v]:1x100;mem:960;mem(web, dynamic):64"
     );
     harness.registry.check_capacity();
-    // What was reserved and not used comes back although the rest is refused.
+    // Reserved but unused resources are offered again, although the rest is declined.
     let rest = harness.offer(&peer);
     let free: Vec<_> = rest.resources.iter().filter(|one| !one.reservations.is_empty()).collect();
     assert_eq!(free.len(), 1, "{rest:?}");
@@ -107,7 +107,7 @@ fn a_pipeline_reserves_creates_and_launches_in_one_call() {
 }
 
 #[test]
-fn what_a_pipeline_leaves_comes_back_in_one_offer() {
+fn resources_left_by_a_pipeline_are_offered_again_in_one_offer() {
     let (mut harness, agent, peer) = story();
     let offer = harness.offer(&peer);
     harness.hold();
@@ -130,7 +130,7 @@ fn what_a_pipeline_leaves_comes_back_in_one_offer() {
 }
 
 #[test]
-fn resources_of_a_role_are_offered_to_it_and_below_only() {
+fn reserved_resources_are_offered_only_to_the_role_and_its_descendants() {
     let (mut harness, mut agent, peer) = story();
     let offer = harness.offer(&peer);
     harness.accept_with(&peer, &[&offer], vec![reserve(reserved("cpus:3", &["web"]))], Some(1e6));
@@ -143,7 +143,7 @@ fn resources_of_a_role_are_offered_to_it_and_below_only() {
     let below = framework(&mut harness, "web/api");
     let whole = harness.offer(&below);
     assert_eq!(whole.resources.iter().filter(|one| one.name() == "cpus").count(), 2);
-    // A refinement is for the role below, and needs the capability to be seen.
+    // A refined reservation belongs to the child role and is offered only with the capability.
     let refine = reserve(reserved("cpus:1", &["web", "web/api"]));
     harness.accept_with(&below, &[&whole], vec![refine], Some(0.0));
     harness.take_resources(&mut agent);
@@ -165,7 +165,7 @@ fn resources_of_a_role_are_offered_to_it_and_below_only() {
 }
 
 #[test]
-fn what_was_made_is_unmade_in_the_other_order() {
+fn destroy_and_unreserve_undo_reserve_and_create() {
     let (mut harness, mut agent, peer) = story();
     let before = total(&harness, &agent);
     let offer = harness.offer(&peer);
@@ -183,7 +183,7 @@ fn what_was_made_is_unmade_in_the_other_order() {
     assert_eq!((order.destroyed[0].role(), order.destroyed[0].persistence_id()), ("web", "v"));
     assert_eq!(order.destroyed[0].version(), 3);
     assert_eq!(total(&harness, &agent), before);
-    assert_eq!(harness.registry.agents[&agent.id].destroyed.len(), 1, "until the agent says so");
+    assert_eq!(harness.registry.agents[&agent.id].destroyed.len(), 1, "until the agent confirms");
     agent.resources_version = 4;
     let call = tepui_proto::tepui::agent_link::Call {
         r#type: Some(tepui_proto::tepui::agent_link::call::Type::ResourcesAccepted as i32),
@@ -196,7 +196,7 @@ fn what_was_made_is_unmade_in_the_other_order() {
 }
 
 #[test]
-fn a_bad_operation_is_dropped_alone_and_says_why() {
+fn an_invalid_operation_fails_alone_with_a_reason() {
     let (mut harness, agent, peer) = story();
     let offer = harness.offer(&peer);
     let mut unreserved = volume(10, "web", "v");
@@ -241,7 +241,7 @@ fn a_bad_operation_is_dropped_alone_and_says_why() {
 }
 
 #[test]
-fn principals_sign_what_they_reserve() {
+fn a_reservation_must_carry_the_frameworks_principal() {
     let mut harness = Harness::new();
     harness.agent("cpus:4;mem:1024;disk:1000");
     let mut info = framework_info("f");
@@ -267,7 +267,7 @@ fn principals_sign_what_they_reserve() {
 }
 
 #[test]
-fn frameworks_of_the_old_form_write_and_read_it() {
+fn legacy_frameworks_use_the_pre_refinement_reservation_format() {
     let mut harness = Harness::new();
     harness.agent("cpus:4;mem:1024");
     let mut info = framework_info("old");
@@ -301,7 +301,7 @@ fn frameworks_of_the_old_form_write_and_read_it() {
 }
 
 #[test]
-fn a_launch_has_no_id() {
+fn a_launch_with_an_operation_id_is_rejected() {
     let (mut harness, agent, peer) = story();
     let offer = harness.offer(&peer);
     let one = on(&agent, task("t", "cpus:1"), resources("cpus:1"));
@@ -312,7 +312,7 @@ fn a_launch_has_no_id() {
 }
 
 #[test]
-fn an_end_is_told_until_it_is_acknowledged_by_whoever_leads() {
+fn an_operation_status_is_resent_across_leaders_until_acknowledged() {
     let (mut harness, agent, peer) = story();
     let offer = harness.offer(&peer);
     harness.hold();
@@ -360,7 +360,7 @@ fn reconcile(harness: &mut Harness, peer: &FrameworkPeer, agent: &AgentPeer, ids
 }
 
 #[test]
-fn reconciliation_knows_operations_and_says_where_others_may_be() {
+fn reconciliation_reports_known_operations_and_infers_unknown_ones() {
     let (mut harness, agent, peer) = story();
     let offer = harness.offer(&peer);
     let operations = vec![named("one", reserve(reserved("cpus:1", &["web"])))];
@@ -409,11 +409,11 @@ fn an_operation_on_an_offer_that_is_gone_is_an_error() {
 }
 
 #[test]
-fn the_log_decides_when_an_agent_leaves_meanwhile() {
+fn an_operation_is_dropped_if_a_disconnection_precedes_it_in_the_log() {
     let (mut harness, agent, peer) = story();
     let offer = harness.offer(&peer);
     harness.hold();
-    // Its disconnection is proposed before the operation is, so it is ahead in the log.
+    // The agent's disconnection precedes the operation in the log.
     let operations = vec![
         named("late", reserve(reserved("cpus:1", &["web"]))),
         launch(vec![on(&agent, task("t", "cpus:1"), reserved("cpus:1", &["web"]))]),
@@ -438,7 +438,7 @@ fn the_log_decides_when_an_agent_leaves_meanwhile() {
 }
 
 #[test]
-fn volumes_are_named_once_and_not_destroyed_while_in_use() {
+fn volume_ids_are_unique_and_a_volume_in_use_cannot_be_destroyed() {
     let (mut harness, mut agent, peer) = story();
     let offer = harness.offer(&peer);
     let data = volume(100, "web", "v");
@@ -461,7 +461,7 @@ fn volumes_are_named_once_and_not_destroyed_while_in_use() {
 }
 
 #[test]
-fn a_shared_volume_is_used_by_many_and_destroyed_by_none_of_them() {
+fn a_shared_volume_serves_many_tasks_and_cannot_be_destroyed_while_in_use() {
     let (mut harness, mut agent, peer) = story();
     let offer = harness.offer(&peer);
     let data = shared(volume(100, "web", "s"));
@@ -506,7 +506,7 @@ fn a_shared_volume_is_used_by_many_and_destroyed_by_none_of_them() {
 }
 
 #[test]
-fn volumes_grow_and_shrink_and_the_result_is_for_the_next_call() {
+fn a_resized_volume_is_usable_only_in_a_later_call() {
     let (mut harness, mut agent, peer) = story();
     let offer = harness.offer(&peer);
     let data = volume(100, "web", "v");
@@ -537,23 +537,23 @@ fn volumes_grow_and_shrink_and_the_result_is_for_the_next_call() {
     let expected = [("nothing", error), ("all", error), ("shrink", finished)];
     assert_eq!(states(&mut harness, &peer), expected.map(|(id, state)| (id.to_owned(), state)));
     let update = harness.take_resources(&mut agent);
-    assert_eq!(update.destroyed, [], "it was never gone");
+    assert_eq!(update.destroyed, [], "a resize destroys nothing");
     assert!(total(&harness, &agent).contains("[v]:1x120"), "{}", total(&harness, &agent));
     assert!(total(&harness, &agent).contains("disk(web, dynamic):80"), "{}", total(&harness, &agent));
 }
 
 #[test]
-fn reservations_survive_the_agent_and_the_leader() {
+fn reservations_survive_agent_restarts_and_leader_changes() {
     let (mut harness, mut agent, peer) = story();
     let offer = harness.offer(&peer);
     harness.accept_with(&peer, &[&offer], vec![reserve(reserved("cpus:1", &["web"]))], Some(0.0));
-    // The agent restarts before it has heard of it, under another leader.
+    // The agent restarts under a new leader before it has received the reservation.
     harness.elect();
     harness.register(&mut agent);
     let update = harness.take_resources(&mut agent);
     assert_eq!(update.resources.len(), 1);
     assert_eq!(total(&harness, &agent), "cpus:3;cpus(web, dynamic):1;disk:1000;mem:1024");
-    // Told already, it is told again with the same number, and nothing changes.
+    // An agent that is up to date receives the same version again, and nothing changes.
     harness.break_stream(agent.connection);
     harness.register(&mut agent);
     assert_eq!(harness.take_resources(&mut agent).version, update.version);
@@ -561,9 +561,9 @@ fn reservations_survive_the_agent_and_the_leader() {
 }
 
 #[test]
-fn a_volume_that_nobody_here_knows_is_kept_and_shown() {
+fn a_volume_unknown_to_the_registry_is_kept_and_reported_as_orphaned() {
     let (mut harness, mut agent, _) = story();
-    // As after a restore of an old backup: the agent is ahead.
+    // The agent is ahead of the registry, as after a restore from an old backup.
     agent.resources = vec![volume(100, "web", "old")];
     agent.resources_version = 7;
     harness.break_stream(agent.connection);
@@ -573,8 +573,8 @@ fn a_volume_that_nobody_here_knows_is_kept_and_shown() {
     let record = harness.registry.agents[&agent.id].clone();
     assert_eq!(record.orphaned, [volume(100, "web", "old")]);
     assert!(harness.notes.iter().any(|note| note.message.contains("does not know")));
-    assert_eq!(total(&harness, &agent), "cpus:4;disk:1000;mem:1024", "it is nobody's to use");
-    // The agent goes on naming it; one that is created under its name takes it over.
+    assert_eq!(total(&harness, &agent), "cpus:4;disk:1000;mem:1024", "the volume is not usable");
+    // The agent keeps reporting the orphaned volume. Creating a volume with its name would adopt it.
     agent.orphaned = record.orphaned.clone();
     harness.break_stream(agent.connection);
     harness.register(&mut agent);

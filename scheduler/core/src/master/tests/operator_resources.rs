@@ -1,4 +1,4 @@
-//! Reservations and volumes by operators: statuses, and offers that stand in the way.
+//! Tests of operator calls for reservations and volumes: HTTP statuses and conflicting offers.
 
 use tepui_proto::v1::offer::Operation;
 use tepui_proto::v1::offer::operation::Reserve;
@@ -12,7 +12,7 @@ use crate::testing::{
     volume,
 };
 
-/// The status of the answer and its text.
+/// Makes the operator call and returns the status and message of its response.
 fn operate(
     harness: &mut Harness,
     agent: &AgentId,
@@ -26,7 +26,7 @@ fn operate(
     match harness.reply(request) {
         Some(Reply::Accepted) => (202, String::new()),
         Some(Reply::Rejected { status, reason }) => (status, reason),
-        other => panic!("no plain reply: {other:?}"),
+        other => panic!("unexpected reply: {other:?}"),
     }
 }
 
@@ -53,7 +53,7 @@ fn free_resources_are_reserved_made_into_volumes_and_back() {
 }
 
 #[test]
-fn what_makes_no_sense_is_named() {
+fn invalid_operations_are_rejected_with_a_reason() {
     let mut harness = Harness::new();
     let agent = harness.agent("cpus:4;disk:100");
     let nobody = AgentId::from("nobody");
@@ -76,7 +76,7 @@ fn what_makes_no_sense_is_named() {
 }
 
 #[test]
-fn a_reservation_is_made_over() {
+fn a_reservation_can_be_transferred_to_another_role() {
     let mut harness = Harness::new();
     let agent = harness.agent("cpus:4;cpus(eng):2");
     let id = agent.id.clone();
@@ -97,7 +97,7 @@ fn a_reservation_is_made_over() {
 }
 
 #[test]
-fn offers_in_the_way_are_taken_back_for_a_while_and_tasks_are_not() {
+fn conflicting_offers_are_rescinded_and_filtered_but_tasks_keep_their_resources() {
     let mut harness = Harness::new();
     let mut agent = harness.agent("cpus:4;mem:1024");
     let peer = harness.framework("f");
@@ -125,7 +125,7 @@ fn offers_in_the_way_are_taken_back_for_a_while_and_tasks_are_not() {
     assert_eq!(rescinds.len(), 1);
     assert_eq!(rescinds[0].r#type(), event::Type::Rescind);
     harness.advance(4_000);
-    assert_eq!(harness.events(&peer), [], "what is left is less than was taken back");
+    assert_eq!(harness.events(&peer), [], "the filter covers the remaining resources");
     harness.advance(2_000);
     let offers = harness.events(&peer);
     assert_eq!(offers.len(), 1, "{offers:?}");
@@ -136,7 +136,7 @@ fn offers_in_the_way_are_taken_back_for_a_while_and_tasks_are_not() {
 }
 
 #[test]
-fn a_reservation_of_an_operator_is_signed_with_his_name() {
+fn a_reservation_must_carry_the_operators_principal() {
     let mut harness = Harness::new();
     let agent = harness.agent("cpus:4");
     let mut list = reserved("cpus:1", &["web"]);
@@ -148,7 +148,7 @@ fn a_reservation_of_an_operator_is_signed_with_his_name() {
 }
 
 #[test]
-fn a_proposal_that_fails_is_answered() {
+fn a_failed_proposal_returns_503() {
     let mut harness = Harness::new();
     let agent = harness.agent("cpus:4");
     let peer = harness.framework_with(framework_info("f"));
@@ -165,7 +165,7 @@ fn a_proposal_that_fails_is_answered() {
     assert_eq!(harness.offers(&peer).len(), 1);
 }
 
-/// As in Mesos: emptying and deactivating are about tasks and offers, not about what is reserved.
+/// As in Mesos, draining and deactivation affect tasks and offers but not reservations.
 #[test]
 fn agents_that_are_drained_or_deactivated_still_take_reservations() {
     use super::drains::order;
@@ -181,9 +181,9 @@ fn agents_that_are_drained_or_deactivated_still_take_reservations() {
     assert_eq!(total(&harness, &agent), "cpus:2;cpus(web, dynamic):2;disk:100");
 }
 
-/// The offer was good when it was accepted; the agent began to be emptied before that was committed.
+/// The offer was valid when it was accepted, but a drain began before the ACCEPT was committed.
 #[test]
-fn an_operation_that_meets_the_beginning_of_a_drain_is_done_and_its_launch_is_not() {
+fn an_accept_that_races_with_a_drain_reserves_but_does_not_launch() {
     use crate::master::FleetCall;
     use crate::testing::launch;
     let mut harness = Harness::new();

@@ -1,4 +1,4 @@
-//! Proposals in flight: many at once, in order.
+//! Tests of pipelined proposals: concurrency, ordering and retries.
 
 use crate::registry::{Operation, decode_envelope};
 use crate::testing::{Harness, task, uuid};
@@ -24,7 +24,7 @@ fn proposals_do_not_wait_for_each_other() {
 }
 
 #[test]
-fn a_log_that_fails_at_once_is_not_flooded() {
+fn failed_proposals_are_retried_after_a_delay() {
     let (mut harness, mut agent, peer) = super::running();
     let mut other = harness.agent("cpus:1;mem:64");
     let mut info = crate::testing::framework_info("volatile");
@@ -42,7 +42,7 @@ fn a_log_that_fails_at_once_is_not_flooded() {
         harness.fail(false);
         assert!(harness.queue.is_empty(), "nothing is proposed again at once: {:?}", harness.queue);
         harness.advance(1_000);
-        assert!(!harness.queue.is_empty(), "but it is not forgotten either");
+        assert!(!harness.queue.is_empty(), "the proposals are retried later");
     }
     harness.commit();
     harness.advance(1_000);
@@ -55,7 +55,7 @@ fn a_log_that_fails_at_once_is_not_flooded() {
 }
 
 #[test]
-fn the_log_order_is_what_the_leader_saw() {
+fn the_log_order_matches_the_order_of_inputs() {
     let (mut harness, mut agent, peer) = super::running();
     let before = harness.log.len();
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));

@@ -1,4 +1,4 @@
-//! RECONCILE: what is known, what can be said of the unknown, and when to say nothing.
+//! Tests of RECONCILE: known tasks, unknown tasks, and when the response is withheld.
 
 use tepui_proto::v1::framework_info::{Capability, capability};
 use tepui_proto::v1::task_status::{Reason, Source};
@@ -15,7 +15,7 @@ fn aware(harness: &mut Harness) -> FrameworkPeer {
 }
 
 #[test]
-fn all_active_tasks_are_told() {
+fn implicit_reconciliation_reports_all_active_tasks() {
     let (mut harness, _, peer) = running();
     harness.reconcile(&peer, &[]);
     let status = harness.update(&peer);
@@ -27,7 +27,7 @@ fn all_active_tasks_are_told() {
 }
 
 #[test]
-fn the_answer_is_what_was_told_last_not_what_is_newest() {
+fn the_response_has_the_last_forwarded_state_not_the_latest() {
     let (mut harness, agent, peer) = running();
     let framework = agent.tasks[0].framework_id.clone();
     let status = v1::TaskStatus {
@@ -46,7 +46,7 @@ fn the_answer_is_what_was_told_last_not_what_is_newest() {
 }
 
 #[test]
-fn a_launch_that_was_not_heard_of_is_staging() {
+fn a_task_without_any_update_is_staging() {
     let mut harness = Harness::new();
     let (_, peer) = launched(&mut harness);
     harness.reconcile(&peer, &[]);
@@ -54,7 +54,7 @@ fn a_launch_that_was_not_heard_of_is_staging() {
 }
 
 #[test]
-fn the_table_of_unknown_tasks() {
+fn the_state_of_an_unknown_task_follows_the_state_of_its_agent() {
     let mut harness = Harness::new();
     let here = harness.agent("cpus:1;mem:64");
     let lost = harness.agent("cpus:1;mem:64");
@@ -93,7 +93,7 @@ fn the_table_of_unknown_tasks() {
 }
 
 #[test]
-fn nothing_is_said_while_an_agent_may_still_come_back() {
+fn no_response_is_sent_while_an_agent_may_still_reregister() {
     let mut harness = Harness::new();
     let mut agent = harness.agent("cpus:1;mem:64");
     let peer = harness.framework("f");
@@ -109,14 +109,14 @@ fn nothing_is_said_while_an_agent_may_still_come_back() {
 }
 
 #[test]
-fn a_new_leader_answers_for_an_agent_once_it_is_back() {
+fn a_new_leader_responds_once_the_agent_has_reregistered() {
     let (mut harness, mut agent, peer) = running();
     harness.elect();
     let peer = harness.resubscribe(&peer);
     harness.reconcile(&peer, &[("t", None), ("x", Some(agent.id.as_str()))]);
     harness.reconcile(&peer, &[]);
     harness.advance(1_000);
-    assert_eq!(harness.updates(&peer), [], "the last leader may have told more than it committed");
+    assert_eq!(harness.updates(&peer), [], "the previous leader may have forwarded newer updates");
     harness.register(&mut agent);
     harness.advance(20);
     let answers: Vec<_> =
@@ -126,7 +126,7 @@ fn a_new_leader_answers_for_an_agent_once_it_is_back() {
 }
 
 #[test]
-fn what_an_agent_has_yet_to_tell_is_not_answered_from_the_log() {
+fn a_task_with_a_pending_retry_is_not_reconciled_from_the_registry() {
     for asked_first in [true, false] {
         let (mut harness, mut agent, peer) = running();
         harness.elect();
@@ -134,7 +134,7 @@ fn what_an_agent_has_yet_to_tell_is_not_answered_from_the_log() {
         if asked_first {
             harness.reconcile(&peer, &[("t", None)]);
         }
-        // The last leader told of the end, and died before it was committed; nobody has acknowledged it.
+        // The previous leader forwarded the terminal update and failed before committing it. It is unacknowledged.
         let status = v1::TaskStatus {
             task_id: Some(v1::TaskId { value: Some("t".to_owned()) }),
             state: Some(TaskState::TaskFinished as i32),
@@ -156,9 +156,9 @@ fn what_an_agent_has_yet_to_tell_is_not_answered_from_the_log() {
     }
 }
 
-/// The agent says it again, but its framework is not told again.
+/// The agent retries the update, but the retry is not forwarded to the framework.
 #[test]
-fn what_is_acknowledged_before_its_agent_repeats_it_is_answered_for() {
+fn an_update_acknowledged_before_its_retry_unblocks_reconciliation() {
     for asked_first in [true, false] {
         let (mut harness, mut agent, peer) = running();
         harness.report(&mut agent, "t", TaskState::TaskKilling, uuid(2));
@@ -169,7 +169,7 @@ fn what_is_acknowledged_before_its_agent_repeats_it_is_answered_for() {
         harness.events(&peer);
         if asked_first {
             harness.reconcile(&peer, &[]);
-            assert_eq!(harness.updates(&peer), [], "the agent may know better");
+            assert_eq!(harness.updates(&peer), [], "the agent may have a newer state");
         }
         harness.acknowledge(&peer, &status);
         if !asked_first {
@@ -183,9 +183,9 @@ fn what_is_acknowledged_before_its_agent_repeats_it_is_answered_for() {
     }
 }
 
-/// Nothing of an end is told once it is acknowledged.
+/// No update follows an acknowledged terminal update.
 #[test]
-fn an_end_that_is_acknowledged_before_its_agent_repeats_it_is_not_told_again() {
+fn a_terminal_update_acknowledged_before_its_retry_is_not_sent_again() {
     let (mut harness, mut agent, peer) = running();
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));
     let status = harness.update(&peer);
@@ -199,9 +199,9 @@ fn an_end_that_is_acknowledged_before_its_agent_repeats_it_is_not_told_again() {
     assert_eq!(harness.updates(&peer), []);
 }
 
-/// It may leave again without a word, and then nobody would ever answer.
+/// The agent may disconnect again without sending its state, and the request would then never get a response.
 #[test]
-fn an_agent_that_was_given_up_is_not_waited_for_while_it_is_asked_for_everything() {
+fn reconciliation_does_not_wait_for_the_full_state_of_an_unreachable_agent() {
     let (mut harness, mut agent, peer) = running();
     harness.break_stream(agent.connection);
     harness.advance(26_000);
@@ -212,11 +212,11 @@ fn an_agent_that_was_given_up_is_not_waited_for_while_it_is_asked_for_everything
     let lost = |name: &str| (name.to_owned(), TaskState::TaskLost);
     assert_eq!(harness.updates(&peer), [lost("t"), lost("x")]);
     harness.tell(&agent);
-    assert_eq!(harness.updates(&peer), [("t".to_owned(), TaskState::TaskRunning)], "it is back");
+    assert_eq!(harness.updates(&peer), [("t".to_owned(), TaskState::TaskRunning)], "re-registered");
 }
 
 #[test]
-fn who_is_given_up_is_answered_for_once() {
+fn tasks_of_an_agent_marked_unreachable_are_reported_once() {
     let (mut harness, agent, peer) = running();
     harness.elect();
     let peer = harness.resubscribe(&peer);
@@ -250,7 +250,7 @@ fn operations_are_unknown() {
 }
 
 #[test]
-fn thousands_are_answered_in_several_turns_and_nothing_follows_an_acknowledged_end() {
+fn a_large_request_takes_several_turns_and_skips_acknowledged_terminal_tasks() {
     let mut harness = Harness::with(Config { observe_interval_ms: 1, ..Config::default() });
     let (mut agent, peer) = launched(&mut harness);
     harness.take_launch(&mut agent);
@@ -264,14 +264,14 @@ fn thousands_are_answered_in_several_turns_and_nothing_follows_an_acknowledged_e
     asked.push(("t", None));
     harness.reconcile(&peer, &asked);
     let at_once = harness.updates(&peer).len();
-    assert!((1..1_000).contains(&at_once), "{at_once} answers in one turn");
+    assert!((1..1_000).contains(&at_once), "{at_once} responses in one turn");
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));
     let ends: Vec<_> = harness.statuses(&peer).into_iter().filter(|status| status.uuid.is_some()).collect();
     harness.acknowledge(&peer, &ends[0]);
     harness.advance(5);
-    assert!(harness.registry.tasks.is_empty(), "its end is known");
+    assert!(harness.registry.tasks.is_empty(), "the terminal update is acknowledged");
     harness.advance(1_000);
     let rest = harness.updates(&peer);
-    assert!(rest.iter().all(|(name, _)| name != "t"), "told again after its end");
-    assert!(rest.iter().any(|(name, _)| name == "a4999"), "everybody else is answered");
+    assert!(rest.iter().all(|(name, _)| name != "t"), "an update followed the terminal one");
+    assert!(rest.iter().any(|(name, _)| name == "a4999"), "all other tasks get a response");
 }

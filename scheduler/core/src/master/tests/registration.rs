@@ -1,4 +1,4 @@
-//! REGISTER: ids, retries, tasks that differ.
+//! Tests of REGISTER: agent IDs, retries, and tasks that differ between the agent and the registry.
 
 use tepui_proto::tepui::agent_link::event::Type as Order;
 use tepui_proto::v1::task_status::Reason;
@@ -17,7 +17,7 @@ fn agents_are_numbered() {
 }
 
 #[test]
-fn an_agent_that_missed_the_answer_keeps_its_id() {
+fn an_agent_that_missed_the_response_keeps_its_id() {
     let mut harness = Harness::new();
     let mut agent = harness.agent("cpus:1;mem:64");
     agent.id = "".into();
@@ -31,7 +31,7 @@ fn an_agent_that_missed_the_answer_keeps_its_id() {
 }
 
 #[test]
-fn strangers_are_turned_away() {
+fn agents_with_another_cluster_or_format_or_a_newer_epoch_are_rejected() {
     let mut harness = Harness::new();
     let mut agent = harness.agent("cpus:1;mem:64");
     let (connection, stream_id) = (harness.next_id(), "s".to_owned());
@@ -72,7 +72,7 @@ fn a_launch_that_never_arrived_is_delivered_again_with_its_number() {
     assert_eq!(run.launch_seq, Some(1));
     harness.elect();
     harness.register(&mut agent);
-    assert_eq!(harness.orders(&agent), [], "now it has it");
+    assert_eq!(harness.orders(&agent), [], "the agent has accepted the launch");
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn launches_are_delivered_again_in_order() {
     let mut agent = harness.agent("cpus:4;mem:1024");
     let peer = harness.framework("f");
     let offer = harness.offer(&peer);
-    // Names in another order than the launches.
+    // The task IDs are not sorted in launch order.
     let tasks = vec![task("z", "cpus:1;mem:64"), task("m", "cpus:1;mem:64"), task("a", "cpus:1;mem:64")];
     harness.accept(&peer, &[&offer], tasks);
     harness.elect();
@@ -92,7 +92,7 @@ fn launches_are_delivered_again_in_order() {
 }
 
 #[test]
-fn a_task_that_the_agent_lost_is_asked_for() {
+fn a_task_that_the_agent_lost_is_reconciled_with_it() {
     let (mut harness, mut agent, peer) = running();
     harness.break_stream(agent.connection);
     harness.forget(&mut agent, "t");
@@ -107,14 +107,14 @@ fn a_task_that_the_agent_lost_is_asked_for() {
     };
     harness.report_status(&agent, asked.framework_id, status, TaskState::TaskGone);
     let told = harness.update(&peer);
-    assert_eq!(told.state(), TaskState::TaskLost, "the framework knows no GONE");
+    assert_eq!(told.state(), TaskState::TaskLost, "the framework is not partition-aware");
     harness.acknowledge(&peer, &told);
     harness.advance(200);
     assert!(harness.registry.tasks.is_empty() && harness.registry.charges.is_empty());
 }
 
 #[test]
-fn the_agents_word_wins() {
+fn the_state_reported_by_the_agent_takes_precedence() {
     let (mut harness, mut agent, peer) = running();
     harness.break_stream(agent.connection);
     agent.tasks[0].state = Some(TaskState::TaskFinished as i32);
@@ -128,7 +128,7 @@ fn the_agents_word_wins() {
 }
 
 #[test]
-fn an_acknowledged_end_is_settled_when_the_agent_forgot_it() {
+fn a_terminal_task_that_the_agent_no_longer_has_moves_to_the_history() {
     let (mut harness, mut agent, peer) = running();
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));
     let status = harness.update(&peer);
@@ -137,7 +137,7 @@ fn an_acknowledged_end_is_settled_when_the_agent_forgot_it() {
     harness.hold();
     harness.acknowledge(&peer, &status);
     assert_eq!(harness.order_types(&agent), [Order::Acknowledge]);
-    // The leader dies before it could commit the acknowledgement that the agent already has.
+    // The leader fails before it commits the acknowledgement that the agent already has.
     harness.forget(&mut agent, "t");
     harness.held = false;
     harness.elect();
@@ -150,7 +150,7 @@ fn an_acknowledged_end_is_settled_when_the_agent_forgot_it() {
 }
 
 #[test]
-fn tasks_and_frameworks_that_nobody_knows_are_adopted() {
+fn unknown_tasks_and_frameworks_are_adopted() {
     let (harness, mut agent, peer) = running();
     drop(harness);
     let mut harness = Harness::new();
@@ -161,7 +161,7 @@ fn tasks_and_frameworks_that_nobody_knows_are_adopted() {
     let framework = harness.registry.frameworks.get(&peer.id).unwrap();
     assert!(framework.recovered && framework.deadline_ms.is_some());
     assert_eq!(harness.registry.charges.len(), 1);
-    assert_eq!(harness.registry.agents.get(&agent.id).unwrap().launch_seq, 1, "no number twice");
+    assert_eq!(harness.registry.agents.get(&agent.id).unwrap().launch_seq, 1, "no sequence reuse");
     let peer = harness.resubscribe(&peer);
     let rest = harness.offer(&peer);
     harness.reconcile(&peer, &[]);
@@ -172,7 +172,7 @@ fn tasks_and_frameworks_that_nobody_knows_are_adopted() {
 }
 
 #[test]
-fn tasks_of_a_completed_framework_are_ended() {
+fn tasks_of_a_completed_framework_are_shut_down() {
     let (mut harness, mut agent, peer) = running();
     harness.break_stream(agent.connection);
     harness.bare(&peer, v1::scheduler::call::Type::Teardown);
@@ -186,7 +186,7 @@ fn tasks_of_a_completed_framework_are_ended() {
 }
 
 #[test]
-fn another_task_of_the_same_name_is_killed_there() {
+fn a_task_with_a_duplicate_id_on_another_agent_is_killed() {
     let (mut harness, first, peer) = running();
     let mut second = harness.agent("cpus:4;mem:1024");
     harness.break_stream(second.connection);
@@ -196,7 +196,7 @@ fn another_task_of_the_same_name_is_killed_there() {
     assert_eq!(order.r#type(), Order::KillTask);
     harness.events(&peer);
     harness.report(&mut second, "t", TaskState::TaskKilled, uuid(5));
-    assert_eq!(harness.events(&peer), [], "its end is nobody's business");
+    assert_eq!(harness.events(&peer), [], "the duplicate's update is not forwarded");
     assert_eq!(harness.order_types(&second), [Order::Acknowledge]);
     assert_eq!(harness.registry.tasks.values().next().unwrap().agent_id(), first.id);
 }
@@ -224,7 +224,7 @@ fn a_registration_that_is_lost_is_tried_again() {
 }
 
 #[test]
-fn a_stream_that_ends_before_the_commit_leaves_the_agent_away() {
+fn a_stream_that_closes_before_the_commit_leaves_the_agent_disconnected() {
     let mut harness = Harness::new();
     let mut agent = harness.agent("cpus:4;mem:1024");
     harness.break_stream(agent.connection);
@@ -241,7 +241,7 @@ fn a_stream_that_ends_before_the_commit_leaves_the_agent_away() {
 }
 
 #[test]
-fn a_launch_that_no_longer_fits_an_agent_is_dropped_when_it_is_back() {
+fn a_launch_that_no_longer_fits_is_dropped_when_the_agent_reregisters() {
     for (shrunk, fits) in [("cpus:1;mem:1024", true), ("cpus:0.5;mem:1024", false)] {
         let mut harness = Harness::new();
         let (mut agent, peer) = launched(&mut harness);

@@ -1,4 +1,4 @@
-//! Silent agents: how fast they are given up, who is spared, what is forgotten.
+//! Tests of unresponsive agents: the removal rate limit, the recovery limit and registry garbage collection.
 
 use tepui_proto::v1::scheduler::event;
 use tepui_proto::v1::task_status::Reason;
@@ -21,7 +21,7 @@ fn counters(harness: &Harness) -> (u64, u64, u64) {
 }
 
 #[test]
-fn silent_agents_are_given_up_one_at_a_time_and_a_pong_spares() {
+fn removals_are_rate_limited_and_a_pong_cancels_one() {
     let mut harness = limited();
     let agents: Vec<AgentPeer> = (0..3).map(|_| harness.agent("cpus:1;mem:64")).collect();
     harness.advance(30_000);
@@ -37,13 +37,13 @@ fn silent_agents_are_given_up_one_at_a_time_and_a_pong_spares() {
     assert_eq!(unreachable(&harness), 2);
     harness.pong(left[0]);
     harness.advance(10_000);
-    assert_eq!(unreachable(&harness), 2, "it was spared");
+    assert_eq!(unreachable(&harness), 2, "its removal was canceled");
     assert!(!harness.is_closed(left[0].connection));
     assert_eq!(counters(&harness), (3, 2, 1));
 }
 
 #[test]
-fn an_absent_agent_that_registers_in_time_is_spared() {
+fn reregistering_cancels_a_queued_removal() {
     let mut harness = limited();
     let mut agents: Vec<AgentPeer> = (0..2).map(|_| harness.agent("cpus:1;mem:64")).collect();
     for agent in &agents {
@@ -63,7 +63,7 @@ fn an_absent_agent_that_registers_in_time_is_spared() {
 }
 
 #[test]
-fn too_many_missing_after_a_change_of_leader_are_not_given_up() {
+fn no_agent_is_marked_unreachable_above_the_recovery_limit() {
     let config = Config { recovery_agent_removal_limit_percent: 50, ..Config::default() };
     let mut harness = Harness::with(config);
     let mut agents: Vec<AgentPeer> = (0..4).map(|_| harness.agent("cpus:1;mem:64")).collect();
@@ -86,7 +86,7 @@ fn too_many_missing_after_a_change_of_leader_are_not_given_up() {
 }
 
 #[test]
-fn a_broken_connection_costs_what_is_not_checkpointed() {
+fn a_disconnect_loses_the_tasks_of_frameworks_without_checkpointing() {
     let mut harness = Harness::new();
     let mut agent = harness.agent("cpus:4;mem:1024");
     let mut info = framework_info("loose");
@@ -112,9 +112,9 @@ fn a_broken_connection_costs_what_is_not_checkpointed() {
 }
 
 #[test]
-fn a_change_of_leader_is_no_broken_connection() {
+fn a_leader_change_does_not_count_as_a_disconnect() {
     let (mut harness, _, peer) = super::running();
-    // Whatever it says of checkpoints: the agents are as they were.
+    // The tasks survive regardless of the framework's checkpoint setting.
     harness.elect();
     let peer = harness.resubscribe(&peer);
     harness.advance(5_000);
@@ -123,7 +123,7 @@ fn a_change_of_leader_is_no_broken_connection() {
 }
 
 #[test]
-fn the_oldest_unreachable_agents_are_forgotten_by_number_and_by_age() {
+fn the_oldest_unreachable_agents_are_pruned_by_count_and_by_age() {
     let by_number =
         Config { registry_gc_interval_ms: 1_000, registry_max_agent_count: 1, ..Config::default() };
     let by_age =
@@ -144,12 +144,12 @@ fn the_oldest_unreachable_agents_are_forgotten_by_number_and_by_age() {
         let status = harness.update(&peer);
         assert_eq!((status.state(), status.unreachable_time), (TaskState::TaskLost, None), "it is unknown");
         harness.register(&mut agents[0]);
-        assert_eq!(harness.registry.agents.len(), left + 1, "it may come back under its id");
+        assert_eq!(harness.registry.agents.len(), left + 1, "it may re-register with its ID");
     }
 }
 
 #[test]
-fn a_task_that_was_forgotten_with_its_agent_is_told_of_when_it_is_back() {
+fn a_task_pruned_with_its_agent_is_reported_when_the_agent_reregisters() {
     let config = Config { registry_gc_interval_ms: 1_000, registry_max_agent_count: 0, ..Config::default() };
     let mut harness = Harness::with(config);
     let (mut agent, peer) = super::launched(&mut harness);

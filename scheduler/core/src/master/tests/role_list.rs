@@ -1,4 +1,4 @@
-//! A static list of roles: what is not on it cannot be subscribed to, and has neither quota nor weight.
+//! Tests of the static role list: an unlisted role cannot be subscribed to or given a quota or weight.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ fn in_roles(roles: &[&str]) -> v1::FrameworkInfo {
     }
 }
 
-/// 200, or the status and what is wrong.
+/// Returns the status and error message of a reply.
 fn answer(reply: Option<Reply>) -> (u16, String) {
     match reply {
         Some(Reply::Ok) => (200, String::new()),
@@ -45,7 +45,7 @@ fn only_listed_roles_can_be_subscribed_to() {
     }
 }
 
-/// A framework that knows one role only.
+/// Returns a framework without the MULTI_ROLE capability.
 fn old(role: &str) -> v1::FrameworkInfo {
     v1::FrameworkInfo { role: Some(role.to_owned()), ..framework_info("f") }
 }
@@ -102,7 +102,7 @@ fn quotas_and_weights_are_for_listed_roles() {
 }
 
 #[test]
-fn what_is_reserved_for_other_roles_stays() {
+fn reservations_for_unlisted_roles_are_kept() {
     let mut harness = strict();
     harness.agent("cpus(c):1;cpus:1;mem:64");
     let peer = harness.framework("f");

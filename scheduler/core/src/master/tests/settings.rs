@@ -1,4 +1,5 @@
-//! Weights, quotas, constraints, regions and lists of hosts, from the call to the offer; and why there is none.
+//! Tests of how weights, quotas, offer constraints, regions and the host whitelist affect offers, and of
+//! EXPLAIN_OFFERS.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,7 +62,7 @@ impl Harness {
         self.operate(OperatorCall::ExplainOffers(peer.id.clone()), None).explain_offers.unwrap()
     }
 
-    /// The ids of offers that were rescinded, and all new offers.
+    /// Returns the number of rescinded offers, and all new offers.
     fn rescinded(&mut self, peer: &FrameworkPeer) -> (usize, Vec<v1::Offer>) {
         self.advance(self.config.allocation_delay_ms);
         let events = self.events(peer);
@@ -93,7 +94,7 @@ fn a_weight_is_kept_and_offers_of_its_role_are_rescinded() {
     assert_eq!(h.weight("heavy", 2.0), 200);
     let (rescinded, offers) = h.rescinded(&heavy);
     assert_eq!(rescinded, 3);
-    // One of the three that came free goes to nobody else: two to one is what the weights say.
+    // None of the three freed agents goes to the other role, because the weights are two to one.
     assert_eq!((offers.len(), h.rescinded(&light).0), (3, 0));
     for bad in [0.0, -1.0, f64::NAN] {
         assert_eq!(h.weight("heavy", bad), 400);
@@ -127,7 +128,7 @@ fn quotas_are_set_together_or_not_at_all() {
         200
     );
     assert_eq!(h.registry.quotas.len(), 2);
-    // What promises and limits nothing is no quota.
+    // A quota without guarantees and limits is removed.
     assert_eq!(h.quota(false, vec![config("a", &[], &[])]), 200);
     assert_eq!(h.registry.quotas.keys().map(|role| role.to_string()).collect::<Vec<_>>(), ["b"]);
 }
@@ -142,7 +143,7 @@ fn a_limit_below_what_tasks_use_needs_force() {
     h.take_launch(&mut agent);
     assert_eq!(cpus(&h.offers(&peer)), 1.0);
     assert_eq!(h.quota(false, vec![config("r", &[], &[("cpus", 2.0)])]), 400);
-    // Offers do not count: they can be taken back, and are.
+    // Offers do not count as usage. They are rescinded instead.
     assert_eq!(h.quota(false, vec![config("r", &[], &[("cpus", 3.0)])]), 200);
     let (rescinded, offers) = h.rescinded(&peer);
     assert_eq!((rescinded, cpus(&offers)), (1, 0.0), "the rest is memory: {offers:?}");
@@ -158,26 +159,26 @@ fn a_new_guarantee_takes_offers_from_others() {
     assert_eq!(h.offers(&greedy).len(), 2);
     assert_eq!(h.quota(false, vec![config("r", &[("cpus", 3.0)], &[])]), 200);
     let (rescinded, offers) = h.rescinded(&greedy);
-    assert_eq!((rescinded, cpus(&offers)), (1, 1.0), "three of the four are kept");
+    assert_eq!((rescinded, cpus(&offers)), (1, 1.0), "three of the four CPUs are held back");
     let poor = h.framework_with(in_roles("poor", &["r"]));
     assert_eq!(cpus(&h.offers(&poor)), 3.0);
 }
 
 #[test]
-fn what_was_kept_for_a_guarantee_is_offered_when_nobody_needs_it_any_more() {
+fn quota_headroom_is_offered_once_the_guarantee_is_met() {
     let mut harness = Harness::new();
     assert_eq!(harness.quota(true, vec![config("owed", &[("cpus", 4.0)], &[])]), 200);
     let peer = harness.framework("greedy");
     harness.agent("cpus:4;mem:512");
     assert_eq!(cpus(&harness.offers(&peer)), 0.0);
-    // The guarantee is met by what is reserved on another agent, and nothing happens on the first one.
+    // A reservation on another agent satisfies the guarantee, without any change on the first agent.
     harness.agent("cpus(owed):4");
     harness.advance(1_000);
     assert_eq!(cpus(&harness.offers(&peer)), 4.0);
 }
 
 #[test]
-fn the_older_calls_set_once_and_remove_what_is_there() {
+fn legacy_quota_calls_set_only_new_quotas_and_remove_only_existing_ones() {
     let mut h = Harness::new();
     h.agent("cpus:4;mem:1024");
     let ask = |role: &str, text: &str| {
@@ -210,20 +211,20 @@ fn with_a_quota_a_new_leader_waits_for_most_agents() {
     assert_eq!(h.explain(&peer).awaits_agents, Some(true));
     h.register(&mut agents[3]);
     let offers = h.offers(&peer);
-    assert_eq!(cpus(&offers), 3.0, "four are back, one is kept for `r`");
-    // Those that are given up are not waited for.
+    assert_eq!(cpus(&offers), 3.0, "four agents registered, one is held back for `r`");
+    // Unreachable agents are not waited for.
     h.elect();
     let peer = h.resubscribe(&peer);
     h.register(&mut agents[0]);
     assert_eq!(h.offers(&peer).len(), 0);
     h.advance(h.config.agent_grace_ms + 1_000);
     let (_, offers) = h.rescinded(&peer);
-    assert_eq!(cpus(&offers), 0.0, "the one that is back is kept for `r`");
+    assert_eq!(cpus(&offers), 0.0, "the only registered agent is held back for `r`");
     assert_eq!(h.explain(&peer).awaits_agents, Some(false));
 }
 
 #[test]
-fn a_new_leader_does_not_wait_for_agents_for_ever() {
+fn quota_recovery_times_out() {
     let mut h = Harness::with(Config { quota_recovery_ms: 5_000, ..Config::default() });
     let mut agents: Vec<_> = (0..5).map(|_| h.agent("cpus:1;mem:64")).collect();
     let peer = h.framework_with(in_roles("f", &["f"]));
@@ -235,7 +236,7 @@ fn a_new_leader_does_not_wait_for_agents_for_ever() {
     assert_eq!(h.offers(&peer).len(), 0);
     h.advance(5_000);
     let (_, offers) = h.rescinded(&peer);
-    assert_eq!(cpus(&offers), 1.0, "two of five are back, one is kept for `r`");
+    assert_eq!(cpus(&offers), 1.0, "two of five registered, one is held back for `r`");
 }
 
 fn config_of_one(role: &str) -> quota::QuotaConfig {
@@ -279,7 +280,7 @@ fn constraints_choose_agents_and_outlive_the_leader() {
     assert_eq!(h.call(&peer, update(Some(only_rack("other", "a")))), 400);
     assert_eq!(h.call(&peer, update(Some(only_rack("*", "a[0-9]")))), 200);
     h.elect();
-    // A new leader knows them from the Registry; a subscription without any replaces them.
+    // A new leader has the constraints from the registry. A subscription without constraints clears them.
     assert!(h.registry.frameworks.values().any(|record| record.offer_constraints.is_some()));
     let peer = h.resubscribe(&peer);
     for agent in &mut agents {
@@ -288,7 +289,7 @@ fn constraints_choose_agents_and_outlive_the_leader() {
     let offers = h.offers(&peer);
     assert_eq!(offers.len(), 2);
     assert_eq!(h.call(&peer, update(Some(only_rack("*", "b.")))), 200);
-    assert_eq!(h.rescinded(&peer).0, 0, "offers that are out stay out");
+    assert_eq!(h.rescinded(&peer).0, 0, "outstanding offers are not rescinded");
     for offer in &offers {
         h.decline(&peer, offer, 0.0);
     }
@@ -305,7 +306,7 @@ fn domain(region: &str) -> Option<v1::DomainInfo> {
 }
 
 #[test]
-fn other_regions_are_for_those_who_know_regions() {
+fn remote_regions_are_offered_only_to_region_aware_frameworks() {
     let mut h = Harness::new();
     let mut agent = h.agent("cpus:1;mem:64");
     agent.info.domain = domain("south");
@@ -321,11 +322,11 @@ fn other_regions_are_for_those_who_know_regions() {
     let offer = h.offer(&aware);
     assert_eq!(offer.domain, domain("south"));
     let here = h.agent("cpus:2;mem:64");
-    assert_eq!(h.offer(&plain).agent_id, Some(here.id.to_proto()), "no domain is no other region");
+    assert_eq!(h.offer(&plain).agent_id, Some(here.id.to_proto()), "no domain counts as local");
 }
 
 #[test]
-fn agents_without_a_domain_can_be_refused() {
+fn agents_without_a_domain_can_be_rejected() {
     let mut h = Harness::new();
     h.domain = domain("north");
     h.elect();
@@ -352,7 +353,7 @@ fn hosts_that_are_not_listed_are_not_offered() {
 }
 
 #[test]
-fn a_guarantee_that_is_too_much_is_named() {
+fn the_error_names_the_guarantee_that_exceeds_capacity() {
     let mut h = Harness::new();
     h.agent("cpus:4;mem:64");
     assert_eq!(h.quota(false, vec![config("a", &[("cpus", 3.0)], &[])]), 200);
@@ -379,7 +380,7 @@ fn settings_of_the_cluster_reach_the_allocator() {
 }
 
 #[test]
-fn an_explanation_counts_what_became_of_offers() {
+fn explain_offers_reports_offer_counters_and_filters() {
     let mut h = Harness::new();
     let mut agent = h.agent("cpus:4;mem:1024");
     let peer = h.framework("f");

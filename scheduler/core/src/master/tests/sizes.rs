@@ -1,4 +1,4 @@
-//! What is too long for the log: launches are divided, tasks and statuses go in without what makes them long.
+//! Tests of log entry size limits: launches and registrations are split, and large tasks and statuses are trimmed.
 
 use tepui_proto::tepui::agent_link::AgentTask;
 use tepui_proto::v1::{self, TaskState};
@@ -12,7 +12,7 @@ fn longest(harness: &Harness) -> usize {
 }
 
 #[test]
-fn one_accept_of_many_long_tasks_becomes_several_launches() {
+fn one_accept_of_many_large_tasks_becomes_several_launches() {
     let mut harness = Harness::new();
     let agent = harness.agent("cpus:200;mem:20000");
     let peer = harness.framework("f");
@@ -51,7 +51,7 @@ fn an_executor_with_megabytes_of_data_can_be_launched_and_joined() {
     let offer = harness.offer(&peer);
     harness.accept(&peer, &[&offer], vec![with("a", "x")]);
     let sent = harness.take_launch(&mut agent);
-    assert_eq!(sent.task.unwrap().executor.unwrap().data.unwrap().len(), 20 << 20, "whole to its agent");
+    assert_eq!(sent.task.unwrap().executor.unwrap().data.unwrap().len(), 20 << 20, "sent in full");
     let offer = harness.offer(&peer);
     harness.accept(&peer, &[&offer], vec![with("b", "x")]);
     harness.take_launch(&mut agent);
@@ -64,7 +64,7 @@ fn an_executor_with_megabytes_of_data_can_be_launched_and_joined() {
 }
 
 #[test]
-fn a_status_that_could_not_be_read_from_the_log_is_refused() {
+fn a_status_too_deeply_nested_to_decode_from_the_log_is_rejected() {
     let (mut harness, agent, peer) = running();
     let id = |parent| v1::ContainerId { value: Some("c".to_owned()), parent };
     let container_id = (1..97).fold(id(None), |inner, _| id(Some(Box::new(inner))));
@@ -80,12 +80,12 @@ fn a_status_that_could_not_be_read_from_the_log_is_refused() {
     };
     let answer = harness.report_status(&agent, Some(peer.id.to_proto()), status, TaskState::TaskFailed);
     assert_eq!(answer, 400);
-    // The harness reads every entry back.
+    // The harness decodes every log entry.
     harness.advance(200);
 }
 
 #[test]
-fn a_huge_status_is_told_whole_and_recorded_short() {
+fn a_huge_status_is_forwarded_in_full_and_recorded_trimmed() {
     let (mut harness, agent, peer) = running();
     let status = v1::TaskStatus {
         task_id: Some(v1::TaskId { value: Some("t".to_owned()) }),
@@ -150,7 +150,7 @@ fn batches_of_reports_are_bounded_and_a_failed_one_stays_as_it_was() {
     assert_eq!(record.last_status.as_ref().unwrap().uuid, Some(uuid(201)), "in the order in which they came");
 }
 
-/// An agent that holds so many tasks of a framework that nobody knows, each with a label of so many bytes.
+/// Returns an agent with `tasks` tasks of an unknown framework, each with a label of `bytes` bytes.
 fn loaded(harness: &mut Harness, tasks: usize, bytes: usize) -> AgentPeer {
     let mut agent = harness.agent("cpus:100");
     let framework_id = Some(v1::FrameworkId { value: Some("far".to_owned()) });
@@ -175,7 +175,7 @@ fn loaded(harness: &mut Harness, tasks: usize, bytes: usize) -> AgentPeer {
 }
 
 #[test]
-fn an_agent_with_thousands_of_long_tasks_comes_back_in_several_commands() {
+fn an_agent_with_thousands_of_large_tasks_reregisters_in_several_entries() {
     let mut harness = Harness::new();
     let mut agent = loaded(&mut harness, 2500, 10 << 10);
     let before = harness.log.len();
@@ -188,7 +188,7 @@ fn an_agent_with_thousands_of_long_tasks_comes_back_in_several_commands() {
     let record = harness.registry.agents[&agent.id].clone();
     assert!(harness.registry.agent_connected(&record));
     assert!(harness.orders(&agent).is_empty(), "both sides agree");
-    // After a change of leader it says all of that again, without one that it has forgotten: only that one is asked for.
+    // After a leader change the agent reports all tasks but one. Only that one is reconciled.
     harness.elect();
     agent.tasks.remove(1234);
     harness.register(&mut agent);
@@ -199,7 +199,7 @@ fn an_agent_with_thousands_of_long_tasks_comes_back_in_several_commands() {
 }
 
 #[test]
-fn a_long_registration_that_is_not_committed_is_made_again() {
+fn a_multi_part_registration_that_fails_to_commit_is_retried() {
     let mut harness = Harness::new();
     let mut agent = loaded(&mut harness, 600, 20 << 10);
     harness.break_stream(agent.connection);
@@ -207,13 +207,13 @@ fn a_long_registration_that_is_not_committed_is_made_again() {
     harness.send_register(&mut agent);
     assert!(harness.queue.len() > 2);
     harness.lose(false);
-    assert!(harness.is_closed(agent.connection), "the agent has to come again");
+    assert!(harness.is_closed(agent.connection), "the agent must reconnect");
     harness.register(&mut agent);
     assert_eq!(harness.registry.tasks.len(), 600);
 }
 
 #[test]
-fn an_agent_whose_word_no_log_takes_is_refused_by_name_and_troubles_nobody_else() {
+fn an_oversized_registration_is_rejected_with_a_reason_and_affects_no_other_agent() {
     let mut harness = Harness::new();
     let mut agent = loaded(&mut harness, 1, 10);
     agent.frameworks[0].name = Some("n".repeat(20 << 20));
@@ -222,7 +222,7 @@ fn an_agent_whose_word_no_log_takes_is_refused_by_name_and_troubles_nobody_else(
     harness.send_register(&mut agent);
     assert!(harness.is_closed(agent.connection));
     assert_eq!(harness.log.len(), before, "nothing of it is committed");
-    let note = harness.notes.iter().find(|note| note.message == "agent refused").unwrap();
+    let note = harness.notes.iter().find(|note| note.message == "agent registration rejected").unwrap();
     let reason = note.fields.iter().map(|(_, text)| text.chars().take(200).collect::<String>());
     let reason: Vec<_> = reason.collect();
     assert!(reason.iter().any(|text| text.contains("framework 'nnn")), "{reason:?}");
@@ -233,7 +233,7 @@ fn an_agent_whose_word_no_log_takes_is_refused_by_name_and_troubles_nobody_else(
 }
 
 #[test]
-fn a_group_that_is_too_long_together_goes_in_without_its_bytes() {
+fn an_oversized_task_group_is_logged_without_its_task_infos() {
     let mut harness = Harness::new();
     let mut agent = harness.agent("cpus:200;mem:20000;disk:1000");
     let peer = harness.framework("f");
@@ -262,7 +262,7 @@ fn a_group_that_is_too_long_together_goes_in_without_its_bytes() {
 }
 
 #[test]
-fn what_no_log_takes_is_answered() {
+fn a_task_too_large_for_the_log_is_reported_lost() {
     let mut harness = Harness::new();
     harness.agent("cpus:4;mem:64");
     let peer = harness.framework("f");

@@ -1,4 +1,5 @@
-//! What a status says that the masters make themselves: source, agent and executor, no uuid, and how the task was last known to be.
+//! Tests of master-generated statuses: source, agent ID, executor ID, absence of a UUID, and the task's last known
+//! details.
 
 use tepui_proto::v1::framework_info::{Capability, capability};
 use tepui_proto::v1::task_status::{Reason, Source};
@@ -17,7 +18,8 @@ fn of_executor(id: &str, agent: &AgentPeer) -> v1::TaskInfo {
     v1::TaskInfo { agent_id: Some(agent.id.to_proto()), ..info }
 }
 
-/// An agent on which `t` runs in executor `e` and is known to be healthy. Everything told is taken, the rest of the offer refused.
+/// Sets up an agent on which the healthy task `t` runs in executor `e`. Pending framework events are consumed and the
+/// rest of the offer is declined.
 fn running(harness: &mut Harness) -> (AgentPeer, FrameworkPeer) {
     let mut agent = harness.agent("cpus:4;mem:1024");
     let peer = aware(harness);
@@ -51,7 +53,7 @@ fn by_master(status: &v1::TaskStatus, state: TaskState, reason: Reason) {
 }
 
 #[test]
-fn a_refused_task_names_its_own_executor() {
+fn a_rejected_task_names_its_own_executor() {
     let mut harness = Harness::new();
     let (agent, peer) = running(&mut harness);
     harness.bare(&peer, v1::scheduler::call::Type::Revive);
@@ -62,7 +64,7 @@ fn a_refused_task_names_its_own_executor() {
     let status = harness.update(&peer);
     assert_eq!((status.state(), status.reason()), (TaskState::TaskError, Reason::TaskInvalid));
     assert_eq!(status.executor_id.unwrap().value(), "other");
-    // The offer is used up.
+    // The offer has already been used.
     harness.accept_with(&peer, &[&offer], vec![launch(vec![of_executor("u", &agent)])], Some(0.0));
     by_master(&harness.update(&peer), TaskState::TaskDropped, Reason::InvalidOffers);
 }
@@ -78,14 +80,14 @@ fn a_launch_that_comes_too_late_names_its_executor() {
     harness.reconcile(&peer, &[("t", None)]);
     by_master(&harness.update(&peer), TaskState::TaskStaging, Reason::Reconciliation);
     harness.break_stream(agent.connection);
-    // The agent's absence is written before the launch.
+    // Commit the agent's disconnection before the launch.
     harness.queue.rotate_left(1);
     harness.commit();
     by_master(&harness.statuses(&peer).remove(0), TaskState::TaskDropped, Reason::AgentDisconnected);
 }
 
 #[test]
-fn a_kill_of_an_unreachable_task_is_answered_and_carried_out_when_its_agent_is_back() {
+fn a_kill_of_an_unreachable_task_is_reconciled_and_sent_when_its_agent_reregisters() {
     let mut harness = Harness::new();
     let (mut agent, peer) = running(&mut harness);
     harness.break_stream(agent.connection);
@@ -101,7 +103,7 @@ fn a_kill_of_an_unreachable_task_is_answered_and_carried_out_when_its_agent_is_b
     harness.register(&mut agent);
     use tepui_proto::tepui::agent_link::event::Type as Order;
     assert_eq!(harness.order_types(&agent), [Order::KillTask]);
-    // The framework hears that it is back, and how it was.
+    // The framework receives the task's state with its last known details.
     let status = harness.update(&peer);
     by_master(&status, TaskState::TaskRunning, Reason::AgentReregistered);
     assert_eq!(status.healthy, Some(true), "{status:?}");
@@ -109,7 +111,7 @@ fn a_kill_of_an_unreachable_task_is_answered_and_carried_out_when_its_agent_is_b
 }
 
 #[test]
-fn reconciliation_tells_how_the_task_was() {
+fn reconciliation_includes_health_check_and_container_status() {
     let mut harness = Harness::new();
     let (_agent, peer) = running(&mut harness);
     harness.reconcile(&peer, &[]);
@@ -120,7 +122,7 @@ fn reconciliation_tells_how_the_task_was() {
 }
 
 #[test]
-fn an_agent_that_left_for_good_takes_the_executor_along() {
+fn the_status_for_a_task_on_an_unregistered_agent_names_its_executor() {
     let mut harness = Harness::new();
     let (agent, peer) = running(&mut harness);
     harness.agent_call(

@@ -1,4 +1,4 @@
-//! Suppressed roles and the framework's own description: what is kept, and who is told.
+//! Tests of role suppression and UPDATE_FRAMEWORK: what is persisted and which agents are notified.
 
 use tepui_proto::tepui::agent_link::event::Type as Order;
 use tepui_proto::v1;
@@ -45,14 +45,14 @@ fn recorded(harness: &Harness, peer: &FrameworkPeer) -> Vec<String> {
 }
 
 #[test]
-fn suppressed_roles_are_on_record_for_the_next_leader() {
+fn suppressed_roles_survive_a_leader_change() {
     let mut harness = Harness::new();
     let peer = harness.framework_with(of_roles("f", &["a", "b"]));
     assert_eq!(suppress(&mut harness, &peer, &["b"]), 202);
     assert_eq!(recorded(&harness, &peer), ["b"]);
     let entries = harness.log.len();
     assert_eq!(suppress(&mut harness, &peer, &["b"]), 202);
-    assert_eq!(harness.log.len(), entries, "no entry for what changes nothing");
+    assert_eq!(harness.log.len(), entries, "a no-op writes no entry");
     harness.elect();
     assert_eq!(recorded(&harness, &peer), ["b"]);
     let peer = harness.resubscribe(&peer);
@@ -85,11 +85,11 @@ fn suppressing_in_the_middle_of_an_update_holds() {
     harness.commit();
     assert_eq!(recorded(&harness, &peer), ["a"]);
     harness.agent("cpus:1;mem:64");
-    assert!(harness.offers(&peer).is_empty(), "it wants none");
+    assert!(harness.offers(&peer).is_empty(), "the role is suppressed");
 }
 
 #[test]
-fn agents_hear_of_a_framework_only_when_it_describes_itself_anew() {
+fn agents_are_notified_only_when_the_framework_info_changes() {
     let (mut harness, agent, peer) = running();
     let told = |harness: &mut Harness| {
         harness.order_types(&agent).iter().filter(|order| **order == Order::UpdateFramework).count()
@@ -97,7 +97,7 @@ fn agents_hear_of_a_framework_only_when_it_describes_itself_anew() {
     let before = harness.registry.frameworks.get(&peer.id).unwrap().clone();
     assert_eq!(update(&mut harness, &peer, peer.info.clone(), &[]), 200);
     assert_eq!(told(&mut harness), 0);
-    assert_eq!(harness.registry.frameworks.get(&peer.id), Some(&before), "nothing to tell anyone");
+    assert_eq!(harness.registry.frameworks.get(&peer.id), Some(&before), "the record is unchanged");
     assert_eq!(update(&mut harness, &peer, peer.info.clone(), &["*"]), 200);
     assert_eq!(told(&mut harness), 0);
     assert_eq!(recorded(&harness, &peer), ["*"]);
@@ -107,7 +107,7 @@ fn agents_hear_of_a_framework_only_when_it_describes_itself_anew() {
 }
 
 #[test]
-fn an_update_that_unsuppresses_clears_refusals_and_one_that_suppresses_rescinds_nothing() {
+fn an_update_that_unsuppresses_clears_filters_and_one_that_suppresses_rescinds_nothing() {
     let mut harness = Harness::new();
     harness.agent("cpus:1;mem:64");
     let peer = harness.framework_with(of_roles("f", &["a"]));
@@ -117,11 +117,11 @@ fn an_update_that_unsuppresses_clears_refusals_and_one_that_suppresses_rescinds_
     harness.decline(&peer, &offer, 3600.0);
     assert!(harness.offers(&peer).is_empty());
     assert_eq!(update(&mut harness, &peer, peer.info.clone(), &[]), 200);
-    assert_eq!(harness.offers(&peer).len(), 1, "the refusal is forgotten");
+    assert_eq!(harness.offers(&peer).len(), 1, "the decline filter is cleared");
 }
 
 #[test]
-fn an_update_of_a_framework_that_ended_meanwhile_is_a_conflict() {
+fn an_update_during_or_after_framework_removal_is_rejected() {
     let mut harness = Harness::new();
     let peer = harness.framework("f");
     harness.hold();
@@ -185,5 +185,5 @@ fn root_may_be_banned() {
     let peer = root(&mut strict);
     assert!(strict.error(&peer).contains("root_submissions"));
     assert!(strict.is_closed(peer.connection) && strict.registry.frameworks.is_empty());
-    strict.framework("anybody else");
+    strict.framework("non-root");
 }

@@ -1,4 +1,4 @@
-//! Status updates: forwarded at once, committed in batches, acknowledged in order.
+//! Tests of status updates: immediate forwarding, batched commits and acknowledgements.
 
 use tepui_proto::tepui::agent_link::event::Type as Order;
 use tepui_proto::tepui::agent_link::{Call, call};
@@ -48,9 +48,9 @@ fn a_repeated_update_is_forwarded_but_not_committed_again() {
     assert_eq!(harness.log.len(), before);
 }
 
-/// The agent repeated it while the acknowledgement was on its way.
+/// The agent retried the update while the acknowledgement was in flight.
 #[test]
-fn an_end_that_was_acknowledged_is_not_told_again() {
+fn an_acknowledged_terminal_update_is_not_forwarded_again() {
     let (mut harness, mut agent, peer) = running();
     harness.hold();
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));
@@ -58,17 +58,17 @@ fn an_end_that_was_acknowledged_is_not_told_again() {
     harness.acknowledge(&peer, &status);
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));
     assert_eq!(harness.updates(&peer), []);
-    assert_eq!(harness.orders(&agent), [], "the end is not committed");
+    assert_eq!(harness.orders(&agent), [], "the terminal update is not committed");
     harness.commit();
     harness.advance(200);
     assert_eq!(harness.order_types(&agent), [Order::Acknowledge]);
-    // This one was in the queue for longer.
+    // This retry was queued for longer.
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));
     assert_eq!(harness.updates(&peer), []);
 }
 
 #[test]
-fn an_agent_that_comes_back_without_the_acknowledgement_has_the_framework_asked_again() {
+fn a_retry_after_the_agent_reconnects_is_forwarded_again() {
     let (mut harness, mut agent, peer) = running();
     harness.report(&mut agent, "t", TaskState::TaskRunning, uuid(2));
     let status = harness.update(&peer);
@@ -81,7 +81,7 @@ fn an_agent_that_comes_back_without_the_acknowledgement_has_the_framework_asked_
 }
 
 #[test]
-fn the_end_is_acknowledged_to_the_agent_only_when_it_is_committed() {
+fn a_terminal_update_is_acknowledged_to_the_agent_only_after_its_commit() {
     let (mut harness, mut agent, peer) = running();
     harness.hold();
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));
@@ -98,7 +98,7 @@ fn the_end_is_acknowledged_to_the_agent_only_when_it_is_committed() {
 }
 
 #[test]
-fn a_committed_end_is_acknowledged_at_once() {
+fn a_committed_terminal_update_is_acknowledged_at_once() {
     let (mut harness, mut agent, peer) = running();
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));
     let status = harness.update(&peer);
@@ -122,7 +122,7 @@ fn other_updates_are_acknowledged_at_once() {
     assert_eq!(harness.order_types(&agent), [Order::Acknowledge]);
 }
 
-/// As Mesos does: which of its updates is still open, the agent knows best.
+/// As in Mesos, the agent decides which of its updates is still unacknowledged.
 #[test]
 fn an_acknowledgement_of_an_earlier_update_reaches_the_agent() {
     let (mut harness, mut agent, peer) = running();
@@ -140,10 +140,10 @@ fn an_acknowledgement_of_an_earlier_update_reaches_the_agent() {
     harness.events(&peer);
     harness.acknowledge(&peer, &earlier);
     harness.advance(500);
-    assert_eq!(harness.registry.tasks.len(), 1, "the end is not acknowledged");
+    assert_eq!(harness.registry.tasks.len(), 1, "the terminal update is not acknowledged");
 }
 
-/// Without a status of which the framework was told, there is nothing that it could acknowledge.
+/// The framework has received no status, so there is nothing to acknowledge.
 #[test]
 fn an_acknowledgement_before_any_update_is_dropped() {
     let mut harness = Harness::new();
@@ -158,7 +158,7 @@ fn an_acknowledgement_before_any_update_is_dropped() {
     assert_eq!(harness.acknowledge(&peer, &status), 202);
     harness.advance(500);
     assert_eq!(harness.orders(&agent), []);
-    // Of a task that nobody knows the agent may say what it likes.
+    // An acknowledgement for an unknown task is forwarded, and the agent decides.
     let unknown = v1::TaskId { value: Some("u".to_owned()) };
     harness.acknowledge(&peer, &v1::TaskStatus { task_id: Some(unknown), ..status });
     assert_eq!(harness.order_types(&agent), [Order::Acknowledge]);
@@ -181,9 +181,9 @@ fn an_acknowledgement_for_an_absent_agent_is_dropped() {
     assert!(harness.registry.tasks.is_empty());
 }
 
-/// The framework heard of the end from a leader that died before anything of it was committed.
+/// The framework received the terminal update from a leader that failed before committing it.
 #[test]
-fn the_end_that_an_earlier_leader_forwarded_is_not_forgotten_by_its_agent() {
+fn the_agent_keeps_a_terminal_update_that_only_an_earlier_leader_forwarded() {
     let (mut harness, mut agent, peer) = running();
     harness.hold();
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));
@@ -196,7 +196,7 @@ fn the_end_that_an_earlier_leader_forwarded_is_not_forgotten_by_its_agent() {
     assert_eq!(harness.acknowledge(&peer, &status), 202);
     harness.advance(500);
     assert_eq!(harness.order_types(&agent), [], "the agent must keep the task");
-    // It repeats the update, and so everybody comes to know.
+    // The agent retries the update, which the new leader then commits.
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));
     let status = harness.update(&peer);
     harness.acknowledge(&peer, &status);
@@ -245,19 +245,16 @@ fn a_repeated_update_with_a_newer_state_frees_the_resources() {
     assert!(!harness.registry.charges.is_empty());
     harness.report_status(&agent, framework.clone(), status.clone(), TaskState::TaskFinished);
     harness.advance(200);
-    assert!(
-        harness.registry.charges.is_empty(),
-        "the framework's silence must not keep resources from others"
-    );
+    assert!(harness.registry.charges.is_empty(), "a missing acknowledgement must not block resources");
     assert_eq!(harness.updates(&peer).len(), 2);
     let before = harness.log.len();
     harness.report_status(&agent, framework, status, TaskState::TaskFinished);
     harness.advance(500);
-    assert_eq!(harness.log.len(), before, "nothing is new any more");
+    assert_eq!(harness.log.len(), before, "an identical retry is not committed");
 }
 
 #[test]
-fn an_end_is_final() {
+fn a_terminal_state_is_final() {
     let (mut harness, mut agent, _) = running();
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));
     harness.advance(200);
@@ -285,7 +282,7 @@ fn data_is_forwarded_and_not_kept() {
 }
 
 #[test]
-fn updates_for_a_framework_that_is_away_are_remembered() {
+fn updates_for_a_disconnected_framework_are_recorded() {
     let (mut harness, mut agent, peer) = running();
     harness.break_stream(peer.connection);
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));
@@ -294,7 +291,7 @@ fn updates_for_a_framework_that_is_away_are_remembered() {
     harness.reconcile(&peer, &[]);
     assert_eq!(harness.updates(&peer), [("t".to_owned(), TaskState::TaskFinished)]);
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));
-    assert_eq!(harness.updates(&peer).len(), 1, "the agent repeats what nobody acknowledged");
+    assert_eq!(harness.updates(&peer).len(), 1, "the agent's retry is forwarded");
 }
 
 #[test]
@@ -317,7 +314,7 @@ fn a_lost_batch_is_reported_again() {
 }
 
 #[test]
-fn messages_and_exits_reach_the_other_side() {
+fn messages_executor_exits_and_shutdowns_are_forwarded() {
     let (mut harness, agent, peer) = running();
     let executor = Some(v1::ExecutorId { value: Some("e".to_owned()) });
     let framework_id = Some(peer.id.to_proto());
@@ -372,9 +369,9 @@ fn messages_and_exits_reach_the_other_side() {
     assert_eq!(harness.order_types(&agent), [Order::ShutdownExecutor]);
 }
 
-/// Calls that came in one request are taken in their order.
+/// Calls batched in one request are processed in order.
 #[test]
-fn updates_that_travel_together_arrive_in_order() {
+fn batched_updates_arrive_in_order() {
     let (mut harness, agent, peer) = running();
     let framework_id = agent.tasks[0].framework_id.clone();
     let update = |state: TaskState, number| {
@@ -398,9 +395,9 @@ fn updates_that_travel_together_arrive_in_order() {
     assert_eq!(harness.updates(&peer), expected);
 }
 
-/// A framework that is behind need not read twice what it has not read once.
+/// A lagging framework is not flooded with copies of updates that it has not read yet.
 #[test]
-fn repetitions_that_a_framework_has_not_read_yet_are_bounded() {
+fn retries_of_unread_updates_are_rate_limited() {
     let (mut harness, mut agent, peer) = running();
     let repeat = |harness: &mut Harness, agent: &mut _| {
         for _ in 0..600 {
@@ -408,7 +405,7 @@ fn repetitions_that_a_framework_has_not_read_yet_are_bounded() {
         }
         harness.updates(&peer).len()
     };
-    assert_eq!(repeat(&mut harness, &mut agent), 501, "the update itself and 500 repetitions");
+    assert_eq!(repeat(&mut harness, &mut agent), 501, "the update itself and 500 retries");
     assert_eq!(repeat(&mut harness, &mut agent), 0);
     harness.advance(10_000);
     assert_eq!(repeat(&mut harness, &mut agent), 500, "it may have been lost after all");

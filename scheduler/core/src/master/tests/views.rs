@@ -1,4 +1,4 @@
-//! The read model: what operators see.
+//! Tests of the read model behind the operator API.
 
 use tepui_proto::v1::TaskState;
 

@@ -1,4 +1,5 @@
-//! Volumes in the hands of several: who may destroy them and who loses an offer by it. And what frameworks hear again and again.
+//! Tests of persistent volumes: when they can be destroyed and which offers that rescinds. Also covers task group
+//! validation, operation status retries and reservation formats.
 
 use tepui_proto::resources::Resources;
 use tepui_proto::v1::offer::Operation;
@@ -24,12 +25,12 @@ fn operate(harness: &mut Harness, agent: &AgentPeer, operation: Operation) -> u1
     match harness.reply(request) {
         Some(Reply::Accepted) => 202,
         Some(Reply::Rejected { status, .. }) => status,
-        other => panic!("no plain reply: {other:?}"),
+        other => panic!("unexpected reply: {other:?}"),
     }
 }
 
 #[test]
-fn an_operator_destroys_no_volume_that_is_in_use_or_about_to_be() {
+fn an_operator_cannot_destroy_a_volume_of_a_running_or_pending_task() {
     let (mut harness, mut agent, peer) = story();
     let offer = harness.offer(&peer);
     let data = volume(100, "web", "v");
@@ -49,7 +50,7 @@ fn an_operator_destroys_no_volume_that_is_in_use_or_about_to_be() {
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(1));
     harness.advance(2_000);
     harness.events(&peer);
-    // Now it is only offered, which ends here.
+    // The volume is now only offered, so the offer is rescinded.
     assert_eq!(operate(&mut harness, &agent, destroy(vec![data])), 202);
     let types: Vec<_> = harness.events(&peer).iter().map(|event| event.r#type()).collect();
     assert!(types.contains(&event::Type::Rescind), "{types:?}");
@@ -58,7 +59,7 @@ fn an_operator_destroys_no_volume_that_is_in_use_or_about_to_be() {
 }
 
 #[test]
-fn a_shared_volume_goes_with_every_offer_that_shows_it_or_not_at_all() {
+fn destroying_a_shared_volume_fails_while_in_use_and_otherwise_rescinds_its_offers() {
     let (mut harness, mut agent, peer) = story();
     let offer = harness.offer(&peer);
     let data = shared(volume(100, "web", "s"));
@@ -84,7 +85,7 @@ fn a_shared_volume_goes_with_every_offer_that_shows_it_or_not_at_all() {
 }
 
 #[test]
-fn an_offer_of_a_shared_volume_ends_with_the_volume() {
+fn an_offer_made_during_a_pending_destroy_is_rescinded_on_commit() {
     let (mut harness, mut agent, peer) = story();
     let offer = harness.offer(&peer);
     let data = shared(volume(100, "web", "s"));
@@ -98,7 +99,7 @@ fn an_offer_of_a_shared_volume_ends_with_the_volume() {
     harness.take_launch(&mut agent);
     harness.advance(2_000);
     let offer = harness.offers(&peer).pop().unwrap();
-    // While its end is not committed it goes along with what comes free.
+    // Until the DESTROY is committed, the volume is offered along with freed resources.
     harness.hold();
     harness.accept_with(&peer, &[&offer], vec![destroy(vec![data])], Some(60.0));
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(1));
@@ -115,7 +116,7 @@ fn an_offer_of_a_shared_volume_ends_with_the_volume() {
 }
 
 #[test]
-fn an_executor_has_nothing_that_is_shared() {
+fn an_executor_cannot_use_shared_resources() {
     let (mut harness, agent, peer) = story();
     let offer = harness.offer(&peer);
     let data = shared(volume(100, "web", "s"));
@@ -130,7 +131,7 @@ fn an_executor_has_nothing_that_is_shared() {
 }
 
 #[test]
-fn a_group_has_no_id_and_no_port_twice() {
+fn a_task_group_with_an_operation_id_or_overlapping_ports_is_rejected() {
     let (mut harness, _, peer) = story();
     let agent = harness.agent("cpus:4;mem:1024;disk:64;ports:[1-9]");
     let mut offers = harness.offers(&peer);
@@ -153,7 +154,7 @@ fn a_group_has_no_id_and_no_port_twice() {
 }
 
 #[test]
-fn an_end_is_told_ever_more_rarely_but_every_ten_minutes() {
+fn operation_status_retries_back_off_up_to_ten_minutes() {
     let (mut harness, _, peer) = story();
     let offer = harness.offer(&peer);
     let operations = vec![named("one", reserve(reserved("cpus:1", &["web"])))];
@@ -167,7 +168,7 @@ fn an_end_is_told_ever_more_rarely_but_every_ten_minutes() {
     }
 }
 
-/// Written in the old form, kept and shown as a stack, sent to the agent as it was written.
+/// A reservation in the legacy format is stored and shown as a stack, and sent to the agent unchanged.
 #[test]
 fn tasks_are_shown_with_stacks_however_their_reservations_were_written() {
     let mut harness = Harness::new();

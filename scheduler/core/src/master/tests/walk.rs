@@ -1,17 +1,18 @@
-//! Random walks over the whole core: anything happens in any order, and laws hold after every step.
+//! Randomized test of the whole core: runs a random sequence of steps (a *walk*) and checks invariants after each.
 //!
-//! | Law | Where |
+//! | Invariant | Where |
 //! |---|---|
-//! | allocated + offered + free = total on every agent, and never more than there is | `account`, `laws::amounts` |
-//! | nothing is in two live offers, as frameworks see them | `laws::amounts` |
-//! | no role gets anything beyond its limit | `laws::quotas` |
-//! | nothing is offered of agents that must not be offered, nor to those who cannot have it | `laws::offers` |
-//! | inverse offers only for scheduled machines, one for a framework and an agent | `laws::inverse` |
-//! | the log gives the same Registry again | `laws::replay` |
-//! | once everybody is back, masters and agents agree | `peace` |
+//! | allocated + offered + free = total on every agent, with no overcommit | `account`, `laws::amounts` |
+//! | no resource is in two outstanding offers, as frameworks see them | `laws::amounts` |
+//! | no role is allocated more than its quota limit | `laws::quotas` |
+//! | offers come only from eligible agents and go only to eligible frameworks | `laws::offers` |
+//! | inverse offers exist only for scheduled machines, at most one per framework and agent | `laws::inverse` |
+//! | replaying the log produces the same registry | `laws::replay` |
+//! | once all clients have reconnected, masters and agents agree | `peace` |
 //!
-//! A walk is its seed. One that fails is run again without some of its steps, as long as it still fails, and printed. A longer run:
-//! `TEPUI_WALK_SEEDS=500`, `TEPUI_WALK_STEPS=200`, which also checks that the walks met everything they are for; the same walk again: `TEPUI_WALK_SEED=17`.
+//! A walk is determined by its seed. A failing walk is shrunk by removing steps for as long as it still fails, and then
+//! printed. For a longer run, set `TEPUI_WALK_SEEDS=500` and `TEPUI_WALK_STEPS=200`, which also checks that the walks
+//! covered every tracked situation. To rerun one walk, set `TEPUI_WALK_SEED=17`.
 
 mod accepts;
 mod account;
@@ -31,7 +32,7 @@ use chance::Chance;
 use step::Step;
 use world::World;
 
-/// Most walks that look for a shorter one that fails.
+/// Maximum number of runs spent shrinking a failing walk.
 const MAX_TRIALS: usize = 150;
 
 fn steps(seed: u64, count: u64) -> Vec<Step> {
@@ -39,10 +40,10 @@ fn steps(seed: u64, count: u64) -> Vec<Step> {
     (0..count).map(|_| Step::draw(&mut chance)).collect()
 }
 
-/// How often things were met.
+/// Coverage counters: how often each situation occurred.
 type Met = BTreeMap<&'static str, u64>;
 
-/// Walks; returns what it met, or at which step a law was broken, and how.
+/// Runs a walk. Returns its coverage, or the step at which an invariant failed and the panic message.
 fn walk(seed: u64, steps: &[Step]) -> Result<Met, (usize, String)> {
     let mut taken = 0;
     let walked = catch_unwind(AssertUnwindSafe(|| {
@@ -61,7 +62,7 @@ fn walk(seed: u64, steps: &[Step]) -> Result<Met, (usize, String)> {
     })
 }
 
-/// Leaves out whatever is not needed for a law to be broken.
+/// Shrinks a failing walk by removing the steps that the failure does not need.
 fn shorten(seed: u64, mut steps: Vec<Step>) -> Vec<Step> {
     let mut trials = 0;
     let mut size = steps.len() / 2;
@@ -84,14 +85,14 @@ fn shorten(seed: u64, mut steps: Vec<Step>) -> Vec<Step> {
     steps
 }
 
-#[expect(clippy::disallowed_methods, reason = "whoever runs the tests says how long the walks are")]
+#[expect(clippy::disallowed_methods, reason = "environment variables configure the walks")]
 fn number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{name}: '{text}' is not a number")))
 }
 
 #[test]
-fn laws_hold_whatever_happens() {
+fn invariants_hold_in_random_walks() {
     let count = number("TEPUI_WALK_STEPS").unwrap_or(150);
     let seeds = match number("TEPUI_WALK_SEED") {
         Some(seed) => seed..seed + 1,
@@ -112,12 +113,12 @@ fn laws_hold_whatever_happens() {
         let short = shorten(seed, all);
         let again = walk(seed, &short).err().map_or_else(String::new, |(_, how)| how);
         panic!(
-            "TEPUI_WALK_SEED={seed}: {how}\nbroken at step {taken}; these are enough: {short:#?}\nwith them: {again}"
+            "TEPUI_WALK_SEED={seed}: {how}\nfailed at step {taken}; shrunk to: {short:#?}\nwhich fails with: {again}"
         );
     }
-    // A few walks need not meet everything.
+    // A short run need not cover every situation.
     if many {
         let never: Vec<_> = met.iter().filter(|(_, times)| **times == 0).collect();
-        assert!(never.is_empty(), "no walk met {never:?}, of {met:#?}");
+        assert!(never.is_empty(), "no walk covered {never:?}; coverage: {met:#?}");
     }
 }

@@ -1,5 +1,5 @@
-//! A standby that followed decides like a master that was just started; and a new leader of many agents takes them in slice by slice,
-//! serving meanwhile.
+//! Tests of warm standbys: a standby that followed the registry decides like a freshly started master, and a new leader
+//! loads many agents in slices while it serves.
 
 use tepui_proto::tepui::agent_link::{Call, call};
 use tepui_proto::v1::{self, quota};
@@ -9,14 +9,14 @@ use crate::master::{Effect, Input, Master, MasterIdentity, Now, OperatorCall, Re
 use crate::registry::{AdmitAgent, Envelope, Operation, Registry, TakeLead};
 use crate::testing::{AgentPeer, Harness, agent_info, framework_info, launch, task};
 
-/// So many agents are more than one slice.
+/// More agents than fit in one slice.
 const MANY: usize = 500;
 
 fn many_agents() -> Registry {
     agents(MANY)
 }
 
-/// A Registry with agents that a former leader admitted.
+/// Returns a registry with agents that a previous leader admitted.
 fn agents(count: usize) -> Registry {
     let mut registry = Registry::default();
     let apply = |registry: &mut Registry, operation| {
@@ -33,7 +33,7 @@ fn agents(count: usize) -> Registry {
     registry
 }
 
-/// A harness whose master was just elected over this Registry, with everything that is due later still to be done.
+/// Returns a harness whose master was just elected with this registry and has not run any later timers.
 fn elected(registry: Registry) -> Harness {
     let mut harness = Harness::new();
     harness.registry = registry;
@@ -42,30 +42,30 @@ fn elected(registry: Registry) -> Harness {
 }
 
 #[test]
-fn nothing_is_offered_until_every_agent_is_taken_in() {
+fn nothing_is_offered_until_every_agent_is_loaded() {
     let mut harness = elected(many_agents());
     assert!(harness.master.serving() && harness.master.behind());
     let framework = harness.framework("early");
     let mut agent = harness.agent("cpus:4;mem:4096");
-    assert!(harness.master.behind(), "what is asked for now goes before the rest");
+    assert!(harness.master.behind(), "new calls are served before loading completes");
     assert!(harness.events(&framework).is_empty());
     let mut slices = 0;
     while harness.master.behind() {
         harness.advance(1);
         slices += 1;
-        assert!(slices < 100, "it never ends");
+        assert!(slices < 100, "loading does not finish");
     }
-    assert!(slices > 1, "one slice was everything");
+    assert!(slices > 1, "loading took only one slice");
     harness.advance(100);
     let offers = harness.offers(&framework);
-    assert_eq!(offers.len(), 1, "the one agent that is here");
+    assert_eq!(offers.len(), 1, "only the connected agent is offered");
     assert_eq!(offers[0].agent_id, Some(agent.id.to_proto()));
     harness.break_stream(agent.connection);
     harness.register(&mut agent);
 }
 
 #[test]
-fn an_agent_that_did_not_hear_of_its_admission_is_known_at_once() {
+fn an_agent_that_missed_its_admission_is_recognized_during_loading() {
     let mut harness = elected(many_agents());
     assert!(harness.master.behind());
     let other = harness.agent("cpus:4;mem:4096");
@@ -75,7 +75,7 @@ fn an_agent_that_did_not_hear_of_its_admission_is_known_at_once() {
 }
 
 #[test]
-fn a_quota_is_judged_when_the_whole_cluster_is_counted() {
+fn a_quota_is_validated_only_after_the_whole_cluster_is_loaded() {
     let mut harness = elected(many_agents());
     let scalar = |value: f64| v1::value::Scalar { value: Some(value) };
     let config = quota::QuotaConfig {
@@ -86,14 +86,14 @@ fn a_quota_is_judged_when_the_whole_cluster_is_counted() {
     let request = harness.next_id();
     let call = OperatorCall::UpdateQuota { force: false, configs: vec![config] };
     harness.input(Input::Operator { request, call, principal: None, driver_token: None });
-    assert_eq!(harness.reply(request), None, "not everybody is counted yet");
+    assert_eq!(harness.reply(request), None, "not all agents are loaded yet");
     harness.advance(1_000);
     assert_eq!(harness.reply(request), Some(Reply::Ok));
 }
 
-/// Counts work and not time: a turn takes in so many agents and arms so many deadlines, however many there are.
+/// Measures work, not time: the agents loaded and deadlines armed per turn are bounded, whatever the cluster size.
 #[test]
-fn no_turn_of_a_new_leader_is_longer_because_there_are_more_agents() {
+fn a_new_leaders_work_per_turn_does_not_grow_with_the_number_of_agents() {
     const AGENTS: usize = 5_000;
     let mut registry = agents(AGENTS);
     let mut master = Master::new(Default::default());
@@ -120,7 +120,7 @@ fn no_turn_of_a_new_leader_is_longer_because_there_are_more_agents() {
         turns += 1;
         assert!(turns < AGENTS, "{:?} after {turns} turns", done(&master));
     }
-    assert!(most.0 <= 200 && most.1 <= 1_000, "{most:?} agents taken in and awaited in one turn");
+    assert!(most.0 <= 200 && most.1 <= 1_000, "{most:?} agents loaded and deadlines armed in one turn");
 }
 
 #[test]
@@ -131,21 +131,21 @@ fn deadlines_of_all_agents_are_armed() {
     assert!(!harness.master.arms_deadlines());
     harness.advance(harness.config.agent_grace_ms);
     let left = harness.registry.reachable_agents();
-    assert!((MANY / 2..MANY).contains(&left), "one after the other is given up, {left} are left");
+    assert!((MANY / 2..MANY).contains(&left), "agents are removed gradually, {left} are left");
 }
 
-/// All of them being looked at each time that one is given up would keep a large cluster from everything else.
+/// Rechecking all waiting agents after each removal would starve other work in a large cluster.
 #[test]
-fn agents_that_wait_to_be_given_up_cost_little() {
+fn agents_waiting_to_be_marked_unreachable_are_rechecked_rarely() {
     let mut harness = elected(many_agents());
     harness.advance(harness.config.agent_grace_ms + 1_000);
     let awaited = harness.master.timers.agents_awaited().count();
     assert!(awaited > MANY / 2, "{awaited} are awaited");
     let soon = harness.master.timers.due_by(harness.now.cluster_ms + 200);
-    assert!(soon <= awaited / 20, "{soon} of {awaited} are looked at within 200 ms");
+    assert!(soon <= awaited / 20, "{soon} of {awaited} are due within 200 ms");
 }
 
-/// The same inputs, and what comes of them.
+/// Elects the master, feeds it the inputs and returns the effects.
 fn decisions(mut master: Master, mut registry: Registry, inputs: &[Input]) -> Vec<Effect> {
     let identity = MasterIdentity { master_id: "m".to_owned(), node_id: 9, ..Default::default() };
     let mut now = Now { cluster_ms: registry.cluster_ms, wall_ms: 1 };

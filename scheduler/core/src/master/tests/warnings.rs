@@ -1,4 +1,5 @@
-//! What Mesos ignores in silence is taken and ignored here as well, but said: field and reason.
+//! Tests of warnings: a call that Mesos silently ignores is accepted and ignored too, with a warning that names the
+//! field and the reason.
 
 use tepui_proto::v1;
 use tepui_proto::v1::scheduler::{Call, call};
@@ -40,7 +41,7 @@ fn roles(names: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn every_call_that_is_in_vain_names_field_and_reason() {
+fn every_ignored_call_gets_a_warning_with_field_and_reason() {
     let (mut harness, at, peer) = running();
     let here = at.id.as_str().to_owned();
     let revive = |names: &[&str]| Call {
@@ -93,7 +94,7 @@ fn every_call_that_is_in_vain_names_field_and_reason() {
         (kill("t", agent("elsewhere")), &["kill.agent_id", "'elsewhere'", &here]),
         (kill("nobody", None), &[]),
         (acknowledge("t", "elsewhere", 1), &["acknowledge", "agent_id", "'elsewhere'", "not registered"]),
-        // Which of its updates is still open, the agent knows best.
+        // The agent decides which of its updates is still unacknowledged.
         (acknowledge("t", &here, 9), &[]),
         (acknowledge("t", &here, 1), &[]),
         (message("elsewhere", "t"), &["message.agent_id", "'elsewhere'"]),
@@ -113,13 +114,13 @@ fn every_call_that_is_in_vain_names_field_and_reason() {
         assert_eq!(text.is_some(), !words.is_empty(), "{name}: {text:?}");
         for word in words {
             let text = text.as_deref().unwrap();
-            assert!(text.contains(word), "{name}: {text:?} does not say {word:?}");
+            assert!(text.contains(word), "{name}: {text:?} does not contain {word:?}");
         }
     }
 }
 
 #[test]
-fn an_executor_with_hardly_anything_is_launched_and_said() {
+fn an_undersized_executor_is_launched_with_a_warning() {
     for (needs, small) in [("cpus:0.01;mem:32", false), ("cpus:0.009;mem:32", true), ("cpus:1;mem:31", true)]
     {
         let mut harness = Harness::new();
@@ -141,7 +142,7 @@ fn an_executor_with_hardly_anything_is_launched_and_said() {
 }
 
 #[test]
-fn a_refusal_that_lasts_otherwise_than_asked_is_said() {
+fn an_out_of_range_refuse_seconds_gets_a_warning() {
     let mut harness = Harness::new();
     harness.agent("cpus:1;mem:64");
     let peer = harness.framework("f");
@@ -168,7 +169,7 @@ fn a_refusal_that_lasts_otherwise_than_asked_is_said() {
 }
 
 #[test]
-fn a_task_of_which_nobody_can_tell_yet_is_named() {
+fn a_task_whose_state_is_not_known_yet_gets_a_warning() {
     let mut harness = Harness::new();
     let (_agent, peer) = launched(&mut harness);
     harness.advance(200);
@@ -188,7 +189,7 @@ fn a_task_of_which_nobody_can_tell_yet_is_named() {
 }
 
 #[test]
-fn the_answer_comes_before_what_the_call_brings_about() {
+fn the_response_precedes_the_effects_of_the_call() {
     let (mut harness, _agent, peer) = running();
     let mut effects = Vec::new();
     let input = crate::master::Input::Call {

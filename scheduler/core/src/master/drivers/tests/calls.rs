@@ -1,16 +1,16 @@
-//! Submissions, tokens, fences.
+//! Tests of the supervisor API: submission, updates, tokens and fencing.
 
 use super::*;
 
 fn rejected(reply: Option<Reply>) -> (u16, String) {
     match reply {
         Some(Reply::Rejected { status, reason }) => (status, reason),
-        other => panic!("expected a refusal, got {other:?}"),
+        other => panic!("expected a rejection, got {other:?}"),
     }
 }
 
 #[test]
-fn submitting_twice_is_submitting_once() {
+fn submitting_is_idempotent() {
     let mut story = Story::new();
     let first = story.submit(under(Policy::OnFailure));
     assert_eq!((first.name(), first.generation(), first.created()), ("d", 0, true));
@@ -22,7 +22,7 @@ fn submitting_twice_is_submitting_once() {
 }
 
 #[test]
-fn a_bad_spec_is_refused_by_name_of_its_field() {
+fn an_invalid_spec_is_rejected_with_the_field_name() {
     let mut story = Story::new();
     let bad = DriverSpec { resources: vec![], ..under(Policy::OnFailure) };
     let (status, reason) = rejected(story.harness.operator(OperatorCall::SubmitDriver(bad), None));
@@ -58,10 +58,10 @@ fn only_the_current_generation_subscribes_as_the_driver() {
     let first = story.subscribe(&old);
     assert_eq!(story.harness.event(&first).r#type(), v1::scheduler::event::Type::Subscribed);
     story.report(&mut agent, &old, TaskState::TaskFailed);
-    // Its stream is still open and sits on an offer, which has to be taken back first.
+    // The old stream is still open and holds an offer, which must be rescinded first.
     story.quiet(&agent, 2_300);
     let new = story.take_launch(&mut agent);
-    // The older stream was closed with an ERROR when the next generation was launched.
+    // The old stream was closed with an ERROR when the next generation was launched.
     let last = story.harness.events(&first).pop().unwrap();
     assert!(last.error.unwrap().message().contains("generation 2"));
     assert!(story.harness.is_closed(first.connection));
@@ -73,12 +73,12 @@ fn only_the_current_generation_subscribes_as_the_driver() {
 }
 
 #[test]
-fn a_subscription_that_crosses_the_next_launch_does_not_pass() {
+fn a_subscription_that_races_with_the_next_launch_is_rejected() {
     let (mut story, mut agent, old) = Story::running(under(Policy::OnFailure));
     story.report(&mut agent, &old, TaskState::TaskFailed);
     story.harness.hold();
     story.quiet(&agent, 1_200);
-    // QUEUED is committed, the launch is proposed and waits; now the old process subscribes.
+    // QUEUED is committed and the launch is in flight when the old process subscribes.
     story.harness.commit();
     story.harness.hold();
     story.harness.advance(50);
@@ -90,10 +90,10 @@ fn a_subscription_that_crosses_the_next_launch_does_not_pass() {
 }
 
 #[test]
-fn nobody_subscribes_as_the_masters_or_as_a_driver_to_be() {
+fn subscriptions_with_reserved_framework_ids_are_rejected() {
     let mut story = Story::new();
     for (id, text) in
-        [("tepui-drivers", "belongs to the masters"), ("tepui-driver-x", "kept for a supervised")]
+        [("tepui-drivers", "belongs to the masters"), ("tepui-driver-x", "reserved for a supervised")]
     {
         let info = v1::FrameworkInfo {
             id: Some(v1::FrameworkId { value: Some(id.into()) }),
@@ -105,9 +105,9 @@ fn nobody_subscribes_as_the_masters_or_as_a_driver_to_be() {
     }
 }
 
-/// The driver that was paused while its successor took over, then continued: it changes nothing.
+/// A driver that was paused while its successor took over cannot change anything after it resumes.
 #[test]
-fn an_old_generation_writes_nothing() {
+fn writes_of_an_old_generation_are_fenced() {
     use response::state_cas::Result::{Conflict, Fenced, Ok};
     let (mut story, mut agent, old) = Story::running(under(Policy::OnFailure));
     let answer = |cas: response::StateCas| (cas.result(), cas.version());
@@ -127,7 +127,7 @@ fn an_old_generation_writes_nothing() {
 }
 
 #[test]
-fn a_call_whose_outcome_is_lost_is_answered_with_503() {
+fn a_call_with_an_unknown_outcome_returns_503() {
     let mut story = Story::new();
     story.harness.hold();
     let request = story.harness.next_id();
@@ -145,14 +145,14 @@ fn a_call_whose_outcome_is_lost_is_answered_with_503() {
 }
 
 #[test]
-fn a_driver_that_is_restarted_or_updated_pays_nothing_and_never_runs_what_it_was() {
+fn a_restart_or_update_uses_the_latest_spec_and_no_restart_budget() {
     let other = || DriverSpec { lease_ms: Some(77_000), ..under(Policy::Never) };
     for spec in [None, Some(other())] {
         let (mut story, mut agent, launched) = Story::running(under(Policy::Never));
         assert!(matches!(story.replace(spec.clone()), Some(Reply::Operator(_))));
         let order = story.harness.orders(&agent).into_iter().find_map(|order| order.kill_task).unwrap();
         assert_eq!(order.kill_policy.unwrap().grace_period.unwrap().nanoseconds(), 1_500_000_000);
-        // Whatever the policy says of its end.
+        // The driver is relaunched although its policy is NEVER.
         story.report(&mut agent, &launched, TaskState::TaskFailed);
         let next = story.take_launch(&mut agent);
         assert_eq!((next.generation, next.framework_id), (launched.generation + 1, launched.framework_id));
@@ -164,11 +164,11 @@ fn a_driver_that_is_restarted_or_updated_pays_nothing_and_never_runs_what_it_was
 }
 
 #[test]
-fn a_launch_that_was_made_for_the_former_description_does_not_take_place() {
+fn an_update_cancels_a_pending_launch_of_the_old_spec() {
     let mut story = Story::new();
     let mut agent = story.harness.agent("cpus:4;mem:1024");
     story.submit(under(Policy::OnFailure));
-    // The launch is decided and not committed when the update comes.
+    // The launch is proposed but not committed when the update arrives.
     story.harness.hold();
     story.harness.advance(50);
     story.replace(Some(DriverSpec { lease_ms: Some(77_000), ..under(Policy::OnFailure) }));
@@ -180,7 +180,7 @@ fn a_launch_that_was_made_for_the_former_description_does_not_take_place() {
 }
 
 #[test]
-fn only_what_has_not_ended_is_replaced_and_only_once_all_masters_can() {
+fn a_restart_needs_an_active_driver_and_support_from_all_masters() {
     let (mut story, mut agent, launched) = Story::running(under(Policy::OnFailure));
     story.report(&mut agent, &launched, TaskState::TaskFinished);
     let (status, reason) = rejected(story.replace(None));
@@ -194,7 +194,7 @@ fn only_what_has_not_ended_is_replaced_and_only_once_all_masters_can() {
 }
 
 #[test]
-fn a_kill_that_crosses_the_end_of_a_run_is_not_forgotten() {
+fn a_kill_that_races_with_the_end_of_a_run_takes_effect() {
     let (mut story, mut agent, launched) = Story::running(under(Policy::OnFailure));
     story.harness.hold();
     story.kill();
@@ -206,7 +206,7 @@ fn a_kill_that_crosses_the_end_of_a_run_is_not_forgotten() {
 }
 
 #[test]
-fn the_last_word_about_the_grace_period_counts() {
+fn the_latest_requested_grace_period_applies() {
     let (mut story, agent, _) = Story::running(under(Policy::OnFailure));
     let long = call::RestartDriver { name: Some("d".into()), grace_ms: Some(600_000) };
     story.harness.operator(OperatorCall::RestartDriver(long), None);

@@ -1,4 +1,4 @@
-//! A new leader goes on where the old one stopped.
+//! Tests of driver supervision across leader changes and restores from a backup.
 
 use super::*;
 use crate::master::Master;
@@ -8,15 +8,15 @@ fn launches(story: &mut Story, agent: &AgentPeer) -> usize {
     story.harness.orders(agent).iter().filter(|order| order.run_task.is_some()).count()
 }
 
-/// Rule 5: a change of leaders alone launches nothing.
+/// A leader change alone launches nothing.
 #[test]
-fn a_running_driver_is_left_alone() {
+fn a_leader_change_does_not_affect_a_running_driver() {
     let (mut story, mut agent, launched) = Story::running(under(Policy::OnFailure));
     let spare = story.harness.agent("cpus:4;mem:1024");
     story.harness.elect();
     let mut spare = spare;
     story.harness.register(&mut spare);
-    // Its agent has not come back yet.
+    // The driver's agent has not re-registered yet.
     story.no_launch(&spare, LEASE_MS - 2_000);
     story.harness.register(&mut agent);
     assert!(story.renew(&launched).valid());
@@ -38,7 +38,7 @@ fn a_new_leader_grants_a_full_lease() {
 }
 
 #[test]
-fn a_driver_whose_agent_does_not_come_back_is_replaced_when_the_lease_is_over() {
+fn a_driver_whose_agent_does_not_reregister_is_replaced_when_the_lease_expires() {
     let (mut story, _, _) = Story::running(under(Policy::OnFailure));
     story.harness.elect();
     let mut spare = story.harness.agent("cpus:4;mem:1024");
@@ -47,13 +47,13 @@ fn a_driver_whose_agent_does_not_come_back_is_replaced_when_the_lease_is_over() 
     assert_eq!(story.take_launch(&mut spare).generation, 2);
     assert!(
         story.harness.registry.driver("d").unwrap().failed_at_ms.is_empty(),
-        "a lost agent costs nothing"
+        "a lost agent does not count against the budget"
     );
 }
 
-/// Rule 4: the deadline is absolute, a new leader does not start the back-off anew.
+/// The deadline is absolute, so a new leader does not restart the backoff.
 #[test]
-fn back_off_goes_on() {
+fn backoff_continues_across_a_leader_change() {
     let spec = DriverSpec {
         supervise: Some(Supervise {
             backoff_initial_ms: Some(20_000),
@@ -77,9 +77,9 @@ fn back_off_goes_on() {
 }
 
 #[test]
-fn an_end_that_was_not_concluded_is_concluded_by_the_next_leader() {
+fn an_uncommitted_driver_failure_is_handled_by_the_next_leader() {
     let (mut story, mut agent, launched) = Story::running(under(Policy::OnFailure));
-    // The leader hears of the end, but nothing of it is committed.
+    // The leader receives the terminal update but commits nothing.
     story.harness.hold();
     story.harness.report(&mut agent, &launched.task_id, TaskState::TaskFailed, uuid(99));
     story.harness.advance(200);
@@ -114,7 +114,7 @@ fn a_launch_that_was_committed_and_not_sent_is_delivered_by_the_next_leader() {
     assert_eq!(story.harness.event(&peer).r#type(), v1::scheduler::event::Type::Subscribed);
 }
 
-/// Rule 8: history and ended drivers survive.
+/// Attempt history and ended drivers survive a leader change.
 #[test]
 fn history_survives() {
     let (mut story, mut agent, launched) = Story::running(under(Policy::OnFailure));
@@ -127,9 +127,9 @@ fn history_survives() {
     assert_eq!(story.state(), DriverState::DriverFinished);
 }
 
-/// Time without a leader counts against nobody.
+/// Time without a leader does not count against a lease.
 #[test]
-fn nothing_fires_while_nobody_leads() {
+fn no_lease_expires_while_there_is_no_leader() {
     let (mut story, mut agent, launched) = Story::running(under(Policy::OnFailure));
     story.harness.now.wall_ms += 3_600_000;
     story.harness.elect();
@@ -139,7 +139,7 @@ fn nothing_fires_while_nobody_leads() {
     assert_eq!(story.state(), DriverState::DriverRunning);
 }
 
-/// The state of a backup becomes a new cluster.
+/// Bootstraps a new cluster from a backup.
 fn restore(story: &mut Story, backup: Registry, cluster_id: &str) {
     story.harness.registry = backup;
     let operation = Some(Operation::Refound(Refound { cluster_id: cluster_id.to_owned() }));
@@ -149,9 +149,9 @@ fn restore(story: &mut Story, backup: Registry, cluster_id: &str) {
     story.harness.elect();
 }
 
-/// The backup is older than generations whose tasks still run: none of them is taken for what is launched next.
+/// Generations newer than the backup may still be running. The next launch must not reuse any of their numbers.
 #[test]
-fn after_a_restore_no_generation_is_one_that_was_there_before() {
+fn no_generation_is_reused_after_a_restore() {
     let (mut story, mut agent, first) = Story::running(under(Policy::OnFailure));
     let backup = story.harness.registry.clone();
     story.report(&mut agent, &first, TaskState::TaskFailed);
@@ -162,7 +162,7 @@ fn after_a_restore_no_generation_is_one_that_was_there_before() {
 
     restore(&mut story, backup, "new");
     story.harness.register(&mut agent);
-    // Nobody knows what became of the first one, which the backup takes to be running.
+    // The backup shows the first generation as running, and there is no record of how it ended.
     story.quiet(&agent, LEASE_MS + 1_000);
     let third = story.take_launch(&mut agent);
     assert_eq!(third.generation, 1 + GENERATION_MARGIN + 1);
@@ -171,15 +171,15 @@ fn after_a_restore_no_generation_is_one_that_was_there_before() {
     let killed = story.harness.registry.tasks.iter().find(|(key, _)| key.task.as_str() == second.task_id);
     assert!(
         killed.is_some_and(|(_, task)| task.read().kill.is_some()),
-        "whoever runs of the later ones is killed"
+        "a generation newer than the backup is killed"
     );
     assert_eq!(story.write(&second, 0, "late").result(), response::state_cas::Result::Fenced);
     assert_eq!(story.write(&third, 0, "new").result(), response::state_cas::Result::Ok);
 }
 
-/// What the backup does not know at all may have run as well.
+/// A driver that is missing from the backup may also have run.
 #[test]
-fn after_a_restore_a_driver_of_an_old_name_does_not_begin_with_the_first_generation() {
+fn a_driver_resubmitted_after_a_restore_does_not_start_at_generation_one() {
     let mut story = Story::new();
     let mut agent = story.harness.agent("cpus:4;mem:1024");
     let backup = story.harness.registry.clone();
@@ -192,9 +192,9 @@ fn after_a_restore_a_driver_of_an_old_name_does_not_begin_with_the_first_generat
     assert_eq!((first.generation, next.generation), (1, GENERATION_MARGIN + 1));
 }
 
-/// Recovery from a survivor takes no driver away: the one that runs goes on, under the number that it has.
+/// Recovery from a surviving master stops no driver: the running one keeps its generation.
 #[test]
-fn a_cluster_founded_anew_leaves_a_running_driver_alone() {
+fn bootstrapping_from_existing_state_does_not_affect_a_running_driver() {
     let (mut story, mut agent, launched) = Story::running(under(Policy::OnFailure));
     let state = story.harness.registry.clone();
     restore(&mut story, state, "new");

@@ -1,4 +1,4 @@
-//! Launches and ends under one leader.
+//! Tests of driver launches, exits and restarts under a single leader.
 
 use super::*;
 
@@ -40,7 +40,7 @@ fn only_the_hash_of_a_token_is_kept() {
 }
 
 #[test]
-fn a_failed_driver_is_launched_again_after_a_growing_back_off() {
+fn a_failed_driver_is_relaunched_with_increasing_backoff() {
     let (mut story, mut agent, mut launched) = Story::running(under(Policy::OnFailure));
     for (expected_ms, generation) in [(1_000, 2), (2_000, 3), (4_000, 4)] {
         story.report(&mut agent, &launched, TaskState::TaskFailed);
@@ -52,14 +52,11 @@ fn a_failed_driver_is_launched_again_after_a_growing_back_off() {
         let next = story.take_launch(&mut agent);
         assert_eq!((next.task_id.clone(), next.generation), (format!("d.g{generation}"), generation));
         assert_ne!(next.token, launched.token);
-        assert_eq!(
-            next.framework_id, launched.framework_id,
-            "rule 3: the same framework in every generation"
-        );
+        assert_eq!(next.framework_id, launched.framework_id, "every generation has the same framework ID");
         launched = next;
         story.report(&mut agent, &launched, TaskState::TaskRunning);
     }
-    // The budget of three is used up.
+    // The budget of three restarts is exhausted.
     story.report(&mut agent, &launched, TaskState::TaskFailed);
     assert_eq!(story.state(), DriverState::DriverFailed);
     assert!(story.driver().message().contains("gave up after 3 restarts"));
@@ -68,7 +65,7 @@ fn a_failed_driver_is_launched_again_after_a_growing_back_off() {
 }
 
 #[test]
-fn a_budget_is_earned_back_with_time() {
+fn the_restart_budget_recovers_over_time() {
     let (mut story, mut agent, mut launched) =
         Story::running(DriverSpec { lease_ms: Some(0), ..under(Policy::OnFailure) });
     for _ in 0..6 {
@@ -82,7 +79,7 @@ fn a_budget_is_earned_back_with_time() {
 }
 
 #[test]
-fn policies_decide_about_exit_zero_and_about_never() {
+fn policy_always_restarts_after_success_and_never_does_not_after_failure() {
     let (mut story, mut agent, launched) = Story::running(under(Policy::Always));
     story.report(&mut agent, &launched, TaskState::TaskFinished);
     assert_eq!(story.state(), DriverState::DriverBackoff);
@@ -91,7 +88,7 @@ fn policies_decide_about_exit_zero_and_about_never() {
     assert_eq!(story.state(), DriverState::DriverFailed);
 }
 
-/// Rule 1, SPARK-27347: a late update from a returning agent launched a second live driver.
+/// Guards against SPARK-27347, where a late update from a returning agent launched a second live driver.
 #[test]
 fn a_late_update_of_an_older_generation_changes_nothing() {
     let (mut story, mut first, old) = Story::running(under(Policy::OnFailure));
@@ -100,7 +97,7 @@ fn a_late_update_of_an_older_generation_changes_nothing() {
     story.quiet(&second, LEASE_MS + 1_000);
     let new = story.take_launch(&mut second);
     story.report(&mut second, &new, TaskState::TaskRunning);
-    // The old agent returns and tells that the old driver has failed.
+    // The old agent re-registers and reports that the old generation failed.
     story.harness.register(&mut first);
     story.report(&mut first, &old, TaskState::TaskFailed);
     story.quiet(&second, 5_000);
@@ -108,12 +105,12 @@ fn a_late_update_of_an_older_generation_changes_nothing() {
     let driver = story.driver();
     assert_eq!((driver.generation(), driver.attempts.len()), (2, 2));
     assert_eq!(driver.attempts[0].state(), TaskState::TaskUnreachable);
-    assert!(story.harness.registry.driver("d").unwrap().failed_at_ms.is_empty(), "nor does it cost anything");
+    assert!(story.harness.registry.driver("d").unwrap().failed_at_ms.is_empty(), "no failure is counted");
 }
 
-/// Rule 2: a task id is never used again, whatever happened to its driver.
+/// A task ID is never reused, whatever happened to its driver.
 #[test]
-fn generations_rise_over_every_new_run() {
+fn generations_keep_increasing_after_resubmission() {
     let (mut story, mut agent, launched) = Story::running(under(Policy::Never));
     story.report(&mut agent, &launched, TaskState::TaskFinished);
     let again = story.submit(under(Policy::OnFailure));
@@ -123,7 +120,7 @@ fn generations_rise_over_every_new_run() {
     assert_eq!(story.driver().attempts.len(), 2);
 }
 
-/// Rule 3: only a framework that was removed gets a new id, since its old one could never subscribe again.
+/// Only a removed framework gets a new ID, because its old ID can never subscribe again.
 #[test]
 fn a_removed_framework_is_followed_by_one_with_a_new_id() {
     let (mut story, mut agent, launched) = Story::running(under(Policy::OnFailure));
@@ -138,7 +135,7 @@ fn a_removed_framework_is_followed_by_one_with_a_new_id() {
     assert_eq!(story.harness.event(&peer).r#type(), v1::scheduler::event::Type::Subscribed);
 }
 
-/// Rule 3, the other half: a driver's framework outlives its process, whatever failover timeout the process gave.
+/// A driver's framework outlives its process, whatever failover timeout the process set.
 #[test]
 fn the_framework_of_a_driver_outlives_its_process() {
     let (mut story, agent, launched) = Story::running(under(Policy::OnFailure));
@@ -148,14 +145,14 @@ fn the_framework_of_a_driver_outlives_its_process() {
     assert!(story.harness.registry.frameworks.contains_key(&peer.id));
 }
 
-/// Rule 6: an unreachable driver is replaced, and the old one is killed by its id when it comes back.
+/// An unreachable driver is replaced, and the old task is killed by ID when its agent returns.
 #[test]
-fn a_driver_that_comes_back_with_its_agent_is_killed() {
+fn a_replaced_driver_is_killed_when_its_agent_reregisters() {
     let (mut story, mut first, old) = Story::running(under(Policy::OnFailure));
     let mut second = story.harness.agent("cpus:4;mem:1024");
     story.lose(&first);
     story.no_launch(&second, LEASE_MS - 1_000);
-    assert_eq!(story.state(), DriverState::DriverRunning, "the lease decides, not the silence of the agent");
+    assert_eq!(story.state(), DriverState::DriverRunning, "the lease has not expired yet");
     story.quiet(&second, 2_000);
     let new = story.take_launch(&mut second);
     assert_eq!(new.generation, 2);
@@ -166,22 +163,22 @@ fn a_driver_that_comes_back_with_its_agent_is_killed() {
 }
 
 #[test]
-fn a_driver_that_hangs_is_killed_and_replaced_and_pays_for_it() {
+fn a_hung_driver_is_killed_replaced_and_counted_as_failed() {
     let (mut story, mut agent, old) = Story::running(under(Policy::OnFailure));
     story.quiet(&agent, LEASE_MS - 3_000);
     assert!(story.renew(&old).valid());
     story.no_launch(&agent, LEASE_MS - 1_000);
     story.quiet(&agent, 1_500);
-    assert_eq!(story.kills(&agent), std::slice::from_ref(&old.task_id), "nobody renewed");
+    assert_eq!(story.kills(&agent), std::slice::from_ref(&old.task_id), "the lease expired");
     let record = story.harness.registry.driver("d").unwrap();
     assert_eq!((record.generation, record.failed_at_ms.len()), (2, 1));
     story.report(&mut agent, &old, TaskState::TaskKilled);
-    assert_eq!(story.driver().generation(), 2, "its end is not another one");
+    assert_eq!(story.driver().generation(), 2, "the kill does not trigger another launch");
     assert!(!story.renew(&old).valid());
 }
 
 #[test]
-fn a_program_that_takes_minutes_to_be_fetched_is_waited_for() {
+fn a_slow_fetch_is_tolerated_until_the_launch_timeout() {
     let (mut story, mut agent, launched) = Story::launched(under(Policy::OnFailure));
     story.no_launch(&agent, 300_000);
     assert_eq!(story.state(), DriverState::DriverStaging);
@@ -190,11 +187,11 @@ fn a_program_that_takes_minutes_to_be_fetched_is_waited_for() {
 
     let (mut story, mut agent, _) = Story::launched(under(Policy::OnFailure));
     story.quiet(&agent, 600_000 + LEASE_MS + 1_000);
-    assert_eq!(story.take_launch(&mut agent).generation, 2, "but not for ever");
+    assert_eq!(story.take_launch(&mut agent).generation, 2, "the launch times out eventually");
 }
 
 #[test]
-fn a_driver_without_lease_is_left_alone_until_its_agent_is_given_up() {
+fn a_driver_without_a_lease_is_replaced_only_when_its_agent_is_unreachable() {
     let spec = DriverSpec { lease_ms: Some(0), ..under(Policy::OnFailure) };
     let (mut story, agent, _) = Story::running(spec);
     story.quiet(&agent, 120_000);
@@ -207,7 +204,7 @@ fn a_driver_without_lease_is_left_alone_until_its_agent_is_given_up() {
 }
 
 #[test]
-fn under_never_an_unreachable_driver_is_waited_for() {
+fn policy_never_waits_for_an_unreachable_driver() {
     let (mut story, mut agent, launched) = Story::running(under(Policy::Never));
     story.lose(&agent);
     let other = story.harness.agent("cpus:4;mem:1024");
@@ -220,7 +217,7 @@ fn under_never_an_unreachable_driver_is_waited_for() {
     assert_eq!(story.state(), DriverState::DriverRunning);
 }
 
-/// Rule 7: what is wrong by itself is not tried again.
+/// An invalid task is not retried.
 #[test]
 fn an_invalid_task_is_final() {
     let (mut story, mut agent, launched) = Story::launched(under(Policy::Always));
@@ -229,7 +226,7 @@ fn an_invalid_task_is_final() {
     story.no_launch(&agent, 100_000);
 }
 
-/// Rule 7, SPARK-15555: a driver that was killed on purpose came back.
+/// Guards against SPARK-15555, where a deliberately killed driver was restarted.
 #[test]
 fn a_driver_killed_on_request_stays_dead() {
     let (mut story, mut agent, launched) = Story::running(under(Policy::Always));
@@ -239,7 +236,7 @@ fn a_driver_killed_on_request_stays_dead() {
     assert_eq!(grace, 1_500_000_000);
     story.report(&mut agent, &launched, TaskState::TaskKilled);
     assert_eq!(story.state(), DriverState::DriverKilled);
-    assert!(matches!(story.kill(), Some(Reply::Operator(_))), "once more does no harm");
+    assert!(matches!(story.kill(), Some(Reply::Operator(_))), "killing is idempotent");
     story.no_launch(&agent, 100_000);
 }
 
@@ -254,7 +251,7 @@ fn a_waiting_driver_is_killed_at_once() {
 }
 
 #[test]
-fn an_unreachable_driver_that_is_to_die_is_not_launched_again() {
+fn an_unreachable_driver_with_a_pending_kill_is_not_relaunched() {
     let (mut story, mut agent, old) = Story::running(under(Policy::Always));
     story.lose(&agent);
     let other = story.harness.agent("cpus:4;mem:1024");
@@ -267,7 +264,7 @@ fn an_unreachable_driver_that_is_to_die_is_not_launched_again() {
 }
 
 #[test]
-fn an_ended_driver_takes_its_framework_along() {
+fn the_framework_of_an_ended_driver_is_removed() {
     let (mut story, mut agent, launched) = Story::running(under(Policy::OnFailure));
     let peer = story.subscribe(&launched);
     story.harness.events(&peer);
@@ -291,14 +288,14 @@ fn a_driver_waits_for_an_agent_that_is_large_enough() {
 }
 
 #[test]
-fn a_refused_launch_is_tried_again_later() {
+fn a_rejected_launch_is_retried_later() {
     let mut story = Story::new();
     let agent = story.harness.agent("cpus:4;mem:1024");
     story.harness.hold();
     let request = OperatorCall::SubmitDriver(under(Policy::OnFailure));
     assert_eq!(story.harness.operator(request, None), None);
     story.harness.commit();
-    // The launch is proposed, but before it is committed the agent leaves: `apply` refuses it.
+    // The agent disconnects before the proposed launch is committed, so `apply` rejects it.
     story.harness.hold();
     story.harness.advance(50);
     assert_eq!(story.harness.queue.len(), 1);
@@ -313,7 +310,7 @@ fn a_refused_launch_is_tried_again_later() {
 }
 
 #[test]
-fn offers_that_stand_in_the_way_are_taken_back_after_a_while() {
+fn offers_that_block_a_driver_are_rescinded_after_a_delay() {
     let mut story = Story::new();
     let mut agent = story.harness.agent("cpus:4;mem:1024");
     let idle = story.harness.framework("idle");
@@ -327,7 +324,7 @@ fn offers_that_stand_in_the_way_are_taken_back_after_a_while() {
     let rest = &events[1].offers.as_ref().unwrap().offers[0].resources;
     let rest = tepui_proto::resources::Resources::from_proto(rest).unwrap();
     assert_eq!(rest.to_string(), "cpus:3;mem:896");
-    // One for which there is no room anywhere disturbs nobody.
+    // A driver that fits nowhere causes no rescinds.
     let large = DriverSpec { name: Some("large".into()), ..crate::testing::driver_spec("large", "cpus:64") };
     story.submit(large);
     story.quiet(&agent, 10_000);
@@ -335,9 +332,9 @@ fn offers_that_stand_in_the_way_are_taken_back_after_a_while() {
 }
 
 #[test]
-fn the_place_of_a_driver_that_has_crashed_is_offered_to_nobody() {
+fn the_resources_of_a_crashed_driver_are_not_offered() {
     let (mut story, mut agent, mut launched) = Story::running(under(Policy::OnFailure));
-    // No room there, but worth a look from the second crash on.
+    // This agent is too small, but from the second crash on the supervisor tries to move the driver.
     let small = story.harness.agent("cpus:0.1;mem:32");
     let greedy = story.harness.framework("greedy");
     story.harness.advance(50);
@@ -361,7 +358,7 @@ fn the_place_of_a_driver_that_has_crashed_is_offered_to_nobody() {
 }
 
 #[test]
-fn a_plan_in_the_turn_that_ends_a_back_off_knows_of_the_driver() {
+fn an_allocation_in_the_turn_that_ends_a_backoff_places_the_driver() {
     let (mut story, mut agent, launched) = Story::running(under(Policy::OnFailure));
     story.report(&mut agent, &launched, TaskState::TaskFailed);
     let greedy = story.harness.framework("greedy");
@@ -376,7 +373,7 @@ fn a_plan_in_the_turn_that_ends_a_back_off_knows_of_the_driver() {
 }
 
 #[test]
-fn a_driver_at_the_limit_of_its_role_can_leave_its_agent() {
+fn a_driver_at_its_quota_limit_can_move_to_another_agent() {
     let spec = DriverSpec { role: Some("few".into()), ..under(Policy::OnFailure) };
     let (mut story, mut first, launched) = Story::running(spec);
     let limits = [("cpus".to_owned(), v1::value::Scalar { value: Some(1.0) })].into();
@@ -392,9 +389,9 @@ fn a_driver_at_the_limit_of_its_role_can_leave_its_agent() {
     assert_eq!(story.take_launch(&mut second).generation, 3);
 }
 
-/// Its whole host may stand still, and would take the next generation with it.
+/// The whole host may be hung, which would stall the next generation too.
 #[test]
-fn a_driver_that_falls_silent_is_replaced_on_another_agent_if_there_is_room() {
+fn an_unresponsive_driver_is_replaced_on_another_agent_if_it_fits() {
     let (mut story, _first, _) = Story::running(under(Policy::OnFailure));
     let mut second = story.harness.agent("cpus:4;mem:1024");
     story.quiet(&second, LEASE_MS + 200);
@@ -408,9 +405,9 @@ fn a_driver_that_falls_silent_is_replaced_on_another_agent_if_there_is_room() {
     assert_eq!(story.take_launch(&mut first).generation, 2);
 }
 
-/// A damaged file is the same on every host, but a folder that is not there may be on another one.
+/// A corrupt file is corrupt on every host, but a missing directory may exist on another one.
 #[test]
-fn an_exit_code_that_is_final_is_so_the_second_time_elsewhere() {
+fn a_non_retryable_exit_is_retried_once_on_another_agent() {
     let mut spec = under(Policy::OnFailure);
     spec.labels.push(tepui_proto::final_exit::label(&[65]));
     let (mut story, mut first, launched) = Story::running(spec);
@@ -425,22 +422,22 @@ fn an_exit_code_that_is_final_is_so_the_second_time_elsewhere() {
     assert_eq!((driver.state(), driver.restarts()), (DriverState::DriverFailed, 1));
     assert!(driver.message().contains("status 65"), "{}", driver.message());
     story.no_launch(&second, 100_000);
-    // Whoever mended it submits it again.
+    // The user fixes the cause and submits the driver again.
     assert!(story.submit(under(Policy::OnFailure)).created());
 }
 
 #[test]
-fn how_a_driver_ended_is_waited_for() {
+fn the_supervisor_waits_for_the_terminal_update() {
     let (mut story, mut agent, launched) = Story::launched(under(Policy::OnFailure));
     story.tell_failed(&mut agent, &launched, TaskState::TaskRunning, None);
-    assert!(!matches!(story.state(), DriverState::DriverBackoff), "its agent has not said yet how it failed");
+    assert!(!matches!(story.state(), DriverState::DriverBackoff), "the terminal update has not arrived yet");
     story.exit(&mut agent, &launched, 65);
     assert_eq!(story.state(), DriverState::DriverBackoff);
     assert!(story.driver().attempts[0].message().ends_with(" 65"), "{:?}", story.driver().attempts);
 }
 
 #[test]
-fn how_a_driver_ended_is_not_waited_for_without_its_agent() {
+fn the_supervisor_does_not_wait_for_the_terminal_update_of_a_lost_agent() {
     let (mut story, mut agent, launched) = Story::launched(under(Policy::OnFailure));
     story.tell_failed(&mut agent, &launched, TaskState::TaskRunning, None);
     story.lose(&agent);

@@ -1,4 +1,4 @@
-//! ACCEPT with everything that can stand in it: good, stale, malformed, one thing built on the other.
+//! Generator of random ACCEPT calls: valid, stale and malformed ones, with operations that depend on each other.
 
 use tepui_proto::resources::Resources;
 use tepui_proto::v1::framework_info::capability::Type as Can;
@@ -18,7 +18,7 @@ use crate::testing::{
     resources, shared, shrink, task, unreserve, volume,
 };
 
-/// What an ACCEPT can still use, as its framework sees it.
+/// The resources that an ACCEPT can still use, from the framework's point of view.
 struct Pool {
     left: Vec<Resource>,
     role: String,
@@ -27,7 +27,7 @@ struct Pool {
 }
 
 impl Pool {
-    /// Takes at most so much of something, if there is any.
+    /// Takes up to `amount` of the first matching scalar resource.
     fn bite(&mut self, amount: f64, wanted: impl Fn(&Resource) -> bool) -> Option<Resource> {
         let at = self.left.iter().position(|one| one.scalar.is_some() && wanted(one))?;
         let has = self.left[at].scalar.as_ref()?.value();
@@ -47,7 +47,7 @@ impl Pool {
         one.reservations.last().is_some_and(|last| last.r#type() == reservation_info::Type::Dynamic)
     }
 
-    /// Reserves something for the role, upon what it is reserved for already if the framework knows how.
+    /// Reserves resources for the role. Refines an existing reservation if the framework has the capability.
     fn reserve(&mut self, chance: &mut Chance) -> Option<Operation> {
         let (name, amount) = *chance.of(&[("cpus", 1.0), ("mem", 100.0), ("disk", 40.0)])?;
         let (refined, role) = (self.refined, self.role.clone());
@@ -71,7 +71,7 @@ impl Pool {
         Some(unreserve(vec![one]))
     }
 
-    /// Makes a volume, by preference of what is reserved already.
+    /// Creates a volume, preferably on disk that is already reserved.
     fn create(&mut self, chance: &mut Chance) -> Vec<Operation> {
         let mut list = Vec::new();
         let reserved = |one: &Resource| {
@@ -103,7 +103,7 @@ impl Pool {
         Some(destroy(vec![one]))
     }
 
-    /// The result cannot be used any more in this call.
+    /// Grows or shrinks a volume. The result cannot be used in the same call.
     fn resize(&mut self, chance: &mut Chance) -> Option<Operation> {
         let one = self.take(|one| volume_name(one).is_some() && one.shared.is_none())?;
         if chance.one_in(2) {
@@ -116,7 +116,7 @@ impl Pool {
         Some(grow(one, more))
     }
 
-    /// What a task may ask for: processors and memory of whatever sort, sometimes ports or a volume.
+    /// Picks resources for a task: any CPUs and memory, and sometimes ports or a volume.
     fn needs(&mut self, chance: &mut Chance) -> Vec<Resource> {
         let mut needs = Vec::new();
         needs.extend(self.bite(*chance.of(&[0.5, 1.0, 2.0]).unwrap(), |one| one.name() == "cpus"));
@@ -175,7 +175,7 @@ impl World {
         }
     }
 
-    /// An id that does not belong there.
+    /// Returns an offer ID that makes the call invalid.
     fn spoil(&self, who: usize, first: &Offered, chance: &mut Chance) -> Option<v1::OfferId> {
         match chance.pick(4) {
             0 => chance.of(&self.frameworks[who].stale).cloned(),
@@ -288,7 +288,7 @@ fn dynamic_for(role: &str) -> ReservationInfo {
     }
 }
 
-/// Operations that make no sense, or that ask for what is not offered.
+/// Returns an operation that is invalid or needs resources that were not offered.
 fn malformed(role: &str, chance: &mut Chance) -> Operation {
     match chance.pick(9) {
         0 => reserve(Vec::new()),

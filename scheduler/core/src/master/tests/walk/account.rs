@@ -1,5 +1,7 @@
-//! Counts what everybody holds from the Registry's rows, from proposals that wait, and from what frameworks were told. The master's
-//! own ledgers are not asked.
+//! Independent resource accounting for the random walk.
+//!
+//! Usage is computed from the registry's rows, the pending proposals and the offers that frameworks received, without
+//! the master's own accounting.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,17 +15,17 @@ use crate::registry::{
     Envelope, Launch, LaunchItem, Operate, Operation, TaskRow, operate_step::Step, unallocated,
 };
 
-/// Thousandths by top-level role and kind.
+/// Usage in thousandths, by top-level role and resource name.
 pub(super) type Consumption = BTreeMap<(String, String), i64>;
 
-/// Something that somebody has.
+/// Resources held by a task, executor, proposal or offer.
 pub(super) struct Held {
-    /// For messages.
+    /// Description for assertion messages.
     pub(super) what: String,
     pub(super) framework: FrameworkId,
     pub(super) role: String,
     pub(super) resources: Resources,
-    /// Only offered.
+    /// Whether the resources are only offered.
     pub(super) offered: bool,
 }
 
@@ -34,13 +36,13 @@ impl std::fmt::Debug for Held {
     }
 }
 
-/// The top-level role above a role, or itself.
+/// Returns the top-level ancestor of a role, or the role itself if it has none.
 pub(super) fn top(role: &str) -> &str {
     role.split('/').next().unwrap_or(role)
 }
 
 impl World {
-    /// Everything held on an agent.
+    /// Returns everything held on an agent.
     pub(super) fn held_on(&self, agent: &AgentId) -> Vec<Held> {
         let mut held = self.allocated_on(agent);
         self.add_proposals(agent, &mut held);
@@ -58,7 +60,8 @@ impl World {
         held
     }
 
-    /// Proposals that wait, and the executors that they need: each of those is held once, whoever pays.
+    /// Adds pending proposals and the executors that they need. Each executor is counted once, whichever launch is
+    /// charged for it.
     fn add_proposals(&self, agent: &AgentId, held: &mut Vec<Held>) {
         let registry = self.harness.master.registry();
         let here = registry.executors.keys().filter(|key| key.agent == *agent);
@@ -92,7 +95,7 @@ impl World {
         }
     }
 
-    /// Tasks and executors of an agent, without those of which the master was told that they have ended.
+    /// Returns the tasks and executors on an agent, excluding tasks already reported as terminal.
     fn allocated_on(&self, agent: &AgentId) -> Vec<Held> {
         let registry = self.harness.master.registry();
         let ended: BTreeSet<TaskKey> = self.ended_on(agent);
@@ -112,7 +115,8 @@ impl World {
         tasks.chain(executors).filter(|one| !one.resources.is_empty()).collect()
     }
 
-    /// Tasks whose end is reported and not committed. The master says which; that it is right is checked.
+    /// Returns the tasks whose terminal state is reported but not committed. The list comes from the master and is
+    /// checked against the agent.
     fn ended_on(&self, agent: &AgentId) -> BTreeSet<TaskKey> {
         let registry = self.harness.master.registry();
         let keys: BTreeSet<TaskKey> = self.harness.master.reports.ended_on(agent).cloned().collect();
@@ -125,13 +129,14 @@ impl World {
             let never_there = own.is_none_or(|own| record.launch_seq > own.peer.accepted_launch_seq);
             assert!(
                 never_there || own.is_some_and(|own| own.ended.contains(&name)),
-                "task {key} counts as ended, and nobody ended it"
+                "task {key} counts as terminal, but did not terminate on its agent"
             );
         }
         keys
     }
 
-    /// What each top-level role uses of its quota: unreserved scalars that it holds, and all that is reserved for it.
+    /// Returns each top-level role's quota consumption: the unreserved scalars that it holds, plus all its
+    /// reservations.
     pub(super) fn consumed(&self) -> Consumption {
         let mut sums = Consumption::new();
         for (id, record) in &self.harness.master.registry().agents {
@@ -156,7 +161,7 @@ impl World {
         sums
     }
 
-    /// Notes what new proposals hold. `offered` is what the offers had from which an ACCEPT was made.
+    /// Records the resources that new proposals hold. `offered` is the sum of the offers that the ACCEPT used.
     pub(super) fn hold_new(&mut self, known: &BTreeSet<ProposalId>, role: &str, offered: &Resources) {
         let new: Vec<(ProposalId, Envelope)> =
             self.harness.queue.iter().filter(|(proposal, _)| !known.contains(proposal)).cloned().collect();
@@ -189,7 +194,8 @@ impl World {
         }
     }
 
-    /// The executors of the launches in an envelope, and whether they are there already or come with an earlier proposal.
+    /// Returns the executors of the launches in an envelope, and whether each already runs or starts with an earlier
+    /// proposal.
     fn executors_of(&self, envelope: &Envelope) -> BTreeMap<String, (Resources, Payer)> {
         let registry = self.harness.master.registry();
         let mut found = BTreeMap::new();
@@ -211,7 +217,7 @@ impl World {
         found
     }
 
-    /// What is committed or lost holds nothing any more.
+    /// Releases the resources of proposals that were committed or have definitely failed.
     pub(super) fn settle_holds(&mut self) {
         let waiting = self.waiting();
         self.holds.retain(|proposal, _| waiting.contains(proposal) || self.doubtful.contains(proposal));
@@ -221,7 +227,8 @@ impl World {
         self.harness.queue.iter().map(|(proposal, _)| *proposal).collect()
     }
 
-    /// Whether the first so many that wait bring what nobody gives: agents with what they have, operators' reservations.
+    /// Returns whether the first `count` pending proposals add usage that bypasses the allocator: agent registrations
+    /// or operator reservations.
     pub(super) fn brings(&self, count: usize) -> bool {
         self.harness.queue.iter().take(count).any(|(_, envelope)| match &envelope.operation {
             Some(Operation::Operate(operate)) => operate.framework_id.is_empty(),
@@ -233,7 +240,7 @@ impl World {
     }
 }
 
-/// Launches anywhere in an envelope.
+/// Returns all launch items in an envelope.
 fn items(envelope: &Envelope) -> Vec<LaunchItem> {
     match &envelope.operation {
         Some(Operation::Launch(launch)) => launch.tasks.clone(),
@@ -268,7 +275,7 @@ fn held(what: String, framework: FrameworkId, list: &[v1::Resource]) -> Held {
     Held { what, framework, role, resources: unallocated(list), offered: false }
 }
 
-/// Adds the unreserved scalars that nobody takes back.
+/// Adds the unreserved, non-revocable scalars.
 pub(super) fn add_unreserved(sums: &mut Consumption, role: &str, resources: &Resources) {
     for (identity, amount) in resources.iter() {
         let counts = identity.kind() == ValueKind::Scalar

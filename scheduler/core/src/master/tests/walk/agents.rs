@@ -1,5 +1,7 @@
-//! Agents that keep their promises: they launch once, repeat what is not acknowledged, and answer what they are asked. Some forget,
-//! some bring what nobody knows.
+//! Simulated agents for the random walk.
+//!
+//! They follow the protocol: they launch each task once, retry unacknowledged updates and respond to requests. Some
+//! lose tasks, and some report tasks that the master does not know.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,21 +17,21 @@ use crate::ids::{AgentId, FrameworkId};
 use crate::registry::unallocated;
 use crate::testing::{AgentPeer, Harness, framework_info, resources, task};
 
-/// What one that comes back with other resources has.
+/// Resource sets for an agent that re-registers with different resources.
 const OTHERWISE: [&str; 3] = ["cpus:1;mem:300;disk:100", "cpus:6;mem:4096;disk:100", "cpus:3;mem:512"];
 
-/// Framework and task.
+/// Framework ID and task ID.
 pub(super) type Key = (String, String);
 
 pub(super) struct Agent {
     pub(super) peer: AgentPeer,
     unacknowledged: BTreeMap<Key, v1::TaskStatus>,
     launched: BTreeSet<u64>,
-    /// Whatever ended here, at any time.
+    /// All tasks that have ever terminated on this agent.
     pub(super) ended: BTreeSet<Key>,
-    /// Does not answer pings.
+    /// Whether the agent ignores pings.
     pub(super) deaf: bool,
-    /// Came back with other resources than it had, so that it may be charged for more than there is.
+    /// Whether the agent re-registered with different resources, so that it may be overcommitted.
     pub(super) resized: bool,
 }
 
@@ -49,7 +51,7 @@ impl Agent {
         v1::MachineId { hostname: self.peer.info.hostname.clone(), ip: None }
     }
 
-    /// Starts anew under no name.
+    /// Restarts as a new agent without an ID.
     fn renew(&mut self, boot_id: String) {
         let one = &mut self.peer;
         one.id = AgentId::from("");
@@ -78,7 +80,7 @@ fn is_of(executor: &AgentExecutor, framework: &str, id: &str) -> bool {
 
 impl World {
     pub(super) fn act(&mut self, who: usize, what: Deed, chance: &mut Chance) {
-        // By preference one who has something to do.
+        // Prefer an agent to which the action applies.
         let useful = |one: &Agent| match what {
             Deed::Report | Deed::Forget => !one.peer.tasks.is_empty(),
             Deed::ExecutorExit => !one.peer.executors.is_empty(),
@@ -113,7 +115,7 @@ impl World {
             Deed::Bring => self.bring(who, chance),
             Deed::Resize => {
                 self.harness.break_stream(self.agents[who].peer.connection);
-                // One is enough: what it is charged for is judged less strictly.
+                // Only one agent is resized, because its accounting is then checked less strictly.
                 if let Some(one) = self.agents.last_mut().filter(|_| who + 1 == AGENTS) {
                     one.resized = true;
                     one.peer.info.resources = resources(chance.of(&OTHERWISE).unwrap());
@@ -140,7 +142,7 @@ impl World {
                 own.unacknowledged = self.agents[who].unacknowledged.get(&key_of(own)).cloned();
             }
             self.came = true;
-            // Every other time it first says how it stands, and tells the rest if it is asked.
+            // Half of the time, re-register by digest and send the full state only on request.
             if self.harness.next_id().is_multiple_of(2)
                 && !peer.id.as_str().is_empty()
                 && peer.orphaned.is_empty()
@@ -154,7 +156,7 @@ impl World {
         }
     }
 
-    /// The host was started again: what ran there is lost, and nobody knows of some of it any more.
+    /// Simulates a host reboot: the agent re-registers without some of its tasks.
     fn forget(&mut self, who: usize, chance: &mut Chance) {
         self.harness.break_stream(self.agents[who].peer.connection);
         let lost: Vec<Key> = self.live_tasks(who).into_iter().filter(|_| chance.one_in(2)).collect();
@@ -174,14 +176,14 @@ impl World {
         self.return_agent(who);
     }
 
-    /// Comes back with a task that the Registry does not know: of a framework that it knows, knew, or never knew.
+    /// Re-registers with a task unknown to the registry. Its framework is active, completed or unknown.
     fn bring(&mut self, who: usize, chance: &mut Chance) {
         self.harness.break_stream(self.agents[who].peer.connection);
         self.settle_holds();
         let id = self.agents[who].peer.id.clone();
         let registry = &self.harness.registry;
         let Some(record) = registry.agents.get(&id) else { return };
-        // Only what is free there, whatever may yet be committed.
+        // Use only resources that stay free whichever pending proposals commit.
         let mut free = unallocated(record.total());
         for key in registry.tasks_on(&id) {
             let list = registry.tasks[&key].read().task.map(|task| task.resources);
@@ -284,8 +286,10 @@ impl World {
                 self.harness.tell(&self.agents[who].peer.clone());
             }
             Order::UpdateFramework | Order::Message | Order::UpdateMasters => {}
-            // The harness keeps these apart, and compares them with what the leader knows after every input.
-            Order::UpdateDrain | Order::UpdateOperations => panic!("no order: {order:?}"),
+            // The harness intercepts these and compares them with the leader's state after every input.
+            Order::UpdateDrain | Order::UpdateOperations => {
+                panic!("the harness should have intercepted {order:?}")
+            }
             Order::Unknown => panic!("unexpected {order:?}"),
         }
     }
@@ -293,7 +297,7 @@ impl World {
     fn take_update(&mut self, who: usize, update: event::UpdateResources) {
         let peer = &mut self.agents[who].peer;
         if update.version() == peer.resources_version {
-            assert_eq!(peer.resources, update.resources, "one number for two contents");
+            assert_eq!(peer.resources, update.resources, "same version, different resources");
         }
         if update.version() > peer.resources_version {
             peer.resources_version = update.version();
@@ -365,7 +369,7 @@ impl World {
         }
     }
 
-    /// Its tasks fail with it.
+    /// Terminates an executor and fails its tasks.
     fn executor_ends(&mut self, who: usize, framework: &str, id: &str) {
         let uses = |own: &&AgentTask| {
             let executor = own.task.as_ref().and_then(|task| task.executor.as_ref());
@@ -387,7 +391,7 @@ impl World {
         self.agents[who].peer.executors = left;
     }
 
-    /// Told to leave: everything ends, and one that was removed for good starts anew.
+    /// Handles SHUTDOWN: terminates everything. An agent that was marked gone restarts as a new one.
     fn leave(&mut self, who: usize) {
         for key in self.live_tasks(who) {
             self.end(who, &key, TaskState::TaskKilled);

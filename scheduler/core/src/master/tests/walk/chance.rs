@@ -1,6 +1,6 @@
-//! Numbers that follow from a seed, and choices made with them.
+//! Seeded pseudo-random number generator for the random walk.
 
-/// The sequence of one seed.
+/// A splitmix64 generator.
 #[derive(Clone, Debug)]
 pub(super) struct Chance(u64);
 
@@ -9,7 +9,7 @@ impl Chance {
         Self(seed)
     }
 
-    /// The next number: what is called splitmix64.
+    /// Returns the next number.
     pub(super) fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -18,22 +18,22 @@ impl Chance {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below `count`, which is not 0.
+    /// Returns a number below `count`, which must not be 0.
     pub(super) fn pick(&mut self, count: usize) -> usize {
         usize::try_from(self.next() % count as u64).unwrap()
     }
 
-    /// True once in so many times.
+    /// Returns `true` with probability 1 in `count`.
     pub(super) fn one_in(&mut self, count: usize) -> bool {
         self.pick(count) == 0
     }
 
-    /// One of these, if there are any.
+    /// Returns a random element, or `None` if the list is empty.
     pub(super) fn of<'a, T>(&mut self, list: &'a [T]) -> Option<&'a T> {
         if list.is_empty() { None } else { list.get(self.pick(list.len())) }
     }
 
-    /// One of these, each as often as its weight says.
+    /// Returns a random element, with probability proportional to its weight.
     pub(super) fn weighted<T: Copy>(&mut self, list: &[(usize, T)]) -> T {
         let sum = list.iter().map(|(weight, _)| weight).sum();
         let mut left = self.pick(sum);
@@ -43,6 +43,6 @@ impl Chance {
             }
             left -= weight;
         }
-        unreachable!("less than the sum")
+        unreachable!("the pick is below the sum of the weights")
     }
 }

@@ -1,4 +1,4 @@
-//! Frameworks: what they hear, and everything that they ask for but ACCEPT.
+//! Simulated frameworks for the random walk: event handling and all calls except ACCEPT.
 
 use std::collections::BTreeMap;
 
@@ -15,17 +15,17 @@ use crate::ids::AgentId;
 use crate::master::Reply;
 use crate::testing::{FrameworkPeer, Harness, framework_info};
 
-/// Most ids of old offers that are kept to be used in vain.
+/// Maximum number of stale offer IDs kept for use in invalid calls.
 const MAX_STALE: usize = 8;
 
-/// An offer that is out, as far as its framework can tell.
+/// An outstanding offer, from its framework's point of view.
 #[derive(Clone, Debug)]
 pub(super) struct Offered {
     pub(super) offer: v1::Offer,
     pub(super) agent: AgentId,
     pub(super) role: String,
     pub(super) resources: Resources,
-    /// Step in which it came.
+    /// The step in which the offer arrived.
     pub(super) born: usize,
 }
 
@@ -34,14 +34,14 @@ pub(super) struct Offered {
 pub(super) struct Stream {
     pub(super) peer: FrameworkPeer,
     pub(super) offers: BTreeMap<String, Offered>,
-    /// Inverse offers, with their agents.
+    /// Agent IDs by inverse offer ID.
     pub(super) inverse: BTreeMap<String, AgentId>,
 }
 
 pub(super) struct Framework {
     pub(super) kind: usize,
     pub(super) info: v1::FrameworkInfo,
-    /// The newest last; closed ones are taken off.
+    /// Open streams, newest last.
     pub(super) streams: Vec<Stream>,
     pub(super) stale: Vec<v1::OfferId>,
     waiting: Vec<v1::TaskStatus>,
@@ -49,7 +49,7 @@ pub(super) struct Framework {
     pub(super) launched: Vec<String>,
 }
 
-/// What each kind of framework is.
+/// Returns the `FrameworkInfo` for a kind of framework.
 fn info_of(kind: usize, name: &str) -> v1::FrameworkInfo {
     let mut info = framework_info(name);
     let (roles, can): (&[&str], &[Can]) = match kind {
@@ -72,7 +72,7 @@ impl Framework {
     pub(super) fn new(harness: &mut Harness, kind: usize) -> Self {
         let name = format!("f{kind}-{}", harness.next_id());
         let mut info = info_of(kind, &name);
-        // Half of them bring an id, half are given one.
+        // Half of the frameworks choose their ID, and half are assigned one.
         info.id = kind.is_multiple_of(2).then_some(v1::FrameworkId { value: Some(name) });
         let mut framework = Self {
             kind,
@@ -98,7 +98,7 @@ impl Framework {
 }
 
 impl World {
-    /// Reads everything on all streams of a framework; returns whether there was anything.
+    /// Handles all events on a framework's streams. Returns whether there were any.
     pub(super) fn hear_all(&mut self, who: usize) -> bool {
         let mut any = false;
         let mut at = 0;
@@ -108,7 +108,7 @@ impl World {
                 self.hear(who, at, told);
                 let same = |other: &Stream| other.peer.connection == stream.peer.connection;
                 if !self.frameworks[who].streams.get(at).is_some_and(same) {
-                    // It began anew.
+                    // The framework was replaced by a new one.
                     return true;
                 }
             }
@@ -134,7 +134,11 @@ impl World {
             }
             Told::Offers => {
                 for offer in told.offers.unwrap().offers {
-                    assert_eq!(offer.framework_id, Some(stream.peer.id.to_proto()), "offer to another");
+                    assert_eq!(
+                        offer.framework_id,
+                        Some(stream.peer.id.to_proto()),
+                        "offer for another framework"
+                    );
                     let role = offer.allocation_info.as_ref().and_then(|info| info.role.clone());
                     let offered = Offered {
                         agent: crate::ids::of(offer.agent_id.as_ref()),
@@ -151,7 +155,7 @@ impl World {
                 *self.met.entry("offers rescinded").or_default() += 1;
                 let id = told.rescind.unwrap().offer_id.unwrap();
                 let known = stream.offers.remove(id.value());
-                assert!(known.is_some(), "{} is rescinded and was not out", id.value());
+                assert!(known.is_some(), "{} was rescinded but not outstanding", id.value());
                 one.stale.push(id);
             }
             Told::InverseOffers => {
@@ -164,7 +168,7 @@ impl World {
             Told::RescindInverseOffer => {
                 let id = told.rescind_inverse_offer.unwrap().inverse_offer_id.unwrap();
                 let known = stream.inverse.remove(id.value());
-                assert!(known.is_some(), "{} is rescinded and was not out", id.value());
+                assert!(known.is_some(), "{} was rescinded but not outstanding", id.value());
             }
             Told::Update => {
                 let status = told.update.unwrap().status.unwrap();
@@ -182,7 +186,7 @@ impl World {
                 let status = told.update_operation_status.unwrap().status.unwrap();
                 let kind = match status.state() {
                     v1::OperationState::OperationFinished => "operations finished",
-                    v1::OperationState::OperationError => "operations refused at once",
+                    v1::OperationState::OperationError => "operations rejected by validation",
                     v1::OperationState::OperationDropped => "operations dropped",
                     _ => "operations in other states",
                 };
@@ -206,7 +210,8 @@ impl World {
         stale.drain(..surplus);
     }
 
-    /// Makes a call on a framework's stream, by preference the newest; returns whether it was taken, if that is known.
+    /// Makes a call on the framework's newest stream. Returns whether it was accepted, or `None` without a stream or a
+    /// reply.
     pub(super) fn make(&mut self, who: usize, call: Call) -> Option<bool> {
         let peer = self.frameworks[who].streams.last()?.peer.clone();
         match self.harness.ask(&peer, call)? {
@@ -220,7 +225,7 @@ impl World {
         if matches!(what, Ask::Accept) && chance.one_in(2) {
             self.pass(20);
         }
-        // By preference one who has something to ask for.
+        // Prefer a framework to which the action applies.
         let useful = |one: &Framework| match what {
             Ask::Accept | Ask::Decline => one.streams.last().is_some_and(|one| !one.offers.is_empty()),
             Ask::Inverse => one.streams.last().is_some_and(|one| !one.inverse.is_empty()),
@@ -280,7 +285,7 @@ impl World {
         }
     }
 
-    /// Offers that a call has used up, whatever came of it.
+    /// Marks the offers that a call consumed as stale, whatever its result.
     pub(super) fn used(&mut self, who: usize, ids: &[v1::OfferId]) {
         let one = &mut self.frameworks[who];
         for id in ids {
@@ -358,7 +363,7 @@ impl World {
         }
     }
 
-    /// Leaves roles and comes back to them.
+    /// Updates the framework to a random subset of its roles.
     fn update_info(&mut self, who: usize, chance: &mut Chance) {
         let one = &self.frameworks[who];
         let mut info = one.info.clone();
@@ -380,7 +385,7 @@ impl World {
     }
 }
 
-/// A call with nothing but its type.
+/// Returns a call with only its type set.
 pub(super) fn of(kind: call::Type) -> Call {
     Call { r#type: Some(kind as i32), ..Default::default() }
 }

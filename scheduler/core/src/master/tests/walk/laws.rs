@@ -1,4 +1,4 @@
-//! The laws, judged after every step.
+//! Invariants of the random walk, checked after every step.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ impl World {
         self.take_note();
     }
 
-    /// What there is to be seen now.
+    /// Updates the coverage counters from the current state.
     fn take_note(&mut self) {
         let registry = self.harness.master.registry();
         let streams = || self.frameworks.iter().flat_map(|one| &one.streams);
@@ -41,7 +41,7 @@ impl World {
             ("agents deactivated", registry.agents.values().any(|one| one.deactivated)),
             ("agents gone", !registry.gone_agents.is_empty()),
             ("machines down", !registry.maintenance.down.is_empty()),
-            ("tasks of nobody", registry.tasks.keys().any(|key| registry.is_orphan(key))),
+            ("orphaned tasks", registry.tasks.keys().any(|key| registry.is_orphan(key))),
             ("tasks unreachable", !registry.unreachable.is_empty()),
             ("proposals that hold something", !self.holds.is_empty()),
             ("proposals of unknown outcome", self.holds.keys().any(|one| self.doubtful.contains(one))),
@@ -52,7 +52,7 @@ impl World {
         }
     }
 
-    /// Allocated + offered + free = total, and everything that is held is there, one after the other.
+    /// Checks that allocated + offered + free = total, and that each holding fits into what the previous ones left.
     fn amounts(&self) {
         let master = &self.harness.master;
         for (id, record) in &master.registry().agents {
@@ -82,7 +82,8 @@ impl World {
         }
     }
 
-    /// What comes on top of a limit was not given: it was there when the limit was set, or came with an agent or an operator.
+    /// Checks that the allocator never exceeds a quota limit. Any excess must predate the limit or come from an agent
+    /// or an operator.
     fn quotas(&mut self) {
         let master = &self.harness.master;
         if !master.serving() {
@@ -119,7 +120,7 @@ impl World {
         *self.met.entry("roles beyond their limit").or_default() += beyond;
     }
 
-    /// What was offered in this step or later and still is.
+    /// Sums the outstanding offers made in step `since` or later.
     fn offered(&self, since: usize) -> Consumption {
         let mut sums = Consumption::new();
         let streams = self.frameworks.iter().flat_map(|one| &one.streams);
@@ -131,7 +132,7 @@ impl World {
         sums
     }
 
-    /// Only agents that may be offered, only to those who are there and can have it.
+    /// Checks that offers come only from eligible agents and go only to connected frameworks that can use them.
     fn offers(&self) {
         let registry = self.harness.master.registry();
         for stream in self.frameworks.iter().flat_map(|one| &one.streams) {
@@ -141,8 +142,8 @@ impl World {
                 let why = unofferable(registry, agent);
                 assert_eq!(why, None, "offer {id} of {}", offer.agent);
                 let owner = registry.frameworks.get(&stream.peer.id);
-                let owner = owner.unwrap_or_else(|| panic!("offer {id} to nobody"));
-                assert!(registry.framework_connected(owner), "offer {id} to one who is away");
+                let owner = owner.unwrap_or_else(|| panic!("offer {id} to an unknown framework"));
+                assert!(registry.framework_connected(owner), "offer {id} to a disconnected framework");
                 assert!(
                     owner.roles().contains(&offer.role),
                     "offer {id} for {}, not one of {:?}",
@@ -163,23 +164,23 @@ impl World {
         }
     }
 
-    /// Only for agents of scheduled machines; the owner has one at most, since they are kept by agent.
+    /// Checks that inverse offers exist only for agents on scheduled machines, and at most one per framework and agent.
     fn inverse(&self) {
         let registry = self.harness.master.registry();
         for stream in self.frameworks.iter().flat_map(|one| &one.streams) {
             let mut agents = BTreeMap::new();
             for (id, agent) in &stream.inverse {
-                assert_eq!(agents.insert(agent, id), None, "{agent} is asked back twice");
+                assert_eq!(agents.insert(agent, id), None, "{agent} has two inverse offers");
                 let record = registry.agents.get(agent);
                 let record = record.unwrap_or_else(|| panic!("inverse offer {id} of an agent that is gone"));
-                assert!(registry.agent_connected(record), "inverse offer {id}: {agent} is away");
+                assert!(registry.agent_connected(record), "inverse offer {id}: {agent} is disconnected");
                 let machine = registry.machine_of(record);
                 assert!(machine.is_some_and(|one| !one.down), "inverse offer {id}: {agent} is not scheduled");
             }
         }
     }
 
-    /// What was committed gives the same tables again, and the master decides on no others.
+    /// Checks that applying the log produces the same registry, and that the master uses that registry.
     fn replay(&mut self) {
         for bytes in &self.harness.log[self.replayed..] {
             let (outcome, _) = self.replica.apply(&decode_envelope(bytes.clone()).unwrap());
@@ -200,25 +201,25 @@ impl World {
                 _ => {}
             }
             count("tasks launched", tasks.iter().filter(|one| one.is_ok()).count());
-            count("tasks refused by the log", tasks.iter().filter(|one| one.is_err()).count());
+            count("tasks rejected when applied", tasks.iter().filter(|one| one.is_err()).count());
             count("conversions", conversions.iter().filter(|one| one.is_ok()).count());
-            count("conversions refused by the log", conversions.iter().filter(|one| one.is_err()).count());
+            count("conversions rejected when applied", conversions.iter().filter(|one| one.is_err()).count());
         }
         self.replayed = self.harness.log.len();
-        assert!(self.replica == self.harness.registry, "the log gives another Registry");
+        assert!(self.replica == self.harness.registry, "replaying the log produces a different registry");
         if self.harness.master.serving() {
             let own = self.harness.master.registry();
-            assert!(*own == self.harness.registry, "the master decides on another Registry");
+            assert!(*own == self.harness.registry, "the master uses a different registry");
         }
     }
 
-    /// The whole log from its beginning, and the tables by their bytes.
+    /// Replays the whole log from the start and compares the resulting registry.
     pub(super) fn replay_all(&self) {
         let mut again = Registry::default();
         for bytes in &self.harness.log {
             again.apply(&decode_envelope(bytes.clone()).unwrap());
         }
-        assert!(again == self.harness.registry, "the log gives another Registry");
+        assert!(again == self.harness.registry, "replaying the log produces a different registry");
     }
 }
 
@@ -228,7 +229,7 @@ fn several<'a>(agents: impl Iterator<Item = &'a AgentId>) -> bool {
     agents.any(|agent| !seen.insert(agent))
 }
 
-/// Why nothing of an agent may be offered.
+/// Returns why an agent must not be offered, if there is a reason.
 fn unofferable(registry: &Registry, agent: &AgentRecord) -> Option<&'static str> {
     if agent.unreachable_ms.is_some() {
         Some("unreachable")

@@ -1,4 +1,4 @@
-//! What operators do meanwhile; whether it is granted is for the master to say.
+//! Simulated operator for the random walk. It makes random calls, which the master may reject.
 
 use std::collections::BTreeMap;
 
@@ -67,7 +67,7 @@ impl World {
         self.harness.operator(call, None);
     }
 
-    /// Reservations and volumes of an agent, made and unmade.
+    /// Creates or removes a reservation or volume on an agent.
     fn operate(&mut self, id: &AgentId, chance: &mut Chance) {
         let total = self.harness.registry.agents.get(id).map(|record| unallocated(record.total()));
         let made = made(&total.unwrap_or_default()).to_proto();
@@ -102,7 +102,7 @@ fn some_role(chance: &mut Chance) -> String {
     (*chance.of(&["a", "b", "c"]).unwrap()).to_owned()
 }
 
-/// Quotas of one or two roles.
+/// Returns a quota update for one or two roles.
 fn quota_call(chance: &mut Chance) -> OperatorCall {
     let mut configs = BTreeMap::new();
     for _ in 0..=chance.pick(2) {
@@ -124,7 +124,7 @@ fn quota_call(chance: &mut Chance) -> OperatorCall {
     OperatorCall::UpdateQuota { force: chance.one_in(2), configs: configs.into_values().collect() }
 }
 
-/// Some of the machines, and those that are down.
+/// Returns a maintenance schedule for a random subset of the machines.
 fn schedule(agents: &[Agent], chance: &mut Chance) -> v1::maintenance::Schedule {
     let chosen: Vec<_> = agents.iter().filter(|_| chance.one_in(2)).map(Agent::machine).collect();
     let start = Some(v1::TimeInfo { nanoseconds: Some(1) });

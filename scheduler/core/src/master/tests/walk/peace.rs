@@ -1,5 +1,7 @@
-//! The other walk: honest agents and frameworks, broken streams, lost proposals, dying leaders. Laws hold at every step, and
-//! when peace returns, master and agents agree.
+//! Convergence property test with well-behaved agents and frameworks, broken streams, lost proposals and leader
+//! failures.
+//!
+//! Invariants must hold at every step, and the master and the agents must agree once the faults stop.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +20,7 @@ use crate::testing::{
 
 type Key = (String, String);
 
-/// An agent that keeps its promises: launches once, repeats what is not acknowledged, answers what it is asked.
+/// A well-behaved agent: launches each task once, retries unacknowledged updates and responds to requests.
 struct Agent {
     peer: AgentPeer,
     unacknowledged: BTreeMap<Key, v1::TaskStatus>,
@@ -28,7 +30,7 @@ struct Agent {
 struct Framework {
     peer: FrameworkPeer,
     offers: BTreeMap<String, v1::Offer>,
-    /// Tasks of which it has seen the end.
+    /// Tasks for which it has received a terminal update.
     ended: BTreeSet<String>,
 }
 
@@ -61,7 +63,7 @@ enum Step {
     Fleet(FleetStep),
 }
 
-/// What operators do meanwhile.
+/// An operator action.
 #[derive(Clone, Debug)]
 enum FleetStep {
     Drain {
@@ -73,7 +75,7 @@ enum FleetStep {
         active: bool,
     },
     Gone(usize),
-    /// Machines of agents whose bit is set are in the schedule.
+    /// Schedules the machines of the agents whose bits are set.
     Plan(usize),
     Down(usize),
     Up(usize),
@@ -175,7 +177,7 @@ impl World {
         self.harness.registry.check_capacity();
     }
 
-    /// An operator asks for something; whether it is granted is for the master to say.
+    /// Makes an operator call, which the master may reject.
     fn manage(&mut self, step: &FleetStep) {
         let id = |agent: &usize| self.agents[*agent].peer.id.clone();
         let machine = |agent: usize| self.agents[agent].machine();
@@ -196,7 +198,7 @@ impl World {
         self.harness.operator(OperatorCall::Fleet(call), None);
     }
 
-    /// Told to leave: everything ends, and one that was removed for good starts anew under no name.
+    /// Handles SHUTDOWN: kills all tasks. An agent that was marked gone restarts without an ID.
     fn leave(&mut self, agent: usize) {
         let keys: Vec<Key> = self.agents[agent].peer.tasks.iter().map(key_of).collect();
         for key in keys {
@@ -216,7 +218,7 @@ impl World {
         }
     }
 
-    /// Everybody reads what there is and does what an honest peer does.
+    /// Lets all agents and frameworks handle their pending events.
     fn listen(&mut self) {
         for _ in 0..4 {
             for agent in 0..self.agents.len() {
@@ -279,14 +281,16 @@ impl World {
                     peer.resources_version = update.version();
                     peer.resources = update.resources;
                 } else if update.version() == peer.resources_version {
-                    assert_eq!(peer.resources, update.resources, "one number for two contents");
+                    assert_eq!(peer.resources, update.resources, "same version, different resources");
                 }
             }
             Order::UpdateFramework | Order::Message | Order::ShutdownExecutor | Order::UpdateMasters => {}
-            Order::TellAll => panic!("nobody said how he stands: {order:?}"),
+            Order::TellAll => panic!("no agent sent a digest: {order:?}"),
             Order::Shutdown => self.leave(agent),
-            // The harness keeps these apart, and compares them with what the leader knows after every input.
-            Order::UpdateDrain | Order::UpdateOperations => panic!("no order: {order:?}"),
+            // The harness intercepts these and compares them with the leader's state after every input.
+            Order::UpdateDrain | Order::UpdateOperations => {
+                panic!("the harness should have intercepted {order:?}")
+            }
             Order::Unknown => panic!("unexpected {order:?}"),
         }
     }
@@ -374,7 +378,7 @@ impl World {
         self.harness.accept(&peer, &used.iter().collect::<Vec<_>>(), infos);
     }
 
-    /// Takes back a reservation that is offered, or makes one; with a launch behind it that may or may not find what it needs.
+    /// Unreserves an offered reservation or makes a new one, optionally followed by a launch that needs it.
     fn operate(&mut self, framework: usize, launch: bool) {
         self.harness.advance(20);
         self.listen();
@@ -457,7 +461,7 @@ impl World {
         }
     }
 
-    /// Everybody comes back and everything is told and acknowledged.
+    /// Stops the faults: reconnects all clients and lets all updates be delivered and acknowledged.
     fn make_peace(&mut self) {
         if self.harness.held {
             self.harness.commit();
@@ -493,28 +497,27 @@ impl World {
         let mut running = BTreeSet::new();
         for agent in &self.agents {
             let waiting: Vec<_> = agent.unacknowledged.iter().map(|(key, one)| (key, one.state())).collect();
-            assert!(waiting.is_empty(), "nobody acknowledges {waiting:?} on {}", agent.peer.id);
+            assert!(waiting.is_empty(), "unacknowledged updates {waiting:?} on {}", agent.peer.id);
             let record = registry.agents.get(&agent.peer.id).expect("the agent is known");
-            assert!(registry.agent_connected(record), "agent {} is back", agent.peer.id);
+            assert!(registry.agent_connected(record), "agent {} is not connected", agent.peer.id);
             let made = crate::conversion::made(&crate::registry::unallocated(record.total()));
             assert_eq!(agent.peer.resources, made.to_proto(), "reservations on {}", agent.peer.id);
             let drained = record.drain.as_ref().is_none_or(|drain| drain.drained);
-            assert!(drained, "agent {} is not drained although everybody answered", agent.peer.id);
+            assert!(drained, "agent {} is not drained after all acknowledgements", agent.peer.id);
             for own in &agent.peer.tasks {
-                assert!(
-                    !own.state().is_terminal(),
-                    "{:?} is forgotten when its end is acknowledged",
-                    key_of(own)
-                );
+                assert!(!own.state().is_terminal(), "{:?} is terminal but was not removed", key_of(own));
                 running.insert(key_of(own));
             }
         }
         let known: BTreeSet<Key> =
             registry.tasks.keys().map(|key| (key.framework.to_string(), key.task.to_string())).collect();
-        assert_eq!(known, running, "the Registry's tasks are the agents' tasks");
+        assert_eq!(known, running, "the registry and the agents have different tasks");
         for one in &self.frameworks {
             for task in &one.ended {
-                assert!(!running.contains(&(one.peer.id.to_string(), task.clone())), "{task} ended and runs");
+                assert!(
+                    !running.contains(&(one.peer.id.to_string(), task.clone())),
+                    "{task} runs after its end"
+                );
             }
         }
     }
@@ -552,7 +555,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 60, max_shrink_iters: 20_000, ..ProptestConfig::default() })]
 
     #[test]
-    fn laws_hold_and_peace_brings_agreement(steps in prop::collection::vec(step(), 1..100)) {
+    fn invariants_hold_and_state_converges_after_faults(steps in prop::collection::vec(step(), 1..100)) {
         let mut world = World::new();
         world.listen();
         for step in &steps {
@@ -564,7 +567,7 @@ proptest! {
 }
 
 #[test]
-fn nobody_is_told_of_a_removal_that_is_lost() {
+fn a_removal_that_fails_to_commit_is_not_reported() {
     let mut world = World::new();
     world.listen();
     for step in [

@@ -1,13 +1,12 @@
-//! What can happen, and how often it does.
+//! Step types of the random walk and their probabilities.
 
 use super::chance::Chance;
 use super::world::{AGENTS, FRAMEWORKS};
 
-/// One thing that happens. Everything further follows from `dice` and from how the world is then, so that a walk can do without
-/// any of its steps.
+/// One step of a walk. Its details follow from `dice` and the current state, so shrinking can remove any step.
 #[derive(Clone, Debug)]
 pub(super) enum Step {
-    /// So many milliseconds pass.
+    /// Advances time by this many milliseconds.
     Pass(u64),
     Framework {
         who: usize,
@@ -23,25 +22,26 @@ pub(super) enum Step {
         what: Wish,
         dice: u64,
     },
-    /// Nothing is committed any more.
+    /// Stops committing proposals.
     Hold,
-    /// All that waits is committed, and so is what comes.
+    /// Commits all pending proposals and resumes committing new ones.
     Commit,
-    /// Only so many of those that wait.
+    /// Commits only this many pending proposals.
     CommitFirst(usize),
-    /// Those that wait are lost; `unknown` says that nobody can say so.
+    /// Fails all pending proposals. With `unknown`, their outcome is reported as unknown.
     Lose {
         unknown: bool,
         held: bool,
     },
-    /// The leader dies after so many of what it proposed are committed, which it never learns; `same` is elected again.
+    /// Fails the leader after `unheard` of its proposals commit without its knowledge. With `same`, the same master is
+    /// re-elected.
     Elect {
         unheard: usize,
         same: bool,
     },
 }
 
-/// What a framework does.
+/// A framework action.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Ask {
     Accept,
@@ -61,25 +61,25 @@ pub(super) enum Ask {
     Teardown,
 }
 
-/// What an agent does.
+/// An agent action.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Deed {
     Report,
     ExecutorExit,
     Break,
     Return,
-    /// Does not answer pings for a while.
+    /// Ignores pings for a while.
     Deaf,
-    /// Comes back without some of its tasks.
+    /// Re-registers without some of its tasks.
     Forget,
-    /// Comes back with a task that the master does not know.
+    /// Re-registers with a task that the master does not know.
     Bring,
-    /// Comes back with more or less than it had.
+    /// Re-registers with different resources.
     Resize,
     Unregister,
 }
 
-/// What an operator asks for.
+/// An operator action.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Wish {
     Quota,

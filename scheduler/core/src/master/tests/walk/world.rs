@@ -1,4 +1,4 @@
-//! Everybody who takes part in a walk, and how time passes for them.
+//! State of a random walk: the master, the simulated agents and frameworks, and the loop that runs each step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ use crate::testing::Harness;
 pub(super) const AGENTS: usize = 4;
 pub(super) const FRAMEWORKS: usize = 4;
 
-/// What each agent has by itself.
+/// Initial resources of each agent.
 const HAS: [&str; AGENTS] = [
     "cpus:4;mem:1024;disk:500;ports:[1-12]",
     "cpus:3;cpus(a):1;mem:1024;disk:300;ports:[1-4, 8-12]",
@@ -25,27 +25,27 @@ const HAS: [&str; AGENTS] = [
     "cpus:4;mem:2048;disk:100;gpus:1",
 ];
 
-/// Resources that a proposal holds until it is settled.
+/// Resources that a proposal holds until its outcome is known.
 #[derive(Clone, Debug)]
 pub(super) struct Hold {
     pub(super) agent: AgentId,
-    /// Empty for an operator's.
+    /// Empty for an operator's proposal.
     pub(super) framework: FrameworkId,
     pub(super) role: String,
-    /// Without executors, unless whole offers are held.
+    /// Excludes executors, unless the proposal holds whole offers.
     pub(super) resources: Resources,
-    /// Executors of the launches in it, and whether they are to be paid for besides.
+    /// Executors of the proposal's launches, and who is charged for each.
     pub(super) executors: BTreeMap<String, (Resources, Payer)>,
 }
 
-/// Who had to pay for an executor when its launch was proposed.
+/// The launch that was charged for an executor when this one was proposed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Payer {
-    /// Somebody else had.
+    /// An earlier launch.
     Other,
     /// This launch.
     Own,
-    /// This launch, out of the whole that it holds anyway.
+    /// This launch, out of the whole offers that it holds anyway.
     Within,
 }
 
@@ -55,22 +55,23 @@ pub(super) struct World {
     pub(super) frameworks: Vec<Framework>,
     pub(super) uuids: u64,
     pub(super) tasks: u64,
-    /// Statuses heard so far.
+    /// Number of status updates received so far.
     pub(super) heard: u64,
     pub(super) now: usize,
-    /// What proposals hold that are not settled.
+    /// Resources held by pending proposals.
     pub(super) holds: BTreeMap<ProposalId, Hold>,
-    /// Proposals of which nobody knows what became, of this leadership.
+    /// Proposals of this leadership whose outcome is unknown.
     pub(super) doubtful: BTreeSet<ProposalId>,
-    /// What is counted at quotas, after the last step.
+    /// Quota consumption after the last step.
     pub(super) consumption: Consumption,
-    /// Something came that nobody gave: an agent with its tasks, an operator's reservation, a new leader who knows less.
+    /// Whether this step changed usage outside the allocator: an agent with its tasks, an operator's reservation, or a
+    /// new leader with less state.
     pub(super) came: bool,
-    /// Limits that the last step left behind.
+    /// Quotas after the last step.
     pub(super) limits: imbl::OrdMap<std::sync::Arc<str>, std::sync::Arc<QuotaRecord>>,
-    /// How often the walk met what it is to meet.
+    /// Coverage counters.
     pub(super) met: BTreeMap<&'static str, u64>,
-    /// Built from the log alone.
+    /// A registry built from the log alone.
     pub(super) replica: Registry,
     pub(super) replayed: usize,
 }
@@ -134,7 +135,7 @@ impl World {
         self.judge();
     }
 
-    /// Everything that waits is committed now.
+    /// Accounts for all pending proposals being committed now.
     fn forget_doubts(&mut self) {
         self.came |= self.brings(usize::MAX);
     }
@@ -166,7 +167,7 @@ impl World {
         }
     }
 
-    /// Time passes while everybody listens.
+    /// Advances time while all clients handle their events.
     pub(super) fn pass(&mut self, ms: u64) {
         let mut left = ms;
         while left > 0 {
@@ -175,11 +176,11 @@ impl World {
             left -= some;
             self.listen();
         }
-        // What is due at this very moment.
+        // Fire the timers that are due right now.
         self.harness.advance(0);
     }
 
-    /// Everybody reads what there is and does what an honest peer does, until there is nothing to be read.
+    /// Lets all agents and frameworks handle their events until none remain.
     pub(super) fn listen(&mut self) {
         for _ in 0..20 {
             let mut quiet = true;
@@ -196,6 +197,6 @@ impl World {
                 return;
             }
         }
-        panic!("there is no end of news");
+        panic!("events keep arriving after 20 rounds");
     }
 }
