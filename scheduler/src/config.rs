@@ -1,7 +1,6 @@
-//! What one master is told at start, as plain checked data.
+//! Master configuration: the [`Config`] of a master process, its defaults and its validation.
 //!
-//! Owns the [`Config`] of a master process, its defaults and the check that the parts fit together. Reads no flags, no
-//! environment and no files: that is the command line's work.
+//! This is plain data. Reading flags, environment variables and files is left to the CLI.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,14 +24,14 @@ use crate::secret::Secret;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MasterAddress {
     pub node_id: NodeId,
-    /// Host name or IPv4 address under which the other masters, agents and frameworks reach it.
+    /// Host name or IPv4 address at which other masters, agents and frameworks reach this master.
     pub host: String,
     pub peer_port: u16,
     pub api_port: u16,
 }
 
 impl MasterAddress {
-    /// The form in which the replicated store keeps it.
+    /// Converts the address to the form that the Raft store keeps.
     pub fn peer(&self) -> tepui_raft_store::Peer {
         tepui_raft_store::Peer {
             peer_addr: format!("{}:{}", self.host, self.peer_port),
@@ -62,52 +61,52 @@ impl FromStr for MasterAddress {
     }
 }
 
-/// Everything that waits, each changeable so that tests can run fast.
+/// Intervals and timeouts. All are configurable so that tests can run fast.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Timers {
-    /// Between heartbeats on scheduler and operator streams.
+    /// Interval between heartbeats on scheduler and operator streams.
     pub heartbeat_interval: Duration,
-    /// Between pings to an agent.
+    /// Interval between pings to an agent.
     pub agent_ping_interval: Duration,
-    /// Unanswered pings until an agent counts as unreachable.
+    /// Number of missed pings after which an agent is marked unreachable.
     pub agent_ping_timeouts: u32,
-    /// How long agents may take to come back after a leader change.
+    /// Time that agents have to re-register after a leader change.
     pub agent_failover_grace: Duration,
-    /// The least time that a framework held as connected gets after a leader change.
+    /// Minimum time to re-subscribe after a leader change, for a framework recorded as connected.
     pub framework_failover_grace: Duration,
-    /// The least time that a framework held as disconnected gets after a leader change.
+    /// Minimum time to re-subscribe after a leader change, for a framework recorded as disconnected.
     pub framework_disconnected_grace: Duration,
-    /// Lease of a supervised driver whose specification names none.
+    /// Lease duration of a supervised driver whose specification sets none.
     pub driver_lease: Duration,
-    /// How long observed task states are collected before they are committed.
+    /// How long observed task states are batched before they are committed.
     pub observe_interval: Duration,
-    /// How long changes are collected before resources are offered.
+    /// How long changes are batched before resources are offered.
     pub allocation_delay: Duration,
-    /// The least life of a decline filter.
+    /// Minimum duration of a decline filter.
     pub allocation_interval: Duration,
-    /// An unanswered offer is rescinded after this long; `None` keeps it for ever.
+    /// An outstanding offer is rescinded after this long; `None` never rescinds it.
     pub offer_timeout: Option<Duration>,
-    /// Pause before the status of an operation that its framework does not acknowledge is repeated; doubles each time …
+    /// Initial backoff before an unacknowledged operation status update is resent. Doubles with each retry.
     pub operation_retry_min: Duration,
-    /// … up to this.
+    /// Maximum backoff between retries of an operation status update.
     pub operation_retry_max: Duration,
-    /// Least time between two agents that are given up for their silence; zero sets no limit.
+    /// Minimum interval between removals of unresponsive agents; zero disables the limit.
     pub agent_removal_interval: Duration,
-    /// Between two looks for agents to be forgotten …
+    /// Interval between garbage collections of unreachable and gone agents from the registry.
     pub registry_gc_interval: Duration,
-    /// … that were unreachable or gone for longer than this.
+    /// Agents that have been unreachable or gone for longer than this are garbage collected.
     pub registry_max_agent_age: Duration,
-    /// Between heartbeats on the event stream of the dashboard.
+    /// Interval between heartbeats on the dashboard's event stream.
     pub event_heartbeat_interval: Duration,
-    /// The shortest time between two updates of one object on that stream.
+    /// Minimum interval between two updates of the same object on the dashboard's event stream.
     pub event_coalescing: Duration,
-    /// Longest time between two comparisons of the masters' states while anything is applied; zero: they are not compared.
+    /// Maximum interval between consistency checks while entries are being applied; zero disables the checks.
     pub checkpoint_interval: Duration,
-    /// A leader without a quorum's answer for this long steps down.
+    /// A leader that gets no response from a quorum for this long steps down.
     pub leader_contact_timeout: Duration,
-    /// How long a leader that stops waits for another to take over.
+    /// How long a leader that is shutting down waits for the leadership transfer.
     pub hand_over_timeout: Duration,
-    /// How long open connections get to end when the master stops.
+    /// How long open connections may drain when the master shuts down.
     pub drain_timeout: Duration,
 }
 
@@ -143,29 +142,29 @@ impl Default for Timers {
 /// Upper bounds that protect the process from its clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Longest request body, in bytes; longer ones get 413.
+    /// Maximum size of a request body in bytes; larger bodies get 413.
     pub body_bytes: usize,
-    /// Inputs that wait for the event loop; beyond that callers wait.
+    /// Capacity of the event loop's input queue; callers wait when it is full.
     pub queued_inputs: usize,
-    /// Proposals in flight; beyond that no new input is taken.
+    /// Maximum number of proposals in flight; at the limit the event loop takes no new input.
     pub proposals_in_flight: usize,
-    /// Records that wait for one slow consumer before it is disconnected …
+    /// Maximum number of records queued for a slow consumer before it is disconnected.
     pub stream_records: usize,
-    /// … or bytes, whichever comes first.
+    /// Maximum number of bytes queued for a slow consumer before it is disconnected.
     pub stream_bytes: usize,
-    /// Open client connections; further ones are closed at once.
+    /// Maximum number of open client connections; further ones are closed immediately.
     pub connections: usize,
-    /// Long answers on their way at once; further ones get 503.
+    /// Maximum number of large responses streamed concurrently; further requests get 503.
     pub long_answers: usize,
-    /// Subscribers of the operator event stream; the oldest goes when one more comes.
+    /// Maximum number of subscribers to the operator event stream; a new one evicts the oldest.
     pub operator_subscribers: usize,
-    /// Subscribers of the dashboard's event stream; further ones get 503.
+    /// Maximum number of subscribers to the dashboard's event stream; further ones get 503.
     pub event_subscribers: usize,
-    /// Tasks that the snapshot of that stream holds.
+    /// Maximum number of tasks in the snapshot of the dashboard's event stream.
     pub event_tasks: usize,
-    /// Unreachable agents, and gone ones, that are remembered.
+    /// Maximum number of unreachable agents, and of gone agents, that the registry keeps.
     pub registry_max_agent_count: usize,
-    /// After a change of leader no agent is given up while more than so many of a hundred are missing.
+    /// After a leader change, no agent is removed while more than this percentage of agents is missing.
     pub recovery_agent_removal_percent: u32,
 }
 
@@ -188,15 +187,15 @@ impl Default for Limits {
     }
 }
 
-/// Makes the process log more: 0 is what it was started with, 1 more, 2 and above everything.
+/// Callback that sets the log verbosity: 0 is the startup level, 1 logs more, 2 and above log everything.
 pub type SetVerbosity = Arc<dyn Fn(u32) + Send + Sync>;
 
-/// The process' own log, as far as a master shows and changes it.
+/// The process's own log, which the master serves and whose verbosity it can change.
 #[derive(Clone, Default)]
 pub struct Log {
-    /// The file that it is written to, if it is one.
+    /// Path of the log file, if the process logs to a file.
     pub file: Option<PathBuf>,
-    /// Absent if the log cannot be changed while the process runs.
+    /// `None` if the verbosity cannot be changed at runtime.
     pub set_verbosity: Option<SetVerbosity>,
 }
 
@@ -207,32 +206,32 @@ impl fmt::Debug for Log {
     }
 }
 
-/// Which parts of the API ask who is there. All are open by default.
+/// The parts of the API that require authentication. All are open by default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Authentication {
-    /// Endpoints that only read.
+    /// Read-only endpoints.
     pub readonly: bool,
-    /// Endpoints that can change something, and the operator API.
+    /// Endpoints that can change state, and the operator API.
     pub readwrite: bool,
     /// The scheduler API.
     pub frameworks: bool,
-    /// Who may come in.
+    /// The accepted principals and their secrets.
     pub credentials: Credentials,
 }
 
-/// What is offered to whom, as far as it is set for the whole cluster.
+/// Cluster-wide allocation settings.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Offers {
-    /// How roles are sorted, and the frameworks of a role.
+    /// Sorter for roles. `framework_sorter` orders the frameworks within a role.
     pub role_sorter: Sorter,
     pub framework_sorter: Sorter,
-    /// The roles that can be used besides `*`; all without a list.
+    /// The roles that may be used besides `*`; `None` allows any role.
     pub roles: Option<BTreeSet<String>>,
-    /// `cpus:0.01|mem:32`: what an offer must hold, one of the alternatives; no text is no minimum.
+    /// Alternative minimums, such as `cpus:0.01|mem:32`, of which an offer must meet one. Empty means no minimum.
     pub min_allocatable_resources: String,
-    /// Kinds of resources that do not count for shares.
+    /// Resource names that are excluded from fair sharing.
     pub fair_sharing_excluded_resource_names: Vec<String>,
-    /// Hides agents with GPUs from frameworks that do not know them.
+    /// Hides agents with GPUs from frameworks that lack the GPU capability.
     pub filter_gpu_resources: bool,
 }
 
@@ -249,102 +248,100 @@ impl Default for Offers {
     }
 }
 
-/// Everything a master is told at start.
+/// Startup configuration of a master.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Number of this master; never reused after its disk was lost.
+    /// Node ID of this master. It must not be reused after the master's disk is lost.
     pub node_id: NodeId,
     /// Address on which the public API listens.
     pub ip: IpAddr,
-    /// Port of the public API; 0 takes a free one.
+    /// Port of the public API; 0 picks a free port.
     pub port: u16,
-    /// Port for the other masters; 0 takes a free one.
+    /// Port of the peer listener, for other masters; 0 picks a free port.
     pub peer_port: u16,
-    /// Name under which clients are sent here; by default the entry in `masters`, else `ip`.
+    /// Host name advertised to clients. Defaults to this master's entry in `masters`, then to `ip`.
     pub hostname: Option<String>,
-    /// The master's own folder.
+    /// The master's working directory.
     pub work_dir: PathBuf,
-    /// All masters, this one included. Empty stands for a cluster of this one alone.
+    /// All masters, including this one. Empty means a single-master cluster.
     pub masters: Vec<MasterAddress>,
-    /// Creates the cluster if this master belongs to none.
+    /// Bootstraps a new cluster if this master does not belong to one.
     pub bootstrap: bool,
-    /// Comes into a cluster that exists: `host:port` of peer listeners of masters in it. The number of this master then comes from
-    /// its folder or from the cluster.
+    /// Peer addresses (`host:port`) of masters in an existing cluster to join. The node ID then comes from the working
+    /// directory or from the cluster.
     pub join: Vec<String>,
-    /// Whether it asks for a vote as soon as it has the log, when it joins.
+    /// Whether a joining master asks to become a voter once it has caught up with the log.
     pub vote: bool,
-    /// Shown by agents and by the other masters.
+    /// Cluster secret that agents and other masters must present.
     pub secret: Option<Secret>,
     pub authentication: Authentication,
-    /// How many calls frameworks may send.
+    /// Rate limits for framework calls.
     pub rate_limits: RateLimits,
     /// Whether frameworks may run as `root`.
     pub root_submissions: bool,
     pub log: Log,
-    /// Whether `/metrics/snapshot` has numbers for each framework.
+    /// Whether `/metrics/snapshot` includes per-framework metrics.
     pub per_framework_metrics: bool,
-    /// Which commit the executable was built from.
+    /// The commit that the executable was built from.
     pub origin: Origin,
     /// Name of the cluster, for display.
     pub cluster: Option<String>,
     /// Region and zone of this master.
     pub domain: Option<tepui_proto::v1::DomainInfo>,
-    /// Whether agents without a domain are refused.
+    /// Whether agents without a domain are rejected.
     pub require_agent_domain: bool,
-    /// File with the hosts whose agents may be offered; all without it.
+    /// File that lists the hosts whose agents may be offered; `None` allows all hosts.
     pub whitelist: Option<PathBuf>,
     pub offers: Offers,
-    /// What this master claims to be able to do; less than this build can stands for an older one in tests of upgrades.
+    /// Feature level that this master advertises. Upgrade tests lower it to simulate an older build.
     pub feature_level: u32,
     pub raft_timing: Timing,
-    /// What the replicated log asks of its disk.
+    /// Disk requirements of the Raft log.
     pub disk: DiskLimits,
-    /// A file that tells the disk to misbehave, for tests.
+    /// File that controls disk fault injection, for tests.
     pub disk_faults: Option<PathBuf>,
-    /// A snapshot is taken after this many applied entries; `None` leaves it to the store.
+    /// A snapshot is taken after this many applied entries; `None` uses the store's default.
     pub raft_snapshot_entries: Option<u64>,
-    /// So many applied entries stay in the log behind a snapshot; `None` leaves it to the store.
+    /// Number of applied entries kept in the log behind a snapshot; `None` uses the store's default.
     pub raft_keep_entries: Option<u64>,
     pub timers: Timers,
     pub limits: Limits,
-    /// For tests: once this is true, the state of this master goes astray with the next entry.
+    /// For tests: once set, this master's state diverges when it applies the next entry.
     #[doc(hidden)]
     pub astray: Arc<AtomicBool>,
 }
 
-/// Why a configuration was refused.
+/// Error for an invalid configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     #[error("master {0:?} is not of the form id=host:peer_port/api_port")]
     Master(String),
-    #[error("node id {0} is given twice in the list of masters")]
+    #[error("node ID {0} appears twice in the list of masters")]
     DuplicateMaster(NodeId),
-    #[error("node id {0} is not in the list of masters")]
+    #[error("node ID {0} is not in the list of masters")]
     NotAMaster(NodeId),
-    #[error("join cannot be used: {0}")]
+    #[error("invalid --join: {0}")]
     Join(String),
-    #[error("hostname {0:?} cannot be advertised: a host name or an IPv4 address without port is needed")]
+    #[error("hostname {0:?} cannot be advertised: use a host name or an IPv4 address without a port")]
     Hostname(String),
-    #[error("feature level {0} is more than this build can do, which is {FEATURE_LEVEL}")]
+    #[error("feature level {0} exceeds {FEATURE_LEVEL}, the highest that this build supports")]
     FeatureLevel(u32),
-    #[error("authentication is switched on, but credentials name nobody who could come in")]
+    #[error("authentication is enabled, but --credentials lists no principal")]
     NoCredentials,
-    #[error("roles cannot be used: {0}")]
+    #[error("invalid roles: {0}")]
     Roles(String),
-    #[error("min_allocatable_resources cannot be used: {0}")]
+    #[error("invalid min_allocatable_resources: {0}")]
     MinAllocatable(String),
-    #[error("domain cannot be used: it needs the name of a region and of a zone")]
+    #[error("invalid domain: it must name both a region and a zone")]
     Domain,
-    #[error(
-        "require_agent_domain needs a domain of the master's own: it refuses agents that have one otherwise"
-    )]
+    #[error("require_agent_domain needs --domain: a master without a domain rejects agents that have one")]
     RequiredDomain,
     #[error("{0} must not be zero")]
     Zero(&'static str),
 }
 
 impl Config {
-    /// A configuration with the house defaults: loopback, port 5050, one master.
+    /// Returns the default configuration: a single master on loopback, port 5050.
     pub fn new(node_id: NodeId, work_dir: impl Into<PathBuf>) -> Config {
         Config {
             node_id,
@@ -381,10 +378,10 @@ impl Config {
         }
     }
 
-    /// Refuses a configuration whose parts contradict each other.
+    /// Validates the configuration.
     ///
     /// # Errors
-    /// Names the first thing that is wrong.
+    /// Returns the first invalid or contradictory setting.
     pub fn check(&self) -> Result<(), ConfigError> {
         let mut seen = BTreeMap::new();
         for master in &self.masters {
@@ -456,10 +453,10 @@ impl Config {
             return Ok(());
         }
         if self.bootstrap || !self.masters.is_empty() {
-            return wrong("bootstrap and masters are for those that found the cluster");
+            return wrong("it cannot be combined with --bootstrap or --masters, which create a cluster");
         }
         if self.peer_port == 0 {
-            return wrong("the others must know the peer_port beforehand, so it cannot be 0");
+            return wrong("peer_port cannot be 0, because the other masters must know it in advance");
         }
         let host = |contact: &str| {
             let (host, port) = contact.rsplit_once(':')?;
@@ -471,7 +468,7 @@ impl Config {
                 None => return wrong(&format!("{contact:?} is not of the form host:peer_port")),
                 Some(there) if local(&self.advertised_host()) && !local(&there) => {
                     return wrong(
-                        "the others would be told a loopback address; give an ip or a hostname that they can reach",
+                        "this master would advertise a loopback address; set --ip or --hostname to a reachable one",
                     );
                 }
                 Some(_) => {}
@@ -480,18 +477,18 @@ impl Config {
         Ok(())
     }
 
-    /// The name under which clients are sent to this master.
+    /// Returns the host name that this master advertises to clients.
     pub fn advertised_host(&self) -> String {
         let listed = self.masters.iter().find(|m| m.node_id == self.node_id).map(|m| m.host.clone());
         self.hostname.clone().or(listed).unwrap_or_else(|| match self.ip {
-            // Nobody can be sent to "any address"; loopback is the only one that is certainly ours.
+            // Clients cannot connect to the wildcard address; loopback is the only address known to be ours.
             ip if ip.is_unspecified() => Ipv4Addr::LOCALHOST.to_string(),
             ip => ip.to_string(),
         })
     }
 }
 
-/// Whether a domain says where it is.
+/// Returns whether the domain names both a region and a zone.
 fn is_complete(domain: &tepui_proto::v1::DomainInfo) -> bool {
     let fault = domain.fault_domain.as_ref();
     let region = fault.and_then(|fault| fault.region.as_ref()).is_some_and(|one| !one.name().is_empty());
@@ -504,7 +501,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_master_address_is_read_and_its_parts_end_up_in_the_peer() {
+    fn a_master_address_is_parsed_into_a_peer() {
         let master: MasterAddress = "2=node-2.example:5060/5050".parse().unwrap();
         assert_eq!(master.node_id, 2);
         assert_eq!(master.peer().peer_addr, "node-2.example:5060");
@@ -512,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_master_addresses_are_refused() {
+    fn malformed_master_addresses_are_rejected() {
         for text in [
             "",
             "1",
@@ -529,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn contradictions_are_refused() {
+    fn contradictory_settings_are_rejected() {
         let good = Config::new(1, "/nowhere");
         good.check().unwrap();
         type Spoil = fn(&mut Config);

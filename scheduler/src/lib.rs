@@ -1,7 +1,8 @@
-//! The master: a shell around the pure core in `core/`. It answers HTTP, replicates what the core proposes, and shows the
-//! cluster to people.
+//! The master server: the I/O shell around the pure core in `core/`. It serves the HTTP API and the dashboard, and
+//! replicates the core's proposals.
 //!
-//! Owns sockets, clocks and tasks. Decides nothing about agents, frameworks, offers, tasks or drivers: the core does.
+//! Sockets, clocks and async tasks live here. All decisions about agents, frameworks, offers, tasks and drivers are
+//! made in the core.
 //!
 //! ```text
 //!   http/ ──▶ runtime/handle ──▶ runtime/event_loop ──▶ core::Master

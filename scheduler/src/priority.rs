@@ -1,13 +1,13 @@
-//! Work that nobody waits for in particular takes the processor when nobody else wants it. Owns one number.
+//! Thread priority: lowers the CPU priority of threads that do background work.
 
 use rustix::process::setpriority_process;
 
-/// The niceness of lowered threads.
+/// Nice value of low-priority threads.
 pub(crate) const LOWERED: i32 = 10;
 
-/// Puts the calling thread behind all others, for good.
+/// Permanently lowers the priority of the calling thread.
 pub(crate) fn lower() {
     if let Err(error) = setpriority_process(None, LOWERED) {
-        tracing::debug!(%error, "a thread was not lowered");
+        tracing::debug!(%error, "failed to lower the thread's priority");
     }
 }

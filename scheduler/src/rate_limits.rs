@@ -1,16 +1,19 @@
-//! The text form of rate limits: Mesos' message `RateLimits` as JSON.
-//!
-//! Owns which fields there are and what is said about a wrong one. How limits are carried out is the core's.
+//! Parsing and formatting of rate limits, in the JSON form of the Mesos `RateLimits` message. The core enforces them.
 
 use serde_json::{Map, Value, json};
 use tepui_scheduler_core::rate_limits::{Rate, RateLimits, WrongRate};
 
-/// Reads `{"limits":[{"principal":"foo","qps":55.5,"capacity":100000}],"aggregate_default_qps":333,"aggregate_default_capacity":1000000}`.
+/// Parses rate limits such as:
+///
+/// ```text
+/// {"limits":[{"principal":"foo","qps":55.5,"capacity":100000}],
+///  "aggregate_default_qps":333,"aggregate_default_capacity":1000000}
+/// ```
 ///
 /// # Errors
-/// Names the field that is wrong. A field that does not exist is wrong, too: a misspelt limit would limit nobody.
+/// Names the invalid field. Unknown fields are errors too, because a misspelled limit would silently have no effect.
 pub fn parse_rate_limits(text: &str) -> Result<RateLimits, String> {
-    let value: Value = serde_json::from_str(text).map_err(|error| format!("no JSON: {error}"))?;
+    let value: Value = serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))?;
     let Value::Object(object) = value else { return Err("must be an object".to_owned()) };
     known(&object, "", &["limits", "aggregate_default_qps", "aggregate_default_capacity"])?;
     let mut all = RateLimits::default();
@@ -26,18 +29,18 @@ pub fn parse_rate_limits(text: &str) -> Result<RateLimits, String> {
         known(entry, &at, &["principal", "qps", "capacity"])?;
         let principal = match entry.get("principal") {
             Some(Value::String(name)) if !name.is_empty() => name.clone(),
-            _ => return Err(format!("{at}principal must be a name")),
+            _ => return Err(format!("{at}principal must be a non-empty string")),
         };
         let rate = rate(entry, &at, "qps", "capacity")?;
         if all.limits.insert(principal.clone(), rate).is_some() {
-            return Err(format!("{at}principal '{principal}' has a limit already"));
+            return Err(format!("{at}principal '{principal}' has more than one limit"));
         }
     }
     all.aggregate_default = rate(&object, "", "aggregate_default_qps", "aggregate_default_capacity")?;
     Ok(all)
 }
 
-/// The same limits as text again, in one line; nothing if there are none.
+/// Formats the limits as one line of JSON, or as an empty string if there are none.
 pub(crate) fn text(limits: &RateLimits) -> String {
     if *limits == RateLimits::default() {
         return String::new();
@@ -62,15 +65,15 @@ fn put(object: &mut Map<String, Value>, rate: Option<&Rate>, qps: &str, capacity
 
 fn known(object: &Map<String, Value>, at: &str, names: &[&str]) -> Result<(), String> {
     match object.keys().find(|name| !names.contains(&name.as_str())) {
-        Some(name) => Err(format!("{at}{name} is not known; there are {}", names.join(", "))),
+        Some(name) => Err(format!("{at}{name} is not known; valid fields are {}", names.join(", "))),
         None => Ok(()),
     }
 }
 
-/// Without `qps` there is no limit, whatever the capacity is.
+/// Parses one rate. Without `qps` there is no limit, regardless of the capacity.
 fn rate(object: &Map<String, Value>, at: &str, qps: &str, capacity: &str) -> Result<Option<Rate>, String> {
     let wrong_qps = || format!("{at}{qps} must be a number above 0");
-    let wrong_capacity = || format!("{at}{capacity} must be a whole number, 1 or more");
+    let wrong_capacity = || format!("{at}{capacity} must be a positive integer");
     let places = match object.get(capacity) {
         None | Some(Value::Null) => None,
         Some(value) => Some(value.as_u64().ok_or_else(wrong_capacity)?),
@@ -90,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_example_of_mesos_is_read_and_comes_back_as_text() {
+    fn the_mesos_example_round_trips() {
         let limits = parse_rate_limits(
             r#"{"limits":[{"principal":"foo","qps":55.5,"capacity":100000},{"principal":"bar","qps":300},
                 {"principal":"baz"}],"aggregate_default_qps":333,"aggregate_default_capacity":1000000}"#,
@@ -107,9 +110,9 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_named_by_its_field() {
+    fn errors_name_the_invalid_field() {
         for (text, expected) in [
-            ("", "no JSON"),
+            ("", "invalid JSON"),
             ("[]", "must be an object"),
             (r#"{"limits":{}}"#, "limits must be a list"),
             (r#"{"limits":[7]}"#, "limits[0] must be an object"),

@@ -1,31 +1,32 @@
-//! The cluster's secret, which masters and agents show each other. Never prints.
+//! The cluster secret, with which masters and agents authenticate to each other.
 
 use std::fmt;
 
 use sha2::{Digest, Sha256};
 
-/// A text that must not reach a log: it prints as dots.
+/// A secret string. Its `Debug` output is redacted so that it cannot reach a log.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret {
     text: String,
-    /// SHA-256 of it: agents show the secret with each request.
+    /// Precomputed SHA-256 of the text, because agents present the secret with every request.
     digest: [u8; 32],
 }
 
 impl Secret {
-    /// Takes the text without the white space around it.
+    /// Creates a secret from `text`, trimming surrounding whitespace.
     pub fn new(text: &str) -> Secret {
         let text = text.trim().to_owned();
         let digest = Sha256::digest(text.as_bytes()).into();
         Secret { text, digest }
     }
 
-    /// The text itself.
+    /// Returns the secret in plain text.
     pub fn expose(&self) -> &str {
         &self.text
     }
 
-    /// Whether somebody has shown this. Digests are compared, so that the time taken tells nothing about how much of it was right.
+    /// Returns whether `shown` equals the secret. Compares digests, so that timing does not reveal how much of it
+    /// matched.
     pub(crate) fn is(&self, shown: &[u8]) -> bool {
         self.digest == <[u8; 32]>::from(Sha256::digest(shown))
     }
@@ -42,14 +43,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_does_not_print() {
+    fn debug_output_is_redacted() {
         let secret = Secret::new(" hush\n");
         assert_eq!(secret.expose(), "hush");
         assert!(!format!("{secret:?}").contains("hush"));
     }
 
     #[test]
-    fn a_secret_knows_itself_by_its_digest_alone() {
+    fn a_secret_is_compared_by_its_digest_alone() {
         let secret = Secret { text: String::new(), ..Secret::new("hush\n") };
         assert!(secret.is(b"hush"));
         for other in [&b""[..], b"hus", b"hush\n", b"Hush"] {

@@ -1,8 +1,8 @@
-//! A whole master: assembles the parts, owns their tasks, and stops them in order.
+//! The master server: assembles the components, owns their tasks, and shuts them down in order.
 //!
 //! ```text
-//!   start   listen → open the log → bootstrap if asked → endpoint.json → tasks
-//!   stop    refuse new work (503) → hand over → close streams, drain connections → leave raft
+//!   start   listen → open the log → bootstrap if requested → endpoint.json → tasks
+//!   stop    reject new work (503) → transfer leadership → close streams, drain connections → shut down Raft
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,36 +45,38 @@ use crate::settings;
 use crate::stats::{Changes, Stats};
 use crate::view::master::MESOS_VERSION;
 
-/// Large answers that are rendered at once.
+/// Number of large responses that are rendered concurrently.
 const RENDERERS: usize = 2;
-/// Longest time that a master looks for a leader that gives it a number.
+/// Timeout for a joining master to find a leader and obtain a node ID.
 const JOIN_WITHIN: Duration = Duration::from_mins(2);
-/// Longest time that leaving raft may take when the master stops.
+/// Timeout for shutting down Raft.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why a master did not start, or stopped.
+/// Error that prevented a master from starting or made it stop.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ServerError {
-    #[error("configuration refused: {0}")]
+    #[error("invalid configuration: {0}")]
     Config(#[from] ConfigError),
-    #[error("{what} {}: {source}", path.display())]
+    #[error("failed to {what} {}: {source}", path.display())]
     File { what: &'static str, path: PathBuf, source: std::io::Error },
     #[error("cannot listen on {address}: {source}")]
     Listen { address: SocketAddr, source: std::io::Error },
-    #[error("open the replicated store: {0}")]
+    #[error("failed to open the Raft store: {0}")]
     Open(OpenError),
-    /// Starting again does not help.
+    /// The Raft store is corrupt; a restart does not help.
     #[error(
-        "{0}. Nothing repairs that. While most masters are well: `tepui raft remove` this one, move its --work-dir away, and start it with --join instead of --node-id and --masters. \
-         Otherwise: `tepui raft recover` from another master's folder, or `tepui raft restore`"
+        "{0}. This cannot be repaired in place. If a majority of the masters is healthy, remove this one \
+         with `tepui raft remove`, move its --work-dir away, and start it with --join instead of \
+         --node-id and --masters. Otherwise run `tepui raft recover` on another master's directory, \
+         or `tepui raft restore`"
     )]
     Damaged(OpenError),
-    #[error("join the cluster: {0}")]
+    #[error("failed to join the cluster: {0}")]
     Join(#[from] JoinError),
-    #[error("bootstrap the cluster: {0}")]
+    #[error("failed to bootstrap the cluster: {0}")]
     Bootstrap(#[from] BootstrapError),
-    /// This replica cannot go on; a restart alone will not help.
+    /// This replica cannot continue; a restart alone does not help.
     #[error("{0}")]
     Fatal(String),
 }
@@ -88,14 +90,14 @@ impl From<OpenError> for ServerError {
     }
 }
 
-/// Where a master can be reached.
+/// The addresses of a running master.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Addresses {
-    /// The public API, as it is really bound.
+    /// The bound address of the public API.
     pub api: SocketAddr,
-    /// The listener for the other masters, as it is really bound.
+    /// The bound address of the peer listener.
     pub peer: SocketAddr,
-    /// `host:port` under which clients are sent here.
+    /// The `host:port` that is advertised to clients.
     pub advertised: String,
 }
 
@@ -113,11 +115,11 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts a master. It takes part in its cluster as soon as this returns.
+    /// Starts a master. It participates in its cluster as soon as this returns.
     ///
     /// # Errors
-    /// When the configuration, the files or the addresses cannot be used.
-    // Not an `async fn`: its body would be compiled in every crate that awaits it.
+    /// If the configuration is invalid, or the files or addresses cannot be used.
+    // Not an `async fn`, because its body would then be compiled in every crate that awaits it.
     #[inline(never)]
     pub fn start(config: Config) -> BoxFuture<'static, Result<Self, ServerError>> {
         Box::pin(Self::open(config))
@@ -152,7 +154,7 @@ impl Server {
         bootstrap(&config, &store, members.clone()).await?;
         write_endpoint(&config, &addresses)?;
 
-        // What the log says of the masters is newer than any flag.
+        // The membership in the log is more recent than the flags.
         let known = store.members().borrow().list.clone();
         let known = known.into_values().map(|member| member.peer.api_addr);
         let listed = members.into_values().map(|peer| peer.api_addr);
@@ -172,20 +174,21 @@ impl Server {
         Ok(server)
     }
 
-    /// Where this master can be reached.
+    /// Returns this master's addresses.
     pub fn addresses(&self) -> &Addresses {
         &self.addresses
     }
 
-    /// Whether this master leads and answers for the cluster.
+    /// Returns whether this master is the leader and is serving requests.
     pub fn serving(&self) -> bool {
         matches!(*self.role.borrow(), Role::Serving { .. })
     }
 
-    /// Runs until `signal` resolves, then stops in order.
+    /// Runs until `signal` resolves, then shuts down gracefully.
     ///
     /// # Errors
-    /// [`ServerError::Fatal`] if the replica cannot go on; the process must exit non-zero with the text.
+    /// [`ServerError::Fatal`] if the replica cannot continue. The process must then print the error and exit with a
+    /// non-zero status.
     pub async fn run_until(mut self, signal: impl Future<Output = ()>) -> Result<(), ServerError> {
         let mut store_fatal = self.store.fatal();
         let mut board_fatal = self.board.fatal();
@@ -193,9 +196,9 @@ impl Server {
             () = signal => Ok(()),
             reason = first_reason(&mut store_fatal) => Err(ServerError::Fatal(self.advice(reason))),
             reason = first_reason(&mut board_fatal) => Err(ServerError::Fatal(reason)),
-            _ = &mut self.event_loop => Err(ServerError::Fatal("the event loop ended".to_owned())),
+            _ = &mut self.event_loop => Err(ServerError::Fatal("the event loop exited unexpectedly".to_owned())),
         };
-        // Also a master that must not go on leaves no gap, as long as its log works.
+        // Transfer leadership even after a fatal error, as long as the log still works.
         let log_works = self.store.fatal().borrow().is_none();
         if log_works && self.role.borrow().is_leader() {
             self.step_down().await;
@@ -204,10 +207,11 @@ impl Server {
         result
     }
 
-    /// The reason of the store, and what to do about it where that is known.
+    /// Appends recovery instructions to the store's fatal error, where any are known.
     fn advice(&self, reason: String) -> String {
         let id = self.config.node_id;
-        let again = "empty its --work-dir and start it with --join instead of --node-id and --masters: it gets a new number";
+        let again = "empty its --work-dir and start it with --join instead of --node-id and --masters; \
+                     it will get a new node ID";
         match self.store.expelled() {
             Some(Expelled::Removed) => format!("{reason}; to use this host for a master again, {again}"),
             Some(_) => format!(
@@ -217,13 +221,13 @@ impl Server {
         }
     }
 
-    /// Hands the leadership to another master, so that nobody has to notice a dead one.
+    /// Transfers leadership, so that the other masters need not wait to detect a dead leader.
     async fn step_down(&self) {
         self.handle.drain().await;
         match self.store.hand_over(self.config.timers.hand_over_timeout).await {
-            Ok(to) => tracing::info!(to, "handed the leadership over"),
+            Ok(to) => tracing::info!(to, "transferred leadership"),
             Err(HandOverError::NoCandidate) => tracing::info!("no other master could take over"),
-            Err(error) => tracing::warn!(%error, "failed to hand the leadership over"),
+            Err(error) => tracing::warn!(%error, "failed to transfer leadership"),
         }
     }
 
@@ -231,16 +235,19 @@ impl Server {
         self.stop.cancel();
         self.tracker.close();
         if tokio::time::timeout(self.config.timers.drain_timeout, self.tracker.wait()).await.is_err() {
-            tracing::info!(open = self.tracker.len(), "some connections did not end in time");
+            tracing::info!(
+                open = self.tracker.len(),
+                "some connections were still open after the drain timeout"
+            );
         }
         if tokio::time::timeout(LEAVE_TIMEOUT, self.store.shutdown()).await.is_err() {
-            tracing::warn!("leaving raft took too long");
+            tracing::warn!("timed out shutting down Raft");
         }
         tracing::info!("master stopped");
     }
 }
 
-/// Parts that are made before the log is opened.
+/// Components that are created before the log is opened.
 struct Assembly {
     board: Arc<Board>,
     findings: Arc<audit::Findings>,
@@ -333,7 +340,7 @@ fn assemble(
         stop: stop.clone(),
     });
 
-    // On a thread of its own: among the tasks of thousands of busy connections its turn would come only after theirs.
+    // The event loop gets its own thread; as a task it would queue behind thousands of busy connections.
     let runtime = tokio::runtime::Handle::current();
     let event_loop = tracker.spawn_blocking(move || runtime.block_on(event_loop.run()));
     if let (Some(path), Some(hosts)) = (config.whitelist.clone(), whitelist) {
@@ -388,7 +395,7 @@ fn info(config: &Config, addresses: &Addresses) -> Info {
     }
 }
 
-/// The part of the identity that lasts; the rest is drawn anew for each leadership.
+/// Returns the fixed part of the master's identity. The rest is filled in for each leadership.
 fn identity(info: &Info) -> MasterIdentity {
     MasterIdentity {
         master_id: String::new(),
@@ -403,7 +410,8 @@ fn identity(info: &Info) -> MasterIdentity {
     }
 }
 
-/// Where the other masters reach this one: as the list says, which may lead through a gateway, else the port that it listens on.
+/// Returns the peer address to advertise: the one in the list of masters, which may point to a gateway, or else the
+/// advertised host with `port`.
 fn peer_address(config: &Config, port: u16) -> String {
     let listed = config.masters.iter().find(|master| master.node_id == config.node_id);
     match listed.filter(|master| master.peer_port != 0) {
@@ -412,7 +420,7 @@ fn peer_address(config: &Config, port: u16) -> String {
     }
 }
 
-/// All masters; this one with the ports that it really has.
+/// Returns all masters, with the actually bound ports for this one.
 fn members(config: &Config, addresses: &Addresses) -> BTreeMap<NodeId, Peer> {
     let mut members: BTreeMap<NodeId, Peer> =
         config.masters.iter().map(|master| (master.node_id, master.peer())).collect();
@@ -424,14 +432,14 @@ fn members(config: &Config, addresses: &Addresses) -> BTreeMap<NodeId, Peer> {
     members
 }
 
-/// The number of a master that joins: from its folder, or from the cluster.
+/// Returns a joining master's node ID, from its working directory or else from the cluster.
 async fn number(config: &Config, me: Peer) -> Result<NodeId, ServerError> {
     let dir = config.work_dir.join("raft");
     let secret = config.secret.as_ref().map(|secret| secret.expose().to_owned());
     Ok(RaftStore::claim(&dir, me, &config.join, secret, JOIN_WITHIN).await?)
 }
 
-/// Creates the cluster if that was asked for and has not happened.
+/// Bootstraps the cluster if that was requested and has not been done yet.
 async fn bootstrap(
     config: &Config,
     store: &RaftStore,
@@ -440,7 +448,7 @@ async fn bootstrap(
     if !config.bootstrap {
         return Ok(());
     }
-    // Not only where there is no cluster id yet: an earlier start may have come no further than that.
+    // Try even if a cluster ID exists: an earlier start may have been interrupted right after writing it.
     match store.bootstrap(members).await {
         Ok(cluster_id) => tracing::info!(cluster_id, "created the cluster"),
         Err(BootstrapError::AlreadyBootstrapped { cluster_id }) => {
@@ -455,11 +463,11 @@ fn warn_of_exposure(config: &Config) {
     if !config.ip.is_loopback() {
         let secret = config.secret.is_some();
         let authentication = config.authentication.readwrite && config.authentication.frameworks;
-        tracing::warn!(ip = %config.ip, secret, authentication, "listening beyond loopback without TLS");
+        tracing::warn!(ip = %config.ip, secret, authentication, "listening on a non-loopback address without TLS");
     }
 }
 
-/// Makes the folder, and takes away what an earlier process said about its addresses.
+/// Creates the working directory and removes the `endpoint.json` of a previous run.
 fn prepare_folder(config: &Config) -> Result<(), ServerError> {
     let path = &config.work_dir;
     std::fs::create_dir_all(path).map_err(|source| ServerError::File {
@@ -480,7 +488,7 @@ fn listen(address: SocketAddr) -> Result<TcpListener, ServerError> {
     http::listener::bind(address).map_err(|source| ServerError::Listen { address, source })
 }
 
-/// Tells other processes on this host where this one listens. They never see half a file.
+/// Writes `endpoint.json` atomically, so that other processes on this host can find the listen addresses.
 fn write_endpoint(config: &Config, addresses: &Addresses) -> Result<(), ServerError> {
     let text = serde_json::json!({
         "api": addresses.api.to_string(),
@@ -497,7 +505,7 @@ async fn first_reason(fatal: &mut watch::Receiver<Option<String>>) -> String {
     let reason = fatal.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
     match reason {
         Some(reason) => reason,
-        // Nobody is left who could fail.
+        // The sender is gone, so no failure can be reported.
         None => std::future::pending().await,
     }
 }

@@ -1,5 +1,5 @@
-//! What the configuration means for the parts below: the core's settings, the store's settings, and the list of flags that
-//! is shown to operators. Pure conversions.
+//! Conversions from the master's configuration to the settings of the core and of the Raft store, and to the flag list
+//! that operators see.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use crate::config::Config;
 use crate::offline::STORE;
 use crate::rate_limits;
 
-/// Long enough to stand for "never" in cluster time, short enough to be added to one.
+/// Represents "never" in cluster time, yet is small enough to add to a timestamp without overflow.
 const NEVER_MS: u64 = 1 << 52;
-/// Longest command in bytes: a launch carries several task descriptions.
+/// Maximum size of a Raft command in bytes. A launch can carry several task descriptions.
 const LONGEST_COMMAND: usize = 16 << 20;
 
-/// The settings of the core. `masters` is what drivers are told: `host:port` of every master, comma separated.
+/// Returns the core's settings. `masters` is passed to drivers: the comma-separated `host:port` of every master.
 pub(crate) fn core(config: &Config, masters: String) -> tepui_scheduler_core::Config {
     let timers = &config.timers;
     tepui_scheduler_core::Config {
@@ -37,7 +37,7 @@ pub(crate) fn core(config: &Config, masters: String) -> tepui_scheduler_core::Co
         allocator: Options {
             role_sorter: config.offers.role_sorter,
             framework_sorter: config.offers.framework_sorter,
-            // Checked with the configuration.
+            // Already validated by `Config::check`.
             minimum: Minimums::parse(&config.offers.min_allocatable_resources).unwrap_or_default(),
             excluded_from_shares: config
                 .offers
@@ -60,7 +60,7 @@ pub(crate) fn core(config: &Config, masters: String) -> tepui_scheduler_core::Co
     }
 }
 
-/// The settings of the replicated store.
+/// Returns the Raft store's settings.
 pub(crate) fn store(config: &Config, me: Peer) -> tepui_raft_store::Config {
     let listen = SocketAddr::new(config.ip, config.peer_port);
     let mut store = tepui_raft_store::Config::new(config.node_id, config.work_dir.join(STORE), listen, me);
@@ -78,7 +78,7 @@ pub(crate) fn store(config: &Config, me: Peer) -> tepui_raft_store::Config {
     store
 }
 
-/// The configuration as names and values, for operators. Secrets do not appear.
+/// Returns the configuration as name-value pairs for operators, without secrets.
 pub(crate) fn flags(config: &Config) -> Vec<(String, String)> {
     let timers = &config.timers;
     let masters: Vec<String> = config
@@ -153,7 +153,7 @@ pub(crate) fn flags(config: &Config) -> Vec<(String, String)> {
     flags.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-/// As the flag has it, one agent each so often; empty without a limit.
+/// Formats the agent removal rate in the flag's syntax, one agent per interval; empty if unlimited.
 fn removal_limit(interval: Duration) -> String {
     if interval.is_zero() { String::new() } else { format!("1/{}secs", interval.as_secs_f64()) }
 }
@@ -168,7 +168,7 @@ mod tests {
     use crate::secret::Secret;
 
     #[test]
-    fn the_house_defaults_of_shell_and_core_are_the_same() {
+    fn server_and_core_have_the_same_defaults() {
         let config = Config::new(1, "/nowhere");
         assert_eq!(core(&config, String::new()), tepui_scheduler_core::Config::default());
     }

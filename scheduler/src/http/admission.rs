@@ -1,6 +1,6 @@
-//! What every endpoint that takes calls checks in the same order: method, media type, size of the body.
+//! Request admission: the checks of method, media type and body size that every call endpoint runs, in that order.
 //!
-//! Owns rows 5 to 7 of the admission order and the negotiation of the answer's encoding. Looks into no body.
+//! Also negotiates the encoding of the response. Bodies are read here, but not parsed.
 
 use std::time::Duration;
 
@@ -15,21 +15,21 @@ use tepui_proto::MediaType;
 
 use crate::http::error::Refusal;
 
-/// How long, and how many times the limit, of a body that is too long is thrown away.
+/// An oversized body is drained for at most this long, and up to `DISCARDED_LIMITS` times the size limit.
 const DISCARD: Duration = Duration::from_secs(10);
 const DISCARDED_LIMITS: usize = 4;
 
-/// A request whose outer form is right.
+/// A request that has passed admission.
 pub(crate) struct Admitted {
     pub(crate) parts: Parts,
     pub(crate) media: MediaType,
     pub(crate) body: Bytes,
 }
 
-/// Lets a POST with a known `Content-Type` and a body of at most `limit` bytes through.
+/// Admits a POST with a supported `Content-Type` and a body of at most `limit` bytes.
 ///
 /// # Errors
-/// 405, 400 or 415, 413, 400 in this order.
+/// In this order: 405 (method), 400 or 415 (`Content-Type`), 413 (size), 400 (unreadable body).
 pub(crate) async fn post(request: Request, limit: usize) -> Result<Admitted, Refusal> {
     if request.method() != Method::POST {
         return Err(Refusal::method("POST", request.method()));
@@ -40,10 +40,10 @@ pub(crate) async fn post(request: Request, limit: usize) -> Result<Admitted, Ref
     Ok(Admitted { parts, media, body })
 }
 
-/// Reads a whole body of at most `limit` bytes. What is beyond the limit is read and thrown away for a while: a client that is still sending when the
-/// connection closes would never see the answer.
+/// Reads a whole body of at most `limit` bytes. Excess data is drained for a bounded time, because a client that is
+/// still sending when the connection closes would never see the response.
 pub(crate) async fn read(mut body: Body, limit: usize) -> Result<Bytes, Refusal> {
-    // Nearly every body comes in one piece, which need not be copied.
+    // Nearly every body arrives in a single frame, which need not be copied.
     let (mut first, mut bytes) = (Bytes::new(), BytesMut::new());
     let mut length = 0_usize;
     let deadline = tokio::time::Instant::now() + DISCARD;
@@ -84,14 +84,14 @@ fn media(headers: &HeaderMap) -> Result<MediaType, Refusal> {
     })
 }
 
-/// The encoding in which the client wants its answer.
+/// Negotiates the response encoding from the `Accept` headers.
 ///
 /// # Errors
-/// 406 if it accepts none that there is.
+/// 406 if the client accepts no supported encoding.
 pub(crate) fn accepted(headers: &HeaderMap) -> Result<MediaType, Refusal> {
     let mut values = headers.get_all(ACCEPT).iter();
     let first = values.next().map(|value| value.to_str().unwrap_or("?").to_owned());
-    // Several headers mean the same as one with commas.
+    // Repeated headers are equivalent to one comma-separated header.
     let all =
         values.fold(first, |all, value| all.map(|all| format!("{all},{}", value.to_str().unwrap_or("?"))));
     MediaType::negotiate(all.as_deref()).ok_or_else(|| {
@@ -102,12 +102,13 @@ pub(crate) fn accepted(headers: &HeaderMap) -> Result<MediaType, Refusal> {
     })
 }
 
-/// A header as text, if it is there and is text.
+/// Returns a header's value if it is present and is valid text.
 pub(crate) fn header(headers: &HeaderMap, name: &str) -> Option<String> {
     headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned)
 }
 
-/// Whether the client wants this master's answer, leading or not: what it knows, or what it can prove to be current.
+/// Returns whether the client wants this master to respond even if it is not the leader, with a local read or a
+/// consistent read.
 pub(crate) fn wants_local(parts_headers: &HeaderMap, query: Option<&str>) -> bool {
     let by_header = parts_headers.get("tepui-read").is_some_and(|value| value.as_bytes() == b"local");
     let asks = |pair: &str| matches!(pair, "tepui_read=local" | "consistent=true");

@@ -1,6 +1,7 @@
-//! `POST /tepui/v1/agent`: the conversation between an agent and the leading master. Our own, protobuf only.
+//! Agent link endpoint, `POST /tepui/v1/agent`: Tepui's own protocol between an agent and the leading master, in
+//! protobuf only.
 //!
-//! Owns the check of the cluster's secret. What a call must look like and what it means is the core's.
+//! Checks the cluster secret. The core validates and handles the calls.
 
 use std::time::Duration;
 
@@ -20,11 +21,11 @@ use crate::secret::Secret;
 
 const STREAM_ID: &str = "tepui-agent-stream-id";
 const SECRET: &str = "tepui-cluster-secret";
-/// The head of a stream waits for the first event no longer than this. After a change of leader all agents come at once, and each is
-/// written to once instead of twice.
+/// Maximum time that a stream's response headers are held back for the first event. All agents reconnect at once after
+/// a leader change, and this makes it one write per agent instead of two.
 const FIRST_EVENT_WITHIN: Duration = Duration::from_secs(1);
 
-/// Answers one request of an agent.
+/// Handles one request from an agent.
 pub(crate) async fn handle(app: &App, request: Request) -> Result<Response, Refusal> {
     if let Err(elsewhere) = redirect::leading(&app.role.borrow()) {
         return Ok(elsewhere.answer(request.uri()));
@@ -62,13 +63,13 @@ pub(crate) async fn handle(app: &App, request: Request) -> Result<Response, Refu
     }
 }
 
-/// Whoever does not show the cluster's secret is no agent of it.
+/// Rejects a request that does not present the cluster secret.
 fn check_secret(secret: Option<&Secret>, headers: &HeaderMap) -> Result<(), Refusal> {
     let Some(secret) = secret else { return Ok(()) };
     let shown = headers.get(SECRET).map(HeaderValue::as_bytes).unwrap_or_default();
     if secret.is(shown) {
         Ok(())
     } else {
-        Err(Refusal::new(StatusCode::FORBIDDEN, "the cluster's secret is missing or wrong"))
+        Err(Refusal::new(StatusCode::FORBIDDEN, "the cluster secret is missing or wrong"))
     }
 }

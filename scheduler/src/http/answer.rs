@@ -1,6 +1,4 @@
-//! Answers that carry data: their encoding and the headers that say how fresh they are.
-//!
-//! Owns the shape of a 200. Computes nothing of what is in it.
+//! Builders for successful HTTP responses: their encoding, and the headers that report how fresh the data is.
 
 use axum::body::Body;
 use axum::response::Response;
@@ -17,29 +15,29 @@ use crate::runtime::handle::Unavailable;
 use crate::runtime::reads::ReadView;
 use crate::runtime::streams::Inlet;
 
-/// 200 with a body of a given type.
+/// Returns 200 with a body of the given content type.
 pub(crate) fn body(content_type: &'static str, bytes: impl Into<Bytes>) -> Response {
     let mut response = Response::new(Body::from(bytes.into()));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 
-/// 200 with a message.
+/// Returns 200 with an encoded message.
 pub(crate) fn message<T: WireMessage>(media: MediaType, message: &T) -> Response {
     body(media.as_str(), wire::encode(media, message))
 }
 
-/// 200 with a stream of records.
+/// Returns 200 with a stream of records.
 pub(crate) fn stream(media: MediaType, inlet: Inlet) -> Response {
     let mut response = Response::new(RecordBody::new(inlet).into_body());
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(media.as_str()));
     response
 }
 
-/// What the core replied, in the encoding the client accepts.
+/// Converts the core's reply to a response in the given encoding.
 ///
 /// # Errors
-/// The core's refusal, or 503 if it could not be asked.
+/// The core's rejection, or 503 if the core is unavailable.
 pub(crate) fn reply(media: MediaType, reply: Result<Reply, Unavailable>) -> Result<Response, Refusal> {
     match reply {
         Ok(Reply::Accepted) => Ok(empty(StatusCode::ACCEPTED)),
@@ -51,7 +49,7 @@ pub(crate) fn reply(media: MediaType, reply: Result<Reply, Unavailable>) -> Resu
     }
 }
 
-/// 202 with a `Tepui-Warning`: the call was taken, and a part of it has no effect.
+/// Returns 202 with a `Tepui-Warning` header: the call was accepted, but part of it has no effect.
 fn warned(text: &str) -> Response {
     let mut response = empty(StatusCode::ACCEPTED);
     let visible: String =
@@ -62,12 +60,12 @@ fn warned(text: &str) -> Response {
     response
 }
 
-/// 503 because the leadership ended while the request was on its way.
+/// Returns the 503 for a request that was in flight when this master lost leadership.
 pub(crate) fn unavailable() -> Refusal {
-    Refusal::unavailable("this master cannot answer now")
+    Refusal::unavailable("this master is temporarily unavailable")
 }
 
-/// Says how fresh an answer is, and what is missing because only the leading master knows it.
+/// Adds the headers that report how fresh the response is, and which leader-only data is missing from it.
 pub(crate) fn stamp(mut response: Response, view: &ReadView) -> Response {
     let headers = response.headers_mut();
     headers.insert(HeaderName::from_static("tepui-applied-index"), HeaderValue::from(view.applied_index));

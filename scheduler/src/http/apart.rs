@@ -1,7 +1,7 @@
-//! Answers that are rendered from a look at the state, away from the threads that everyone else waits for.
+//! Rendering of read responses from a snapshot of the state, without blocking the async worker threads.
 //!
-//! Owns the order of things: prove that the look is current if that is wanted, leave out what the reader has, write small answers on the spot,
-//! and let long ones flow.
+//! A read takes these steps: wait until the snapshot is confirmed current (consistent reads only), return 304 if the
+//! client's ETag matches, then render a small response inline or stream a large one from its own thread.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -20,14 +20,14 @@ use crate::http::terms::Terms;
 use crate::http::{App, answer};
 use crate::runtime::reads::ReadView;
 
-/// Up to this many agents and tasks are rendered on the spot, which is quicker than moving the work.
+/// States with up to this many agents and tasks are rendered inline, which is faster than switching threads.
 const SMALL: usize = 1000;
 
-/// The outer form of an answer.
+/// Content type and JSONP wrapping of a response.
 #[derive(Clone)]
 pub(crate) struct Form {
     content_type: &'static str,
-    /// The function of `?jsonp=` that the answer is a call of.
+    /// The JSONP callback named by `?jsonp=`.
     callback: Option<String>,
 }
 
@@ -36,7 +36,7 @@ impl Form {
         Form { content_type, callback: None }
     }
 
-    /// JSON, wrapped in a call of the function that `?jsonp=` names.
+    /// Returns the JSON format, or JSONP if the query has `?jsonp=`.
     pub(crate) fn json(query: Option<&str>) -> Form {
         match plain::callback(query) {
             Some(name) => Form { content_type: "text/javascript", callback: Some(name) },
@@ -55,22 +55,22 @@ impl Form {
         sink.write_all(b");")
     }
 
-    /// 200 in this form.
+    /// Wraps `body` in a 200 response with this format's headers.
     fn around(&self, body: Body) -> Response {
         let mut response = Response::new(body);
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(self.content_type));
         if self.callback.is_some() {
-            // A browser must not take it for anything else.
+            // Browsers must not sniff another content type.
             response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         }
         response
     }
 }
 
-/// Renders an answer with `write`.
+/// Renders a response with `write`.
 ///
 /// # Errors
-/// 503 if it cannot be proven to be current, or too many long answers are on their way.
+/// 503 if a consistent read cannot be confirmed, or too many large responses are in flight.
 pub(crate) async fn answer<F>(
     app: &Arc<App>,
     terms: &Terms,
@@ -101,7 +101,8 @@ where
             let body = app.flows.open(terms.gzip, move |sink| {
                 form_there.write(sink, |sink| write(&app_there, &view_there, sink))
             });
-            let body = body.ok_or_else(|| Refusal::unavailable("too many long answers are on their way"))?;
+            let body = body
+                .ok_or_else(|| Refusal::unavailable("too many large responses are in flight; retry later"))?;
             let mut response = form.around(body);
             if terms.gzip {
                 let headers = response.headers_mut();
@@ -113,7 +114,7 @@ where
     };
     if let Some(tag) = tag.and_then(|tag| HeaderValue::try_from(tag).ok()) {
         response.headers_mut().insert(ETAG, tag);
-        // Whoever keeps it asks each time whether it still holds.
+        // Caches must revalidate on every use.
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     }
     Ok(answer::stamp(response, &view))
@@ -125,10 +126,10 @@ fn is_small(view: &ReadView) -> bool {
     registry.tasks.len() + ended + registry.agents.len() <= SMALL
 }
 
-/// Runs `render` on a view of the present state; returns both, so that the answer can say how fresh it is.
+/// Runs `render` on a view of the current state. Also returns the view, so that the response can report its freshness.
 ///
 /// # Errors
-/// 503 if the process stops meanwhile.
+/// 503 if the process shuts down in the meantime.
 pub(crate) async fn render<F>(app: &Arc<App>, render: F) -> Result<(Bytes, ReadView), Refusal>
 where
     F: FnOnce(&App, &ReadView) -> Bytes + Send + 'static,
@@ -138,7 +139,7 @@ where
         return Ok((render(app, &view), view));
     }
     let permit = app.renderers.clone().acquire_owned().await.map_err(|_| answer::unavailable())?;
-    // The view is taken after the wait, so that nobody gets an answer that is older than its request's turn.
+    // Take the view after the wait, so that time spent in the queue does not make the response stale.
     let view = app.read_view();
     let app = app.clone();
     let rendering = tokio::task::spawn_blocking(move || {

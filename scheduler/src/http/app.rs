@@ -1,4 +1,4 @@
-//! What every handler can reach: handles, never the things themselves.
+//! Shared state of the HTTP handlers. It holds handles to the master's components, never the components themselves.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,25 +26,25 @@ use crate::runtime::verbosity::Verbosity;
 use crate::secret::Secret;
 use crate::stats::Stats;
 
-/// What does not change while the process runs.
+/// Information about this master that is constant for the life of the process.
 #[derive(Clone, Debug)]
 pub(crate) struct Info {
     pub(crate) node_id: NodeId,
     pub(crate) hostname: String,
     pub(crate) ip: String,
     pub(crate) port: u16,
-    /// `host:port` under which clients reach this master.
+    /// `host:port` at which clients reach this master.
     pub(crate) api_address: String,
     pub(crate) cluster: Option<String>,
     pub(crate) origin: Origin,
     pub(crate) started_wall_ms: u64,
-    /// Where the process writes its log, if into a file.
+    /// Path of the log file, if the process logs to a file.
     pub(crate) log_file: Option<PathBuf>,
-    /// The configuration as names and values, secrets hidden.
+    /// The configuration as name-value pairs, with secrets redacted.
     pub(crate) flags: Vec<(String, String)>,
 }
 
-/// The handlers' state.
+/// State shared by all handlers.
 pub(crate) struct App {
     pub(crate) info: Info,
     pub(crate) handle: Handle,
@@ -53,45 +53,46 @@ pub(crate) struct App {
     pub(crate) replica: Arc<dyn Replica>,
     pub(crate) operator_events: operator_events::Handle,
     pub(crate) events: Arc<Hub>,
-    /// Who leads, and which masters there are.
+    /// The current leader and member list.
     pub(crate) masters: watch::Receiver<Arc<Told>>,
-    /// Places for those who listen to that.
+    /// Limits the number of subscribers to `masters`.
     pub(crate) listeners: Arc<Semaphore>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) stats: Arc<Stats>,
-    /// What comparing the masters' states has shown.
+    /// Results of the consistency checks.
     pub(crate) findings: Arc<Findings>,
     pub(crate) verbosity: Arc<Verbosity>,
     pub(crate) secret: Option<Secret>,
     pub(crate) authentication: Authentication,
     pub(crate) rate: Gate,
     pub(crate) limits: Limits,
-    /// Long answers on their way.
+    /// Limits the large responses in flight.
     pub(crate) flows: Flows,
-    /// How many large answers are rendered at once.
+    /// Limits how many large responses are rendered concurrently.
     pub(crate) renderers: Arc<Semaphore>,
-    /// How many backups are on their way at once.
+    /// Limits concurrent backup downloads.
     pub(crate) backups: Arc<Semaphore>,
-    /// How many agents are asked for something at once.
+    /// Limits concurrent requests proxied to agents.
     pub(crate) relays: Arc<Semaphore>,
     pub(crate) stop: CancellationToken,
 }
 
 impl App {
-    /// Waits until the newest look holds everything that was acknowledged anywhere before the call.
+    /// Read barrier: waits until the latest view includes every write that any master acknowledged before this call.
     ///
     /// # Errors
-    /// 503 if that cannot be proven.
+    /// 503 if that cannot be confirmed.
     pub(crate) async fn settle(&self) -> Result<(), Refusal> {
         let settled = self.replica.settle().await;
         settled.map_err(unproven)?;
         self.sound()
     }
 
-    /// Whether the Registry goes with the log. One that gave up stands still while the log goes on below it, until this process has ended.
+    /// Checks that the registry still follows the log. After a fatal error the registry is frozen while the log keeps
+    /// advancing, until the process exits.
     ///
     /// # Errors
-    /// 503 if it does not.
+    /// 503 after a fatal error.
     pub(crate) fn sound(&self) -> Result<(), Refusal> {
         match &*self.board.fatal().borrow() {
             Some(reason) => Err(unproven(reason)),
@@ -99,13 +100,13 @@ impl App {
         }
     }
 
-    /// The newest look at the Registry of this replica.
+    /// Returns the latest view of this replica's registry.
     pub(crate) fn read_view(&self) -> ReadView {
         ReadView::aged(&self.board, &*self.replica)
     }
 }
 
-/// 503 for a read that was to be proven.
+/// Returns the 503 for a consistent read that could not be confirmed.
 pub(crate) fn unproven(reason: impl std::fmt::Display) -> Refusal {
-    Refusal::unavailable(format!("the read cannot be proven to be current: {reason}"))
+    Refusal::unavailable(format!("failed to confirm that the read is current: {reason}"))
 }

@@ -1,7 +1,6 @@
-//! Who is asking: rows 1 and 2 of the admission order, before anything else is looked at.
+//! HTTP authentication: the master's three realms and the Basic challenge. It runs before any other request check.
 //!
-//! Owns the three realms of a master and the challenge. Which realm a path belongs to says `route.rs`; what a principal may do
-//! is not decided here.
+//! `route.rs` maps paths to realms. Authorization is not decided here.
 
 use hyper::HeaderMap;
 use hyper::StatusCode;
@@ -15,22 +14,22 @@ use crate::http::error::Refusal;
 
 const DRIVER_TOKEN: &str = "tepui-driver-token";
 
-/// The authenticated principal; nothing if the realm is open, or if a supervised driver asks.
+/// The authenticated principal; `None` if the realm is open or the caller is a supervised driver.
 pub(crate) type Principal = Option<String>;
 
-/// A part of the public API that is protected on its own.
+/// A part of the public API for which authentication is enabled separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Realm {
-    /// What only reads.
+    /// Read-only endpoints.
     ReadOnly,
-    /// What can change something; also the operator API as a whole, as in Mesos.
+    /// Endpoints that can change state and, as in Mesos, the whole operator API.
     ReadWrite,
     /// The scheduler API.
     Scheduler,
 }
 
 impl Realm {
-    /// The name in the challenge.
+    /// Returns the realm name used in the challenge.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Realm::ReadOnly => "mesos-master-readonly",
@@ -48,7 +47,7 @@ impl Realm {
     }
 }
 
-/// Lets a request into a realm. `None` stands for a path that is open to everyone.
+/// Authenticates a request for a realm. A `realm` of `None` means that the path is always open.
 ///
 /// # Errors
 /// 401 with a challenge.
@@ -77,8 +76,9 @@ pub(crate) fn admit(
     })
 }
 
-/// A driver that the masters launched has no credentials but a token, which is as good for the two APIs that it speaks. The
-/// Registry knows only its digest, so comparing tells nothing about the token.
+/// Returns whether `token` belongs to a live driver. A driver launched by the masters has no credentials; its token
+/// replaces them on the two APIs that it uses. The registry stores only the token's digest, so the comparison leaks
+/// nothing about the token.
 fn is_driver(registry: &Registry, token: &[u8]) -> bool {
     let digest = Sha256::digest(token);
     registry
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_protected_realm_needs_a_known_pair() {
+    fn a_protected_realm_requires_valid_credentials() {
         let none = Registry::default;
         let right = headers("authorization", &authorization("alice", "secret"));
         let wrong = headers("authorization", &authorization("alice", "guess"));
@@ -118,7 +118,7 @@ mod tests {
                 assert!(admit(&guarded(), none, Some(realm), headers).is_err(), "{realm:?}");
             }
         }
-        // Where nothing is asked for, nothing that is shown counts.
+        // Credentials are ignored where authentication is not required.
         for realm in [Some(Realm::ReadOnly), None] {
             for headers in [&right, &wrong] {
                 assert_eq!(admit(&guarded(), none, realm, headers).unwrap(), None);
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_live_drivers_token_stands_for_credentials() {
+    fn a_live_drivers_token_replaces_credentials() {
         let registry = |state: tepui_proto::tepui::operator::DriverState| {
             let mut registry = Registry::default();
             let driver = DriverRecord {

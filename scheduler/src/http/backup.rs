@@ -1,7 +1,8 @@
-//! `GET /tepui/v1/backup`: a copy of the replicated state, from any master, the leader's event loop untouched.
+//! Backup endpoint, `GET /tepui/v1/backup`: downloads a copy of the replicated state. Any master serves it, without
+//! involving the leader's event loop.
 //!
-//! Owns the form of the answer and how many are carried away at once. The copy is written to disk first and read from there
-//! piece by piece as the client takes it, so that memory is bounded whatever the state's size.
+//! The copy is written to disk first and then streamed in chunks at the client's pace, so memory use is bounded
+//! regardless of the size of the state.
 
 use std::io::Read;
 use std::sync::Arc;
@@ -17,20 +18,21 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::http::App;
 use crate::http::error::Refusal;
 
-/// Copies that may be on their way at once; each holds a file open.
+/// Maximum number of concurrent backup downloads; each holds a file open.
 pub(crate) const AT_ONCE: usize = 2;
-/// Read and sent at once.
+/// Size of the chunks that are read and sent.
 const PIECE_BYTES: usize = 256 << 10;
 const INDEX: HeaderName = HeaderName::from_static("tepui-backup-index");
 
-/// Answers one request.
+/// Handles one backup request.
 pub(crate) async fn handle(app: &App, method: &Method) -> Result<Response, Refusal> {
     if method != Method::GET {
         return Err(Refusal::method("GET", method));
     }
     let permit = permit(&app.backups)?;
     let backup = app.replica.backup().await;
-    let backup = backup.map_err(|error| Refusal::unavailable(format!("no backup now: {error}")))?;
+    let backup =
+        backup.map_err(|error| Refusal::unavailable(format!("failed to create a backup: {error}")))?;
     let (bytes, index) = (backup.info().bytes, backup.info().last.map_or(0, |last| last.index));
     let mut response = Response::new(body(&backup, permit));
     let headers = response.headers_mut();
@@ -41,11 +43,11 @@ pub(crate) async fn handle(app: &App, method: &Method) -> Result<Response, Refus
 }
 
 fn permit(all: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Refusal> {
-    let busy = || Refusal::unavailable(format!("{AT_ONCE} backups are being taken here already"));
+    let busy = || Refusal::unavailable(format!("{AT_ONCE} backups are already in progress; retry later"));
     all.clone().try_acquire_owned().map_err(|_| busy())
 }
 
-/// Pieces are read on blocking threads, the next one when the last has left.
+/// Streams the backup. Each chunk is read on a blocking thread once the previous one has been sent.
 fn body(backup: &Backup, permit: OwnedSemaphorePermit) -> Body {
     let pieces = futures::stream::try_unfold((backup.reader(), permit), |(mut input, permit)| async move {
         let read = tokio::task::spawn_blocking(move || {

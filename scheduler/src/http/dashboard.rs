@@ -1,4 +1,4 @@
-//! The operator's page: static files that are a part of the binary and use nothing but the public API. No state, no logic.
+//! Web dashboard: serves the static files embedded in the binary. The dashboard uses only the public API.
 
 use axum::response::Response;
 use hyper::header::{
@@ -12,12 +12,12 @@ const PAGE: &str = include_str!("../../dashboard/index.html");
 const STYLE: &str = include_str!("../../dashboard/app.css");
 const SCRIPT: &str = include_str!("../../dashboard/app.js");
 
-/// The page loads nothing from elsewhere. It may connect to other masters, because it follows the leader when its own
-/// master is gone.
+/// Content security policy. The page loads nothing from other origins, but may connect to them, because it fails over
+/// to the leader when its own master is down.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src *; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// One file.
+/// Serves one static file.
 pub(crate) fn asset(asset: Asset) -> Response {
     let mut response = match asset {
         Asset::Page => answer::body("text/html; charset=utf-8", PAGE),

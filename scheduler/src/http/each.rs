@@ -1,8 +1,9 @@
-//! Lists that are made while they are written. Knows nothing of what is in them.
+//! Lazy sequence serialization: serializes an iterator as a list without collecting it.
 
 use serde::{Serialize, Serializer};
 
-/// A list whose items are made while it is written, one at a time: nobody waits until all of them are there, and nothing holds them.
+/// A list whose items are produced one at a time during serialization, so that output starts early and the items are
+/// never all in memory.
 pub(crate) struct Each<F>(pub(crate) F);
 
 impl<F, I> Serialize for Each<F>

@@ -1,11 +1,11 @@
-//! Answers that are not data: plain text with a status, as the v1 API's clients expect. Decides no status by itself.
+//! HTTP error responses: a status with a plain-text body, as clients of the v1 API expect. Callers choose the status.
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use hyper::header::{ALLOW, CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER};
 use hyper::{Method, StatusCode};
 
-/// A refusal on its way to the client.
+/// An HTTP error response.
 #[derive(Clone, Debug)]
 pub(crate) struct Refusal {
     status: StatusCode,
@@ -14,17 +14,17 @@ pub(crate) struct Refusal {
 }
 
 impl Refusal {
-    /// A refusal with a status and a reason for people.
+    /// Creates an error with a status and a human-readable reason.
     pub(crate) fn new(status: StatusCode, reason: impl Into<String>) -> Refusal {
         Refusal { status, reason: reason.into(), header: None }
     }
 
-    /// 400.
+    /// Returns 400.
     pub(crate) fn bad_request(reason: impl Into<String>) -> Refusal {
         Refusal::new(StatusCode::BAD_REQUEST, reason)
     }
 
-    /// 405 with the method that is allowed, or several with commas.
+    /// Returns 405. `allowed` is the allowed method, or a comma-separated list of them.
     pub(crate) fn method(allowed: &'static str, got: &Method) -> Refusal {
         let mut refusal = Refusal::new(
             StatusCode::METHOD_NOT_ALLOWED,
@@ -34,40 +34,40 @@ impl Refusal {
         refusal
     }
 
-    /// The same with a header.
+    /// Attaches a header to the response.
     pub(crate) fn with_header(mut self, name: HeaderName, value: HeaderValue) -> Refusal {
         self.header = Some((name, value));
         self
     }
 
-    /// Its status.
+    /// Returns the HTTP status.
     pub(crate) fn status(&self) -> StatusCode {
         self.status
     }
 
-    /// Its reason for people.
+    /// Returns the human-readable reason.
     pub(crate) fn reason(&self) -> &str {
         &self.reason
     }
 
-    /// The header that goes with it, if there is one.
+    /// Returns the attached header, if any.
     pub(crate) fn header(&self) -> Option<&(HeaderName, HeaderValue)> {
         self.header.as_ref()
     }
 
-    /// 503: there is nobody to answer right now, trying again soon is right.
+    /// Returns 503 with `Retry-After`: the request cannot be served now, and the client should retry shortly.
     pub(crate) fn unavailable(reason: impl Into<String>) -> Refusal {
         let mut refusal = Refusal::new(StatusCode::SERVICE_UNAVAILABLE, reason);
         refusal.header = Some((RETRY_AFTER, HeaderValue::from_static("1")));
         refusal
     }
 
-    /// 501: known, but not built.
+    /// Returns 501, for a known but unimplemented feature.
     pub(crate) fn not_implemented(what: &str) -> Refusal {
         Refusal::new(StatusCode::NOT_IMPLEMENTED, format!("{what} is not implemented by this master"))
     }
 
-    /// A refusal with the status that the core chose.
+    /// Creates an error with the status that the core chose.
     pub(crate) fn from_core(status: u16, reason: String) -> Refusal {
         match StatusCode::from_u16(status) {
             Ok(StatusCode::SERVICE_UNAVAILABLE) => Refusal::unavailable(reason),
@@ -103,7 +103,7 @@ impl IntoResponse for Refusal {
     }
 }
 
-/// An answer without a body and therefore without a `Content-Type`: some clients take its presence for a stream.
+/// Returns a response with no body and no `Content-Type`: some clients treat that header as the start of a stream.
 pub(crate) fn empty(status: StatusCode) -> Response {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;

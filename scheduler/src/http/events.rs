@@ -1,4 +1,5 @@
-//! `GET /tepui/v1/events`: what every master shows live, standbys included. Owns the HTTP form; `runtime/events` the content.
+//! Dashboard event stream endpoint, `GET /tepui/v1/events`: server-sent events, served by every master including
+//! standbys. `runtime/events` produces the content.
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -10,7 +11,7 @@ use hyper::{HeaderMap, Method, StatusCode};
 use crate::http::App;
 use crate::http::error::{Refusal, empty};
 
-/// Answers one request.
+/// Handles one subscription request.
 pub(crate) fn handle(app: &App, request: &Request) -> Result<Response, Refusal> {
     let origin = allowed_origin(app, request.headers());
     match *request.method() {
@@ -24,7 +25,8 @@ pub(crate) fn handle(app: &App, request: &Request) -> Result<Response, Refusal> 
     Ok(with_headers(Response::new(body), origin))
 }
 
-/// A page that came from another master of this cluster may follow this one when its own is gone. No other page may.
+/// Returns the CORS origin to allow. Only a page served by another master of this cluster is allowed, so that it can
+/// fail over to this master.
 fn allowed_origin(app: &App, headers: &HeaderMap) -> Option<HeaderValue> {
     let origin = headers.get(ORIGIN)?;
     let host = origin.to_str().ok()?.strip_prefix("http://")?;

@@ -1,13 +1,14 @@
-//! The numbers of `/metrics/snapshot` in Prometheus' text form, for `/metrics`: the same facts, with what varies within a name (framework, role,
-//! state, reason) as labels. Owns the names; counts nothing.
+//! Prometheus text exposition of the `/metrics/snapshot` metrics, for `/metrics`.
+//!
+//! The variable parts of a metric name (framework, role, state, reason) become labels.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-/// One number of a family: its labels and its value.
+/// One sample of a metric family: its labels and its value.
 type Sample = (Vec<(&'static str, String)>, f64);
 
-/// All numbers, each family in one piece, each with the prefix `mesos_`.
+/// Renders all metrics, grouped by family, with the prefix `mesos_`.
 pub(crate) fn render(numbers: &[(String, f64)]) -> String {
     let mut families: BTreeMap<String, Vec<Sample>> = BTreeMap::new();
     for (name, number) in numbers {
@@ -21,7 +22,7 @@ pub(crate) fn render(numbers: &[(String, f64)]) -> String {
             text.push_str(family);
             let mut before = '{';
             for (label, value) in labels {
-                // Writing into a text cannot fail.
+                // Writing to a `String` cannot fail.
                 let _ = write!(text, "{before}{label}=\"{}\"", escaped(value));
                 before = ',';
             }
@@ -34,7 +35,7 @@ pub(crate) fn render(numbers: &[(String, f64)]) -> String {
     text
 }
 
-/// The family of a name, and its labels.
+/// Splits a Mesos metric name into a Prometheus family name and labels.
 fn family(name: &str) -> (String, Vec<(&'static str, String)>) {
     let own = |text: &str| text.to_owned();
     if let Some(rest) = name.strip_prefix("master/frameworks/") {
@@ -98,14 +99,14 @@ fn family(name: &str) -> (String, Vec<(&'static str, String)>) {
         let labels = vec![("role", own(role)), ("resource", own(resource))];
         return (plain(&format!("allocator/mesos/quota/{kind}")), labels);
     }
-    // A principal may hold slashes, the number after it does not.
+    // A principal may contain slashes; the metric name after it does not.
     if let Some((principal, kind)) = name.strip_prefix("frameworks/").and_then(|rest| rest.rsplit_once('/')) {
         return (plain(&format!("frameworks/{kind}")), vec![("principal", own(principal))]);
     }
     (plain(name), Vec::new())
 }
 
-/// What Prometheus takes for a name.
+/// Converts a name to a valid Prometheus metric name.
 fn plain(name: &str) -> String {
     let safe = name.chars().map(|one| if one.is_ascii_alphanumeric() { one } else { '_' });
     std::iter::once("mesos_".to_owned()).chain(safe.map(String::from)).collect()
@@ -120,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_varies_becomes_a_label() {
+    fn variable_parts_of_a_name_become_labels() {
         let table = [
             ("master/cpus_total", "mesos_master_cpus_total"),
             ("registrar/state_store_ms/p50", "mesos_registrar_state_store_ms_p50"),
@@ -169,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_family_stands_in_one_piece() {
+    fn samples_of_a_family_are_grouped() {
         let number = |name: &str| (name.to_owned(), 1.0);
         let text = render(&[
             number("allocator/mesos/roles/a/shares/dominant"),

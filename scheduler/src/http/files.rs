@@ -1,6 +1,7 @@
-//! `/files/*`, LIST_FILES and READ_FILE on a master: its log, under the virtual path `/master/log`, if it writes one to a file.
+//! File endpoints of a master (`/files/*`, LIST_FILES and READ_FILE): serve its log file, if it has one, under the
+//! virtual path `/master/log`.
 //!
-//! Owns what may be seen: that one file, and nothing else, whatever the path says.
+//! No other file is accessible, whatever path is requested.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -22,12 +23,12 @@ use crate::http::error::Refusal;
 use crate::http::route::Files;
 use crate::http::{App, plain};
 
-/// Under which the log is asked for.
+/// Virtual path of the log file.
 const LOG: &str = "/master/log";
-/// The most that one read returns, as in Mesos: 16 pages.
+/// Maximum size of one read: 16 pages, as in Mesos.
 const READ_BYTES_MAX: u64 = 64 << 10;
 
-/// Answers one request of the plain endpoints.
+/// Handles one request to `/files/*`.
 pub(crate) async fn handle(app: &App, files: Files, request: Request) -> Result<Response, Refusal> {
     let query = request.uri().query();
     if files == Files::Debug {
@@ -58,11 +59,11 @@ pub(crate) async fn handle(app: &App, files: Files, request: Request) -> Result<
             let number = |name: &'static str| match parameter(query, name) {
                 Some(text) => match text.parse::<i64>() {
                     Ok(number) if number >= -1 => Ok(Some(number)),
-                    _ => Err(Refusal::bad_request(format!("'{name}' must be a number from -1 up"))),
+                    _ => Err(Refusal::bad_request(format!("'{name}' must be an integer of at least -1"))),
                 },
                 None => Ok(None),
             };
-            // Without an offset, or with -1, only the size is asked for.
+            // A missing offset, or -1, requests only the file size.
             let offset = number("offset")?.and_then(|offset| u64::try_from(offset).ok());
             let length = number("length")?.and_then(|length| u64::try_from(length).ok());
             let length = if offset.is_some() { length.unwrap_or(READ_BYTES_MAX) } else { 0 };
@@ -90,13 +91,13 @@ pub(crate) async fn handle(app: &App, files: Files, request: Request) -> Result<
     }
 }
 
-/// LIST_FILES.
+/// Handles LIST_FILES.
 pub(crate) async fn list(app: &App, call: &call::ListFiles) -> Result<response::ListFiles, Refusal> {
     let file = resolve(app, call.path())?;
     Ok(response::ListFiles { file_infos: vec![blocking(move || info(&file)).await?] })
 }
 
-/// READ_FILE.
+/// Handles READ_FILE.
 pub(crate) async fn read(app: &App, call: &call::ReadFile) -> Result<response::ReadFile, Refusal> {
     let file = resolve(app, call.path())?;
     let (offset, length) = (call.offset(), call.length.unwrap_or(READ_BYTES_MAX));
@@ -112,11 +113,12 @@ fn resolve(app: &App, path: &str) -> Result<PathBuf, Refusal> {
     app.info.log_file.clone().ok_or_else(unknown)
 }
 
-/// Runs what may have to wait for a disk where it holds up nobody.
+/// Runs disk I/O on a blocking thread.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Refusal> {
-    let failed = |error: String| Refusal::new(StatusCode::NOT_FOUND, format!("read {LOG}: {error}"));
+    let failed =
+        |error: String| Refusal::new(StatusCode::NOT_FOUND, format!("failed to read {LOG}: {error}"));
     match tokio::task::spawn_blocking(work).await {
         Ok(done) => done.map_err(|error| failed(error.to_string())),
         Err(error) => Err(failed(error.to_string())),
@@ -137,7 +139,7 @@ fn info(file: &Path) -> io::Result<FileInfo> {
     })
 }
 
-/// As `ls -l` writes it.
+/// Formats a file mode as `ls -l` does.
 fn mode_text(mode: u32) -> String {
     let bits = (0..9).rev().zip("rwxrwxrwx".chars());
     std::iter::once('-')
@@ -145,7 +147,7 @@ fn mode_text(mode: u32) -> String {
         .collect()
 }
 
-/// The size of a file and a part of it; nothing behind its end.
+/// Returns the size of a file and a range of its bytes, which is empty past the end of the file.
 fn part(path: &Path, offset: u64, length: u64) -> io::Result<(u64, Vec<u8>)> {
     let mut file = File::open(path)?;
     let size = file.metadata()?.len();
@@ -162,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modes_are_written_as_people_know_them() {
+    fn modes_are_formatted_like_ls() {
         assert_eq!(mode_text(0o100_644), "-rw-r--r--");
         assert_eq!(mode_text(0o750), "-rwxr-x---");
     }

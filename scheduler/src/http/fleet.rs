@@ -1,5 +1,7 @@
-//! What operators change of agents and machines: the v1 calls, and the plain endpoints `/maintenance/schedule`, `/machine/down`
-//! and `/machine/up`. Owns the way from the wire to a [`FleetCall`]; what is allowed is the core's.
+//! Agent and machine maintenance calls: the v1 operator calls, and the endpoints `/maintenance/schedule`,
+//! `/machine/down` and `/machine/up`.
+//!
+//! Converts requests to a [`FleetCall`]. The core decides whether a call is allowed.
 
 use axum::extract::Request;
 use axum::response::Response;
@@ -16,7 +18,7 @@ use tepui_scheduler_core::{FleetCall, OperatorCall};
 use crate::http::error::Refusal;
 use crate::http::{App, answer, plain, redirect};
 
-/// The plain endpoints that change machines.
+/// The legacy endpoints for machine maintenance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Plain {
     Schedule,
@@ -24,10 +26,10 @@ pub(crate) enum Plain {
     Up,
 }
 
-/// The change of agents or machines that this call asks for; nothing if it asks for something else.
+/// Converts a v1 call to an agent or machine change. Returns `None` for other call types.
 ///
 /// # Errors
-/// 400 that names the member which cannot be used.
+/// 400, naming the invalid field.
 pub(crate) fn change(kind: Type, call: Call) -> Result<Option<FleetCall>, Refusal> {
     let change = match kind {
         Type::DrainAgent => {
@@ -60,7 +62,7 @@ pub(crate) fn change(kind: Type, call: Call) -> Result<Option<FleetCall>, Refusa
     Ok(Some(change))
 }
 
-/// Answers one POST to a plain endpoint.
+/// Handles one POST to a legacy maintenance endpoint.
 pub(crate) async fn handle(
     app: &App,
     endpoint: Plain,
@@ -71,7 +73,7 @@ pub(crate) async fn handle(
     if let Err(elsewhere) = redirect::leading(&app.role.borrow()) {
         return Ok(elsewhere.answer(&uri));
     }
-    // Scripts post JSON here without saying so.
+    // Scripts post JSON here without a `Content-Type`.
     let allowed = if endpoint == Plain::Schedule { "GET, POST" } else { "POST" };
     let body = plain::body(request, &[(Method::POST, allowed)], app.limits.body_bytes).await?;
     let change = match endpoint {
@@ -82,7 +84,7 @@ pub(crate) async fn handle(
     answer::reply(MediaType::Json, app.handle.operator(OperatorCall::Fleet(change), principal, None).await)
 }
 
-/// A JSON list of machines, which is no message by itself.
+/// Parses a bare JSON list of machines, which has no protobuf message of its own.
 fn machines(body: &[u8]) -> Result<Vec<tepui_proto::v1::MachineId>, Refusal> {
     let list: Value = serde_json::from_slice(body)
         .map_err(|error| Refusal::bad_request(format!("failed to parse the list of machines: {error}")))?;
@@ -113,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_grace_is_read_in_seconds_and_nanoseconds_and_must_not_be_negative() {
+    fn a_grace_period_is_parsed_and_must_not_be_negative() {
         let drain = |seconds, nanos| {
             let agent_id = Some(tepui_proto::v1::AgentId { value: Some("a".to_owned()) });
             let max_grace_period = Some(Duration { seconds: Some(seconds), nanos: Some(nanos) });
@@ -129,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_machines_is_json_and_nothing_else() {
+    fn machines_must_be_a_json_list() {
         let read = |text: &str| machines(text.as_bytes()).map(|list| list.len());
         assert_eq!(read(r#"[{"hostname":"a"},{"ip":"10.0.0.1"}]"#).unwrap(), 2);
         assert_eq!(read("[]").unwrap(), 0);

@@ -1,8 +1,8 @@
-//! A long answer on its way: written piece by piece on a thread of its own while it is being sent.
+//! Chunked response bodies: a large response is rendered on its own thread while it is being sent.
 //!
-//! Owns the turns. Only a few threads write at a time, each for one piece before the next one in the queue has its turn, and none holds a
-//! turn while it waits for its reader: a slow one costs a thread that sleeps and two pieces of memory, and is given up when it takes nothing
-//! for a while. Knows nothing of what is written.
+//! Only a few threads render at a time. Each holds a permit for one chunk and then yields it to the next thread in the
+//! queue. No thread holds a permit while it waits for its client, so a slow client costs one sleeping thread and two
+//! chunks of memory. A client that reads nothing for too long is disconnected.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -18,16 +18,16 @@ use tokio_util::sync::CancellationToken;
 
 use crate::priority;
 
-/// The size of a piece, in bytes.
+/// Chunk size in bytes.
 const PIECE: usize = 256 << 10;
-/// Room for a piece and for what is written last, which goes beyond it.
+/// Buffer capacity: one chunk, plus room for the last write, which overshoots the chunk size.
 const ROOM: usize = PIECE + (8 << 10);
-/// Pieces that wait for the reader.
+/// Maximum number of chunks queued for the client.
 const AHEAD: usize = 2;
-/// A reader that takes nothing for this long is given up.
+/// A client that reads nothing for this long is disconnected.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Where an answer is written: into memory, or in pieces to its reader.
+/// Destination of a response body: a memory buffer, or chunks sent to the client.
 pub(crate) struct Sink {
     piece: Vec<u8>,
     outlet: Option<Outlet>,
@@ -39,19 +39,19 @@ enum Outlet {
 }
 
 impl Sink {
-    /// Keeps everything.
+    /// Creates a sink that buffers the whole body in memory.
     pub(crate) fn memory() -> Sink {
         Sink { piece: Vec::with_capacity(1024), outlet: None }
     }
 
-    /// What was kept.
+    /// Returns the buffered bytes.
     pub(crate) fn into_bytes(self) -> Bytes {
         self.piece.into()
     }
 
     fn flowing(pieces: Pieces, gzip: bool) -> Sink {
         let outlet = if gzip {
-            // Fast: the answers are read once, and the processor has better things to do.
+            // Each response is read only once, so favor CPU time over compression ratio.
             Outlet::Packed(GzEncoder::new(pieces, Compression::fast()))
         } else {
             Outlet::Plain(pieces)
@@ -71,7 +71,7 @@ impl Sink {
                 if encoder.get_ref().begun {
                     return encoder.get_mut().pass();
                 }
-                // The reader learns at once that it is being answered.
+                // Flush the first chunk so that the client sees the response start immediately.
                 encoder.flush()?;
                 encoder.get_mut().last()
             }
@@ -102,10 +102,10 @@ impl Write for Sink {
     }
 }
 
-/// Sends pieces, and lets others have their turn between them.
+/// Sends chunks to the client, releasing the render permit between them.
 struct Pieces {
     packed: Vec<u8>,
-    /// Something was sent.
+    /// Whether any chunk has been sent.
     begun: bool,
     reader: mpsc::Sender<io::Result<Bytes>>,
     turns: Arc<Semaphore>,
@@ -141,7 +141,7 @@ impl Pieces {
         self.take_turn()
     }
 
-    /// Sends what has been packed, unless it is hardly anything.
+    /// Sends the compressed data, unless there is too little of it yet.
     fn pass(&mut self) -> io::Result<()> {
         if self.packed.len() < PIECE / 8 { Ok(()) } else { self.last() }
     }
@@ -167,7 +167,7 @@ fn gone() -> io::Error {
     io::Error::from(io::ErrorKind::BrokenPipe)
 }
 
-/// Who may write, and how many answers may be on their way.
+/// Concurrency limits for rendering and for responses in flight.
 #[derive(Clone)]
 pub(crate) struct Flows {
     turns: Arc<Semaphore>,
@@ -176,14 +176,14 @@ pub(crate) struct Flows {
 }
 
 impl Flows {
-    /// `writers` answers are written at a time, `readers` may be on their way. All end when `stop` is cancelled.
+    /// Allows `writers` responses to render at a time and `readers` to be in flight. Cancelling `stop` aborts them all.
     pub(crate) fn new(writers: usize, readers: usize, stop: CancellationToken) -> Flows {
         let semaphore = |count| Arc::new(Semaphore::new(count));
         Flows { turns: semaphore(writers), places: semaphore(readers), stop }
     }
 
-    /// Lets `write` fill a body on a thread of its own; nothing if too many do already. The body breaks off if `write` fails, so that its reader
-    /// does not take a part for the whole.
+    /// Runs `write` on its own thread to produce a body. Returns `None` if too many responses are in flight. If `write`
+    /// fails, the body ends with an error, so that the client cannot mistake it for a complete one.
     pub(crate) fn open<F>(&self, gzip: bool, write: F) -> Option<Body>
     where
         F: FnOnce(&mut Sink) -> io::Result<()> + Send + 'static,
@@ -201,7 +201,7 @@ impl Flows {
             runtime: Handle::current(),
         };
         let writer = std::thread::Builder::new().name("answer".to_owned()).spawn(move || {
-            // Changes, short answers and the thread that applies the log go first.
+            // Writes, small responses and the log apply thread take priority.
             priority::lower();
             let written = out.take_turn().and_then(|()| {
                 let mut sink = Sink::flowing(out, gzip);
@@ -209,14 +209,14 @@ impl Flows {
                 sink.finish()
             });
             if let Err(error) = written {
-                tracing::debug!(%error, "an answer was not sent to its end");
-                // A reader that is gone need not be told.
+                tracing::debug!(%error, "response aborted before it was fully sent");
+                // The client may have disconnected already.
                 drop(failed.try_send(Err(error)));
             }
             drop(place);
         });
         if let Err(error) = writer {
-            tracing::warn!(%error, "a long answer was refused: no thread");
+            tracing::warn!(%error, "failed to spawn a thread for a large response");
             return None;
         }
         let pieces = futures::stream::unfold(pieces, async |mut pieces| Some((pieces.recv().await?, pieces)));
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_written_arrives_packed_or_not() {
+    async fn the_body_arrives_intact_with_and_without_gzip() {
         let plain = flows(1).open(false, lines).unwrap().collect().await.unwrap().to_bytes();
         assert_eq!(plain, expected());
         let packed = flows(1).open(true, lines).unwrap().collect().await.unwrap().to_bytes();
@@ -261,12 +261,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reader_that_takes_nothing_keeps_nobody_waiting() {
+    async fn a_stalled_client_does_not_block_others() {
         let flows = flows(2);
         let mut slow = flows.open(false, lines).unwrap().into_data_stream();
         slow.next().await.unwrap().unwrap();
         let quick = flows.open(false, lines).unwrap();
-        assert!(flows.open(false, lines).is_none(), "a third one has no place");
+        assert!(flows.open(false, lines).is_none(), "a third response exceeds the limit");
         assert_eq!(quick.collect().await.unwrap().to_bytes(), expected());
         let mut rest = 0;
         while let Some(piece) = slow.next().await {
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_breaks_off_is_no_whole_answer() {
+    async fn a_failed_write_ends_the_body_with_an_error() {
         let fails = |sink: &mut Sink| {
             lines(sink)?;
             Err(io::Error::other("no more"))
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn writers_stand_behind_others() {
+    async fn writer_threads_run_at_low_priority() {
         let niceness = |sink: &mut Sink| write!(sink, "{}", rustix::process::getpriority_process(None)?);
         let told = flows(1).open(false, niceness).unwrap().collect().await.unwrap().to_bytes();
         assert_eq!(told, priority::LOWERED.to_string().as_bytes());
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stop_ends_what_nobody_reads() {
+    async fn shutdown_aborts_an_unread_response() {
         let stop = CancellationToken::new();
         let flows = Flows::new(1, 1, stop.clone());
         let unread = flows.open(false, lines).unwrap();

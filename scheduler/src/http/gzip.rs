@@ -1,6 +1,7 @@
-//! Compresses answers for clients that ask for it. Never a stream: its records have to leave at once, one by one.
+//! Gzip compression of responses, for clients that accept it.
 //!
-//! Owns which answers are worth it, and keeps the work away from the threads that everyone else waits for.
+//! Streams are never compressed, because each record must be sent immediately. Large bodies are compressed off the
+//! async worker threads.
 
 use std::io::Write;
 
@@ -16,17 +17,17 @@ use tepui_proto::plain::{COMPRESSED_FROM_BYTES, accepts_gzip};
 
 use crate::http::{App, admission, answer};
 
-/// Up to this many bytes are compressed on the spot, which is quicker than moving the work.
+/// Bodies up to this size are compressed inline, which is faster than switching threads.
 const SMALL_BYTES: u64 = 64 << 10;
 
-/// Whether the client of this request can unpack an answer.
+/// Returns whether the client accepts gzip.
 pub(crate) fn wanted(headers: &HeaderMap) -> bool {
     accepts_gzip(admission::header(headers, ACCEPT_ENCODING.as_str()).as_deref())
 }
 
-/// Compresses an answer that is wholly there and long enough.
+/// Compresses a response if its body is fully buffered and large enough.
 pub(crate) async fn squeeze(app: &App, response: Response) -> Response {
-    // The size of a stream is not known, that of an answer is.
+    // Only a buffered body has an exact size; a stream does not.
     let length = response.body().size_hint().exact().unwrap_or_default();
     if length < COMPRESSED_FROM_BYTES as u64 || response.headers().contains_key(CONTENT_ENCODING) {
         return response;
@@ -55,7 +56,7 @@ pub(crate) async fn squeeze(app: &App, response: Response) -> Response {
 }
 
 fn pack(bytes: &[u8]) -> Option<Vec<u8>> {
-    // Fast: the answers are read once, and the processor has better things to do.
+    // Each response is read only once, so favor CPU time over compression ratio.
     let mut encoder = GzEncoder::new(Vec::with_capacity(bytes.len() / 4), Compression::fast());
     encoder.write_all(bytes).ok()?;
     encoder.finish().ok()

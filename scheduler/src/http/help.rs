@@ -1,4 +1,4 @@
-//! `/help`: what can be asked, a line each. A table beside the routes; a test holds the two together.
+//! The `/help` endpoint: a one-line description of each endpoint. A test keeps the table in sync with the routes.
 
 use axum::response::Response;
 use hyper::StatusCode;
@@ -9,54 +9,54 @@ use crate::http::error::Refusal;
 
 const TEXT: &str = "text/plain";
 
-/// Those of `master` are reached without its name, too.
+/// Endpoints of `master` are also served without that prefix.
 const PAGES: &[Page] = &[
-    ("files", "browse", "lists the folder ?path="),
-    ("files", "debug", "tells which path stands for what"),
-    ("files", "download", "sends the file ?path="),
-    ("files", "read", "reads a part of the file ?path= from ?offset= on, ?length= bytes long"),
+    ("files", "browse", "lists the directory ?path="),
+    ("files", "debug", "returns the mapping from virtual paths to files"),
+    ("files", "download", "downloads the file ?path="),
+    ("files", "read", "reads ?length= bytes of the file ?path=, starting at ?offset="),
     (
         "hierarchical-allocator(1)",
         "offer_constraints_debug",
-        "lists the agents that offer constraints keep from each framework, by role, and its suppressed roles",
+        "lists each framework's suppressed roles, and the agents its offer constraints exclude, by role",
     ),
-    ("logging", "toggle", "tells how much is logged; with ?level= and ?duration= changes it for that time"),
-    ("master", "api/v1", "POST: calls of operators"),
-    ("master", "api/v1/scheduler", "POST: calls of frameworks"),
-    ("master", "create-volumes", "POST: makes persistent volumes of reserved disk"),
+    ("logging", "toggle", "returns the log verbosity, or sets it to ?level= for ?duration="),
+    ("master", "api/v1", "POST: the operator API"),
+    ("master", "api/v1/scheduler", "POST: the scheduler API"),
+    ("master", "create-volumes", "POST: creates persistent volumes on reserved disk"),
     ("master", "destroy-volumes", "POST: destroys persistent volumes"),
-    ("master", "flags", "tells the settings of this master"),
-    ("master", "frameworks", "lists frameworks, or the one of ?framework_id="),
-    ("master", "health", "answers 200 as long as this master answers"),
+    ("master", "flags", "returns the flags of this master"),
+    ("master", "frameworks", "lists frameworks, optionally filtered by ?framework_id="),
+    ("master", "health", "returns 200 while this master is running"),
     ("master", "machine/down", "POST: brings machines down for maintenance"),
-    ("master", "machine/up", "POST: brings machines up again"),
+    ("master", "machine/up", "POST: brings machines back up after maintenance"),
     ("master", "maintenance/schedule", "GET or POST: the maintenance schedule"),
-    ("master", "maintenance/status", "tells which machines are being emptied and which are down"),
-    ("master", "quota", "GET, POST, or DELETE below a role: quotas"),
+    ("master", "maintenance/status", "lists the machines that are draining or down"),
+    ("master", "quota", "GET, POST, or DELETE /quota/ROLE: quotas"),
     ("master", "redirect", "redirects to the leading master"),
     ("master", "reserve", "POST: reserves resources of an agent"),
     ("master", "roles", "lists roles with their weights and resources"),
-    ("master", "slaves", "lists agents, or the one of ?slave_id="),
-    ("master", "state", "tells everything about agents, frameworks and tasks"),
-    ("master", "state-summary", "tells the same with numbers of tasks instead of tasks"),
-    ("master", "tasks", "lists tasks, ?limit= from ?offset= on, by ?order=asc or des"),
-    ("master", "teardown", "POST: ends the framework of the form's frameworkId"),
-    ("master", "unreserve", "POST: gives reserved resources back"),
+    ("master", "slaves", "lists agents, optionally filtered by ?slave_id="),
+    ("master", "state", "returns the full state of agents, frameworks and tasks"),
+    ("master", "state-summary", "returns the state with task counts instead of tasks"),
+    ("master", "tasks", "lists up to ?limit= tasks, starting at ?offset=, in ?order=asc or des"),
+    ("master", "teardown", "POST: tears down the framework given by the form field frameworkId"),
+    ("master", "unreserve", "POST: unreserves resources of an agent"),
     ("master", "weights", "GET or PUT: weights of roles"),
-    ("metrics", "", "tells the numbers in Prometheus' form"),
-    ("metrics", "snapshot", "tells the numbers under Mesos' names"),
-    ("registrar(1)", "registry", "tells what is kept in the log, as Mesos' Registry has it"),
-    ("system", "stats.json", "tells load, processors and memory of the host"),
+    ("metrics", "", "returns the metrics in Prometheus text format"),
+    ("metrics", "snapshot", "returns the metrics under their Mesos names"),
+    ("registrar(1)", "registry", "returns the replicated state in the format of the Mesos registry"),
+    ("system", "stats.json", "returns the load, CPU count and memory of the host"),
     ("tepui", "v1/backup", "GET: a copy of the replicated state, for tepui raft restore"),
-    ("tepui", "v1/events", "the live events of the dashboard"),
-    ("tepui", "v1/masters", "tells who leads and which masters there are, as it changes"),
-    ("tepui", "v1/operator", "POST: calls of operators that Mesos does not have"),
-    ("tepui", "v1/sandbox", "a part of a file of a task, from its agent"),
-    ("tepui", "v1/scheduler", "POST: several calls of a framework in one request"),
-    ("version", "", "tells the versions"),
+    ("tepui", "v1/events", "streams the events that the dashboard displays"),
+    ("tepui", "v1/masters", "streams changes of the leader and the list of masters"),
+    ("tepui", "v1/operator", "POST: Tepui's extensions to the operator API"),
+    ("tepui", "v1/sandbox", "reads part of a file in a task's sandbox, through its agent"),
+    ("tepui", "v1/scheduler", "POST: a batch of scheduler calls in one request"),
+    ("version", "", "returns version information"),
 ];
 
-/// The page below `/help`: all, those of a process, or one.
+/// Returns a page under `/help`: all endpoints, those of one process, or a single endpoint.
 pub(crate) fn page(path: &str) -> Result<Response, Refusal> {
     let text = process::help(PAGES, "master", path)
         .map_err(|name| Refusal::new(StatusCode::NOT_FOUND, format!("there is no help for '{name}'")))?;
@@ -69,14 +69,14 @@ mod tests {
     use crate::http::route;
 
     #[test]
-    fn every_page_is_about_something_and_every_route_has_a_page() {
+    fn every_page_has_a_route_and_every_route_has_a_page() {
         for page in PAGES {
             let path = process::url(page);
             assert!(route::find(&path).is_some(), "{path}");
         }
         let pages: Vec<String> = PAGES.iter().map(process::url).collect();
         for path in route::paths() {
-            // Old spellings, agents' conversation, the dashboard's parts, and help itself.
+            // Exempt: legacy aliases, the agent link, the dashboard's assets, and help itself.
             let plain =
                 path.strip_suffix(".json").filter(|plain| route::paths().any(|other| other == *plain));
             if plain.is_some() || path.starts_with("tepui/assets") {

@@ -1,7 +1,7 @@
-//! Agents and frameworks as the long reads show them in JSON. Thousands of them hold the same amounts in the same roles, so that the text
-//! of those is made once and copied.
+//! JSON serialization of agents and frameworks for large reads, with a cache for their allocated resources.
 //!
-//! Owns where that text stands in each message. What is shown otherwise is `view/`'s business.
+//! Thousands of them hold the same amounts in the same roles, so that JSON is rendered once and spliced into each
+//! message. `view/` builds the other fields.
 
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -18,7 +18,7 @@ use crate::view::frameworks::Held;
 use crate::view::wanted::Wanted;
 use crate::view::{agents, frameworks};
 
-/// A message in two halves, and what belongs between them.
+/// A message split in two, with the pre-rendered `allocated_resources` field between the halves.
 pub(crate) struct Holder<M> {
     before: M,
     allocated: Vec<u8>,
@@ -37,21 +37,22 @@ impl<M: Message> Serialize for Holder<M> {
     }
 }
 
-/// For each role the amounts that somebody held in it last, as a list.
+/// Cache of the most recently rendered resources of each role, with their JSON list.
 #[derive(Default)]
 struct Texts<'a>(BTreeMap<&'a str, (&'a Resources, Vec<u8>)>);
 
 impl<'a> Texts<'a> {
-    /// All of this in one list; nothing if there is nothing.
+    /// Renders all of `held` as one JSON list. Returns no bytes if `held` is empty.
     fn list(&mut self, held: impl Iterator<Item = (&'a str, &'a Resources)>) -> Vec<u8> {
         let mut list = Vec::new();
         for (role, resources) in held {
             let (known, text) = self.0.entry(role).or_insert((resources, Vec::new()));
-            // Volumes are equal wherever they are mounted, and each holder is shown its own.
+            // Volumes compare equal regardless of mount path, but each holder must show its own, so bypass the cache.
             let plain = resources.iter().all(|(identity, _)| identity.disk().is_none());
             if text.is_empty() || !plain || *known != resources {
                 let messages: Vec<Resource> = agents::in_role(resources, role).collect();
-                *text = json::to_vec(&messages).expect("messages have text keys, and memory takes all");
+                *text =
+                    json::to_vec(&messages).expect("messages have string keys and a Vec accepts all writes");
                 *known = resources;
             }
             list.push(if list.is_empty() { b'[' } else { b',' });
@@ -64,7 +65,7 @@ impl<'a> Texts<'a> {
     }
 }
 
-/// The agents that are there or may come back by themselves.
+/// Returns the agents that are registered or may still re-register on their own.
 pub(crate) fn agents<'a>(
     registry: &'a Registry,
     local: Option<&LocalView>,
@@ -86,7 +87,7 @@ pub(crate) fn agents<'a>(
     })
 }
 
-/// The frameworks that are there.
+/// Returns the registered frameworks.
 pub(crate) fn frameworks<'a>(
     registry: &'a Registry,
     local: Option<&'a LocalView>,
@@ -114,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_holder_of_a_volume_is_shown_where_it_has_it() {
+    fn each_holder_of_a_volume_shows_its_own_mount_path() {
         let held = ["one", "two"].map(|path| {
             let disk = DiskInfo {
                 persistence: Some(Persistence { id: Some("v".to_owned()), ..Default::default() }),

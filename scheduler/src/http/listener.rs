@@ -1,7 +1,7 @@
-//! The accept loop: HTTP/1.1 and HTTP/2 without TLS on one port.
+//! HTTP listener: the accept loop for cleartext HTTP/1.1 and HTTP/2 on one port.
 //!
-//! Owns the connections: their number is bounded, each is a tracked task, those that do nothing for too long are ended, small writes
-//! leave at once, and all end when the master stops. Looks into no request.
+//! Limits the number of connections, runs each as a tracked task with `TCP_NODELAY`, closes those that stay idle for
+//! too long, and closes all of them at shutdown.
 
 use std::io;
 use std::net::SocketAddr;
@@ -22,27 +22,28 @@ use tokio_util::task::TaskTracker;
 
 use crate::http::metrics::Metrics;
 
-/// After a failed accept (mostly: no file handles left) the loop rests, or it would burn a core.
+/// Delay after a failed accept (usually out of file descriptors), so that the loop does not spin.
 const REST: Duration = Duration::from_millis(50);
-/// Whoever floods the port must not flood the log.
+/// Rate limit for log lines, so that a connection flood does not flood the log.
 const LINES_PER_SECOND: u32 = 1;
-/// Connections that wait to be accepted; the kernel allows `net.core.somaxconn` at most. All agents come to a master that has just started,
-/// and who finds no place tries again a second later at best: with the usual 128, ten thousand took 12 s and more.
+/// Listen backlog; the kernel caps it at `net.core.somaxconn`. All agents connect to a newly started master at once,
+/// and one that finds the queue full retries after a second at best. With the usual 128, 10,000 agents take 12 s or
+/// more.
 const BACKLOG: u32 = 65_535;
 
-/// Begins to listen.
+/// Binds a listener to `address`.
 ///
 /// # Errors
-/// Whatever the operating system refuses.
+/// Any error from the operating system.
 pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    // What is left of the last run's connections must not keep a master from its port.
+    // Lingering connections of the previous run must not block the port.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
 }
 
-/// Serves `router` on `listener` until `stop`; open connections may finish what they have begun.
+/// Serves `router` on `listener` until `stop` is cancelled. Open connections may finish their current requests.
 pub(crate) async fn serve(
     listener: TcpListener,
     router: Router,
@@ -70,7 +71,7 @@ pub(crate) async fn serve(
             let now_ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
             let more = lines.left_out(now_ms).unwrap_or(0);
             if lines.pass(now_ms) {
-                tracing::warn!(open = bounds.connections, more, "refused a connection: too many are open");
+                tracing::warn!(open = bounds.connections, more, "rejected a connection: too many are open");
             }
             continue;
         };
@@ -86,12 +87,12 @@ pub(crate) async fn serve(
 }
 
 async fn connection(stream: TcpStream, router: Router, bounds: Bounds, stop: CancellationToken) {
-    // Events are small and must not wait for each other.
+    // Events are small and must not be delayed by Nagle's algorithm.
     if stream.set_nodelay(true).is_err() {
         return;
     }
     let mut builder = Builder::new(TokioExecutor::new());
-    // The watch tells a head that does not come from a connection that is not used; the timer of the library does not.
+    // `Watch` distinguishes a stalled request head from an idle connection; hyper's timeout does not.
     builder.http1().timer(TokioTimer::new()).header_read_timeout(None);
     builder.http2().timer(TokioTimer::new());
     let watch = Watch::new(bounds);
@@ -106,8 +107,8 @@ async fn connection(stream: TcpStream, router: Router, bounds: Bounds, stop: Can
     };
     match ended {
         Some(Ok(())) => {}
-        Some(Err(error)) => tracing::trace!(%error, "a connection ended early"),
-        None => tracing::trace!("a connection did nothing for too long"),
+        Some(Err(error)) => tracing::trace!(%error, "connection closed with an error"),
+        None => tracing::trace!("connection timed out"),
     }
 }
 
@@ -118,7 +119,7 @@ mod tests {
     use super::*;
 
     const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n";
-    /// Nothing here takes as long, unless it never comes.
+    /// Test timeout, reached only on failure.
     const PATIENCE: Duration = Duration::from_secs(20);
 
     struct Served {
@@ -144,41 +145,45 @@ mod tests {
             TcpStream::connect(self.address).await.unwrap()
         }
 
-        /// Ends it; whoever is still connected does not hold it up.
+        /// Stops the server. Clients that are still connected must not delay that.
         async fn end(self) {
             self.stop.cancel();
             self.tracker.close();
-            tokio::time::timeout(PATIENCE, self.tracker.wait()).await.expect("all connections end");
+            tokio::time::timeout(PATIENCE, self.tracker.wait()).await.expect("all connections close");
         }
     }
 
-    /// Returns whether a request over this connection is answered; it stays open then.
+    /// Returns whether a request on this connection gets a response. If so, the connection stays open.
     async fn is_answered(stream: &mut TcpStream) -> bool {
         if stream.write_all(REQUEST).await.is_err() {
             return false;
         }
         let mut answer = [0; 1_024];
         let read = tokio::time::timeout(PATIENCE, stream.read(&mut answer)).await;
-        match read.expect("an answer, or the end") {
+        match read.expect("a response or a closed connection") {
             Ok(length) => answer[..length].starts_with(b"HTTP/1.1 200"),
             Err(_) => false,
         }
     }
 
     #[tokio::test]
-    async fn hundreds_may_wait_for_a_master_that_does_not_accept_yet() {
+    async fn the_backlog_holds_hundreds_of_pending_connections() {
         let allowed = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
         let listener = bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
         let mut waiting = Vec::new();
         for number in 0..allowed.trim().parse::<usize>().unwrap().min(300) {
             let connected = tokio::time::timeout(PATIENCE, TcpStream::connect(address)).await;
-            waiting.push(connected.unwrap_or_else(|_| panic!("no place for number {number}")).unwrap());
+            waiting.push(
+                connected
+                    .unwrap_or_else(|_| panic!("connection {number} did not fit in the backlog"))
+                    .unwrap(),
+            );
         }
     }
 
     #[tokio::test]
-    async fn who_comes_beyond_the_bound_is_turned_away_and_nobody_else_notices() {
+    async fn connections_over_the_limit_are_rejected_without_affecting_others() {
         let served = Served::start(Bounds::new(3)).await;
         let mut held = Vec::new();
         for _ in 0..3 {
@@ -191,18 +196,18 @@ mod tests {
         }
         assert_eq!(served.metrics.connections.get(), 3);
         for stream in &mut held {
-            assert!(is_answered(stream).await, "who was there goes on");
+            assert!(is_answered(stream).await, "existing connections still work");
         }
         held.pop();
         let deadline = Instant::now() + PATIENCE;
         while !is_answered(&mut served.connect().await).await {
-            assert!(Instant::now() < deadline, "no room, although somebody left");
+            assert!(Instant::now() < deadline, "no slot was freed after a client disconnected");
         }
         served.end().await;
     }
 
     #[tokio::test]
-    async fn a_head_that_does_not_come_ends_its_connection_and_idling_does_not() {
+    async fn the_header_timeout_closes_stalled_connections_but_not_idle_ones() {
         let bounds = Bounds { head: Duration::from_millis(300), ..Bounds::new(100) };
         let served = Served::start(bounds).await;
         let mut idle = served.connect().await;
@@ -216,10 +221,10 @@ mod tests {
         for mut stream in [silent, half, second] {
             let mut rest = Vec::new();
             let end = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut rest)).await;
-            // With or without an error: it is over.
-            drop(end.expect("it is cut off"));
+            // A clean close and a reset both count.
+            drop(end.expect("the server closes the connection"));
         }
-        assert!(is_answered(&mut idle).await, "it waited for longer than a head may");
+        assert!(is_answered(&mut idle).await, "an idle connection outlives the header timeout");
         served.end().await;
     }
 }

@@ -1,8 +1,9 @@
-//! The reads of the operator API that hold as much as the cluster does, written piece by piece.
+//! Incremental serialization of the operator API reads whose size grows with the cluster: GET_STATE, GET_TASKS,
+//! GET_FRAMEWORKS and GET_AGENTS.
 //!
-//! Owns how such a message is cut. In JSON its lists are made while they are written. In protobuf it is written as several messages, one behind
-//! the other, each with a part of the lists: whoever reads them as one gets them merged, which is what the encoding says of fields that come
-//! more than once (<https://protobuf.dev/programming-guides/encoding/#last-one-wins>). What is shown is `view/`'s business.
+//! In JSON, lists are serialized lazily. In protobuf, the response is a concatenation of messages that each hold part
+//! of the lists. A decoder merges them into one, as the encoding specifies for fields that occur more than once
+//! (<https://protobuf.dev/programming-guides/encoding/#last-one-wins>). `view/` builds the content.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -26,10 +27,10 @@ use crate::view::tasks::Lying;
 use crate::view::wanted::Wanted;
 use crate::view::{agents, frameworks, tasks};
 
-/// So many objects are encoded at once.
+/// Number of objects per partial protobuf message.
 const AT_ONCE: usize = 64;
 
-/// A read of this kind.
+/// A read whose size grows with the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Long {
     State,
@@ -39,7 +40,7 @@ pub(crate) enum Long {
 }
 
 impl Long {
-    /// The long read that a call asks for, if it is one.
+    /// Returns the large read for a call type, or `None` for other calls.
     pub(crate) fn of(kind: Type) -> Option<Long> {
         match kind {
             Type::GetState => Some(Long::State),
@@ -59,10 +60,10 @@ impl Long {
         }
     }
 
-    /// Writes the answer.
+    /// Writes the response.
     ///
     /// # Errors
-    /// Those of the sink.
+    /// Any error from the sink.
     pub(crate) fn write(
         self,
         media: MediaType,
@@ -110,7 +111,7 @@ fn put(sink: &mut Sink, message: &Message) -> io::Result<()> {
     sink.write_all(&wire::encode(MediaType::Protobuf, message))
 }
 
-/// Everything that is wanted.
+/// A read view together with the request's filter.
 struct Whole<'a> {
     view: &'a ReadView,
     wanted: &'a Wanted,
@@ -124,7 +125,7 @@ impl Whole<'_> {
     fn tasks(&self, mut put: impl FnMut(GetTasks) -> io::Result<()>) -> io::Result<()> {
         let (registry, wanted) = (&self.view.registry, self.wanted);
         let shown = |row: &Arc<TaskRow>| tasks::task(row);
-        // The member is there, even if all its lists are empty.
+        // The field must be present even if all its lists are empty.
         put(GetTasks::default())?;
         in_parts(tasks::there(registry, wanted).filter_map(shown), |part| {
             put(GetTasks { tasks: part, ..GetTasks::default() })
@@ -173,7 +174,7 @@ fn in_parts<T>(
     }
 }
 
-/// A whole answer in JSON.
+/// The complete JSON response.
 struct Named<'a> {
     long: Long,
     whole: Whole<'a>,
@@ -207,7 +208,7 @@ impl Serialize for State<'_> {
     }
 }
 
-/// A list that has nothing in it is left out, as in every message.
+/// Serializes a list field. An empty list is omitted, as in every message.
 fn entry<S, F, I>(map: &mut S, name: &'static str, items: F) -> Result<(), S::Error>
 where
     S: SerializeMap,
@@ -231,7 +232,7 @@ impl Serialize for Tasks<'_> {
     }
 }
 
-/// One task, with its last status.
+/// A task together with its latest status.
 struct Task<'a> {
     row: &'a TaskRow,
     lying: Lying<'a>,
@@ -247,7 +248,7 @@ impl Serialize for Task<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self.lying.last {
             None => Packed::<v1::Task>::new(self.lying.task).serialize(serializer),
-            // Its place is in the middle of the task.
+            // The latest status belongs in the middle of the task's fields, so the task has to be decoded.
             Some(_) => tasks::task(self.row).serialize(serializer),
         }
     }

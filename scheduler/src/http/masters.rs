@@ -1,6 +1,7 @@
-//! `GET /tepui/v1/masters`: who leads and which masters there are, from every master, as it changes. Open to everyone, as `/redirect` is.
+//! Leader discovery stream, `GET /tepui/v1/masters`: reports the leader and the member list whenever they change.
 //!
-//! Owns the HTTP form and the number of those who listen. What is said is `runtime/masters.rs`'.
+//! Every master serves it, without authentication, like `/redirect`. The number of subscribers is limited.
+//! `runtime/masters.rs` produces the content.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -21,12 +22,12 @@ use crate::http::route::Route;
 use crate::http::{App, admission};
 use crate::runtime::masters::Told;
 
-/// What was said last is said again after this, so that a listener can tell a silent master from a dead one.
+/// The last record is repeated at this interval, so that a subscriber can distinguish an idle master from a dead one.
 const REPEAT: Duration = Duration::from_secs(15);
-/// Header with the list of masters on what the leading one answers.
+/// Response header in which the leader lists the masters.
 const MASTERS: HeaderName = HeaderName::from_static("tepui-masters");
 
-/// Answers one request.
+/// Handles one subscription request.
 pub(crate) fn handle(app: &App, request: &Request) -> Result<Response, Refusal> {
     match *request.method() {
         Method::GET => {}
@@ -35,7 +36,7 @@ pub(crate) fn handle(app: &App, request: &Request) -> Result<Response, Refusal> 
     }
     let media = admission::accepted(request.headers())?;
     let place = app.listeners.clone().try_acquire_owned();
-    let place = place.map_err(|_| Refusal::unavailable("too many listeners"))?;
+    let place = place.map_err(|_| Refusal::unavailable("too many subscribers"))?;
     let records = records(app.masters.clone(), media, place).take_until(app.stop.clone().cancelled_owned());
     let mut response = Response::new(Body::from_stream(records.map(Ok::<_, Infallible>)));
     let headers = response.headers_mut();
@@ -59,7 +60,8 @@ fn records(
     })
 }
 
-/// Adds the list of masters to what the leading one answers to clients that may want to remember it. Bodies carry what Mesos' would.
+/// Adds the list of masters to the leader's responses, for clients that cache it. A header keeps the bodies identical
+/// to those of Mesos.
 pub(crate) fn stamp(app: &App, route: Option<Route>, response: &mut Response) {
     if matches!(route, Some(Route::Scheduler | Route::Operator | Route::TepuiOperator | Route::Redirect))
         && let Some(list) = app.masters.borrow().header()

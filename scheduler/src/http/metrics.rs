@@ -1,5 +1,6 @@
-//! `GET /metrics`: the numbers of this master in Prometheus' text form, our own and those that have Mesos' names. Counters live here and in
-//! `stats/`; what can be counted in the Registry is counted when it is asked for.
+//! Prometheus endpoint, `GET /metrics`: Tepui's own metrics and the Mesos-compatible ones.
+//!
+//! Counters are kept here and in `stats/`. Gauges that derive from the registry are computed on each request.
 
 use bytes::Bytes;
 use hyper::StatusCode;
@@ -17,7 +18,7 @@ use crate::runtime::reads::ReadView;
 use crate::runtime::timers::wall_ms;
 use crate::view::counts;
 
-/// The type of the rendered text.
+/// Content type of the response.
 pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -53,16 +54,16 @@ pub(crate) struct Metrics {
     pub(crate) proposals_in_flight: Gauge,
     pub(crate) proposals_failed: Counter,
     pub(crate) elections: Counter,
-    /// How long the core took for one input, in seconds.
+    /// Time that the core spends on one input, in seconds.
     pub(crate) turn_seconds: Histogram,
-    /// How long a standby took to take in a slice of what was applied, in seconds.
+    /// Time that a standby spends on one batch of applied entries, in seconds.
     pub(crate) standby_turn_seconds: Histogram,
 }
 
 impl Metrics {
-    /// All at zero.
+    /// Creates and registers all metrics, at zero.
     pub(crate) fn new() -> Metrics {
-        // From 4 µs to about one second: a turn should stay below 10 ms.
+        // From 4 µs to about one second; one input should take less than 10 ms.
         let turns = || Histogram::new(exponential_buckets(4e-6, 2.0, 19));
         let mut metrics = Metrics {
             registry: Registry::with_prefix("tepui_master"),
@@ -95,28 +96,28 @@ impl Metrics {
 
     fn register(&mut self) {
         let registry = &mut self.registry;
-        registry.register("leader", "1 while this master leads", self.leader.clone());
-        registry.register("epoch", "number of leaderships so far", self.epoch.clone());
+        registry.register("leader", "1 if this master is the leader", self.leader.clone());
+        registry.register("epoch", "current leader epoch", self.epoch.clone());
         registry.register("applied_index", "log index of the last applied entry", self.applied_index.clone());
-        let checkpoint = "number of the newest checkpoint whose state hash is known here";
+        let checkpoint = "latest consistency check for which this master has a state hash";
         registry.register("checkpoint", checkpoint, self.checkpoint.clone());
-        let compared = "checkpoints at which this master agreed with the others";
+        let compared = "consistency checks in which this master agreed with the others";
         registry.register("states_compared", compared, self.states_compared.clone());
-        let undecided = "checkpoints at which masters differed and none had a majority";
+        let undecided = "consistency checks in which the masters differed with no majority";
         registry.register("states_undecided", undecided, self.states_undecided.clone());
-        let differs = "1 if the state of this master differs from that of a majority: it stops";
+        let differs = "1 if this master's state differs from the majority's; the master then exits";
         registry.register("state_differs", differs, self.state_differs.clone());
-        registry.register("offers_outstanding", "offers that nobody has answered", self.offers.clone());
+        registry.register("offers_outstanding", "offers not yet accepted or declined", self.offers.clone());
         registry.register(
             "event_subscribers",
-            "subscribers of the live events",
+            "subscribers to the dashboard event stream",
             self.event_subscribers.clone(),
         );
         registry.register("agents", "agents by state", self.agents.clone());
         registry.register("frameworks", "frameworks by state", self.frameworks.clone());
-        registry.register("tasks", "tasks by state, remembered ended ones included", self.tasks.clone());
+        registry.register("tasks", "tasks by state, including retained terminal tasks", self.tasks.clone());
         registry.register("drivers", "supervised drivers by state", self.drivers.clone());
-        registry.register("http_answers", "answers by status", self.answers.clone());
+        registry.register("http_answers", "HTTP responses by status code", self.answers.clone());
         registry.register("connections", "open client connections", self.connections.clone());
         registry.register("streams", "open streams of frameworks and agents", self.streams_open.clone());
         registry.register(
@@ -125,22 +126,22 @@ impl Metrics {
             self.proposals_in_flight.clone(),
         );
         registry.register("proposals_failed", "proposals that did not commit", self.proposals_failed.clone());
-        registry.register("elections", "leaderships of this process", self.elections.clone());
+        registry.register("elections", "elections won by this process", self.elections.clone());
         self.storage.register(registry);
-        registry.register("turn_seconds", "time of the core for one input", self.turn_seconds.clone());
+        registry.register("turn_seconds", "time the core spends on one input", self.turn_seconds.clone());
         registry.register(
             "standby_turn_seconds",
-            "time of a standby for a slice of what was applied",
+            "time a standby spends on one batch of applied entries",
             self.standby_turn_seconds.clone(),
         );
     }
 
-    /// Counts one answer.
+    /// Counts one HTTP response.
     pub(crate) fn count_answer(&self, status: StatusCode) {
         self.answers.get_or_create(&Code { code: status.as_u16() }).inc();
     }
 
-    /// All numbers as of now, as text.
+    /// Renders the current values of all metrics.
     pub(crate) fn render(&self, app: &App, view: &ReadView) -> Bytes {
         self.look(app, view);
         let mut text = String::new();
@@ -185,7 +186,7 @@ impl Metrics {
     }
 }
 
-/// States that nothing is in any more go.
+/// Replaces the family's values, dropping states that no longer occur.
 fn set(family: &Family<State, Gauge>, numbers: impl IntoIterator<Item = (&'static str, usize)>) {
     family.clear();
     for (state, number) in numbers {

@@ -1,5 +1,7 @@
-//! The public API of a master: routes, admission and the form of answers. Handlers are thin: take apart, convert, one call,
-//! convert. No rule about agents, frameworks or tasks stands here.
+//! HTTP API of a master: routing, request admission and response encoding.
+//!
+//! Handlers are thin: extract, convert, make one call, convert the result. They contain no rules about agents,
+//! frameworks or tasks.
 
 pub(crate) mod admission;
 pub(crate) mod agent_link;

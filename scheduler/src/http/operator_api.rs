@@ -1,5 +1,7 @@
-//! `POST /api/v1`: the operator API. Owns which call is answered from a read view, which goes to the core, and which is not
-//! built yet. Renders nothing itself: `view/` does.
+//! Mesos v1 operator API, `POST /api/v1`.
+//!
+//! Serves reads from a read view, passes changes to the core, and returns 501 for unimplemented calls. `view/` builds
+//! the response messages.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -27,7 +29,7 @@ use crate::runtime::verbosity::Fixed;
 use crate::view;
 use crate::view::wanted::Wanted;
 
-/// Answers one request.
+/// Handles one operator call.
 pub(crate) async fn handle(
     app: &Arc<App>,
     request: Request,
@@ -76,7 +78,7 @@ pub(crate) async fn handle(
     }
 }
 
-/// What concerns this process alone: its files and its log.
+/// Handles the calls that concern only this process: its files and its log level.
 async fn own(app: &Arc<App>, kind: Type, call: Call, media: MediaType) -> Result<Response, Refusal> {
     let message = match kind {
         Type::ListFiles => {
@@ -106,7 +108,7 @@ async fn own(app: &Arc<App>, kind: Type, call: Call, media: MediaType) -> Result
     Ok(answer::message(media, &message))
 }
 
-/// Reads that are answered from this replica.
+/// Handles the reads that are served from this replica.
 async fn read(
     app: &Arc<App>,
     kind: Type,
@@ -193,7 +195,7 @@ fn of(kind: Answer) -> Message {
     Message { r#type: Some(kind as i32), ..Default::default() }
 }
 
-/// Calls with a member of their own need it.
+/// Checks that the field required by the call's type is present.
 fn check_member(kind: Type, call: &Call) -> Result<(), Refusal> {
     let present = match kind {
         Type::GetMetrics => call.get_metrics.is_some(),
@@ -247,7 +249,7 @@ fn get_master(app: &App, view: &ReadView) -> response::GetMaster {
     }
 }
 
-/// GET_RAFT of our own API, here because it is a read of the same kind.
+/// Builds the GET_RAFT response of Tepui's operator API. It lives here with the other reads.
 pub(crate) fn get_raft(app: &App, view: &ReadView) -> operator::response::GetRaft {
     let status = app.replica.status();
     let members = status.members.iter().map(|(id, (peer, voter))| operator::RaftMember {

@@ -1,5 +1,4 @@
-//! Operator calls that change something, as the core takes them. Owns the way from the wire to an [`OperatorCall`]; what is
-//! allowed and what it does is the core's.
+//! Conversion of mutating v1 operator calls to the core's [`OperatorCall`]. The core validates and executes them.
 
 use tepui_proto::v1::master::Call;
 use tepui_proto::v1::master::call::Type;
@@ -9,10 +8,10 @@ use crate::http::error::Refusal;
 use crate::http::fleet;
 use crate::http::resources;
 
-/// The change that this call asks for; nothing if it is a read.
+/// Converts a call to the change that it requests. Returns `None` for a read.
 ///
 /// # Errors
-/// 400 that names the member which cannot be used.
+/// 400, naming the invalid field.
 pub(crate) fn change(kind: Type, call: Call) -> Result<Option<OperatorCall>, Refusal> {
     let change = match kind {
         Type::Teardown => {

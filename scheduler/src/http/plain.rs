@@ -1,6 +1,4 @@
-//! What every plain endpoint goes through: forms on the way in, the callback of old pages on the way out.
-//!
-//! Owns the outer form of plain requests and answers. Compression is `gzip.rs`' business, content the endpoints'.
+//! Helpers for the legacy endpoints: form-encoded requests, and JSON or JSONP responses.
 
 use axum::extract::Request;
 use axum::response::Response;
@@ -14,12 +12,12 @@ use tepui_proto::plain::{self, Form, FormError};
 use crate::http::error::Refusal;
 use crate::http::{admission, answer};
 
-/// 200 with JSON, wrapped in a call of the function that `?jsonp=` names.
+/// Returns 200 with JSON, or with JSONP if the query has `?jsonp=`.
 pub(crate) fn json(query: Option<&str>, bytes: Bytes) -> Response {
     match plain::callback(query) {
         Some(name) => {
             let mut response = answer::body("text/javascript", plain::wrapped(&name, &bytes));
-            // A browser must not take it for anything else.
+            // Browsers must not sniff another content type.
             response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
             response
         }
@@ -27,21 +25,21 @@ pub(crate) fn json(query: Option<&str>, bytes: Bytes) -> Response {
     }
 }
 
-/// A value as JSON on one line, in ASCII only.
+/// Serializes a value as single-line, ASCII-only JSON.
 pub(crate) fn bytes<T: Serialize + ?Sized>(value: &T) -> Bytes {
     match to_vec(value) {
         Ok(bytes) => bytes.into(),
         Err(error) => {
-            tracing::warn!(%error, "failed to render an answer");
+            tracing::warn!(%error, "failed to render a response");
             Bytes::from_static(b"{}")
         }
     }
 }
 
-/// The body of a request with one of these methods, whatever its type is said to be.
+/// Reads the body of a request that uses one of the `allowed` methods. `Content-Type` is ignored.
 ///
 /// # Errors
-/// 405, 413.
+/// 405 for another method, 413 for an oversized body.
 pub(crate) async fn body(
     request: Request,
     allowed: &[(Method, &'static str)],
@@ -54,10 +52,10 @@ pub(crate) async fn body(
     admission::read(request.into_body(), limit).await
 }
 
-/// The form that a POST carries. Mesos looks at no `Content-Type` here, so neither is it asked for.
+/// Parses the form in a POST body. As in Mesos, `Content-Type` is ignored.
 ///
 /// # Errors
-/// 405 for another method, 413, 400 for what is no form.
+/// 405 for another method, 413 for an oversized body, 400 for a malformed form.
 pub(crate) async fn form(request: Request, limit: usize) -> Result<Form, Refusal> {
     let body = body(request, &[(Method::POST, "POST")], limit).await?;
     Ok(Form::parse(&body)?)
@@ -74,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_wrapped_only_for_a_name() {
+    fn jsonp_requires_a_valid_callback_name() {
         for (query, content_type) in [
             ("jsonp=alert(1)//", "application/json"),
             ("jsonp=angular.callbacks._0", "text/javascript"),

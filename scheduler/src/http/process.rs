@@ -1,6 +1,7 @@
-//! The endpoints of a process in Mesos that are about itself: its host, its log, what the Registry holds, whom offer constraints shut out, and help.
+//! Diagnostic endpoints of a Mesos process: host statistics, log verbosity, registry contents, offer constraint
+//! debugging and help.
 //!
-//! Every master answers them from what it knows. What the answers hold is `view/`'s and `stats/`' business.
+//! Every master serves them from its local state. `view/` and `stats/` build the content.
 
 use std::sync::Arc;
 
@@ -20,7 +21,7 @@ use crate::{stats, view};
 
 const TEXT: &str = "text/plain";
 
-/// One of these endpoints.
+/// Handles one request to a diagnostic endpoint.
 pub(crate) async fn handle(app: &Arc<App>, endpoint: Process, request: Request) -> Result<Response, Refusal> {
     let query = request.uri().query().map(str::to_owned);
     match endpoint {
@@ -44,12 +45,12 @@ pub(crate) async fn handle(app: &Arc<App>, endpoint: Process, request: Request) 
     }
 }
 
-/// The host's numbers under the names of this endpoint, which are older than those of the metrics.
+/// Returns the host statistics under this endpoint's names, which predate the metric names.
 fn system() -> Map<String, Value> {
     stats::system().into_iter().map(|(name, number)| (process::system_name(&name), json!(number))).collect()
 }
 
-/// Without a query the level, with `level` and `duration` another one for a while.
+/// Returns the log level, or changes it temporarily if the query has `level` and `duration`.
 fn logging(app: &App, query: Option<&str>) -> Result<Response, Refusal> {
     let (level, duration) = (parameter(query, "level"), parameter(query, "duration"));
     let wanted = process::toggle(level.as_deref(), duration.as_deref()).map_err(Refusal::bad_request)?;

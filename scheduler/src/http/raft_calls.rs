@@ -1,6 +1,8 @@
-//! RAFT_ADD, RAFT_REMOVE, RAFT_MOVE, RAFT_TRANSFER and RAFT_SNAPSHOT of our own operator calls: who the masters are, which of them
-//! leads, and a snapshot now. Owns the way from the wire to the replicated store, which decides, and the statuses: 409 for what
-//! makes no sense now, 503 for what may be tried again, 500 if nobody knows what became of it.
+//! Raft administration calls of Tepui's operator API: membership changes (RAFT_ADD, RAFT_REMOVE, RAFT_MOVE), leadership
+//! transfer (RAFT_TRANSFER) and on-demand snapshots (RAFT_SNAPSHOT).
+//!
+//! The Raft store executes them. Its errors map to 409 if the call is invalid in the current state, 503 if it can be
+//! retried, and 500 if the outcome is unknown.
 
 use std::time::Duration;
 
@@ -17,10 +19,10 @@ use crate::runtime::role::Role;
 use axum::response::Response;
 use tepui_proto::MediaType;
 
-/// How long one call works on a change; whoever wants more asks again.
+/// How long one call waits for a change. A client that wants to wait longer repeats the call.
 const WITHIN: Duration = Duration::from_secs(5);
 
-/// Answers one of these calls; nothing if it is another one.
+/// Handles a Raft administration call. Returns `None` for other call types.
 pub(crate) async fn handle(
     app: &App,
     kind: Type,
@@ -46,13 +48,14 @@ pub(crate) async fn handle(
     Some(perform(&store, kind, call).await.map(|message| answer::message(media, &message)))
 }
 
-/// A leader that does not serve yet can change members all the same: that may be what helps it.
+/// Returns where to redirect the call, or `None` on the Raft leader. A leader that is not serving yet may still change
+/// the membership, because that may be what unblocks it.
 fn elsewhere(store: &RaftStore, role: &Role) -> Option<NotServing> {
     match &*store.leadership().borrow() {
         Leadership::Leading(_) => None,
-        Leadership::Following { .. } => {
-            redirect::leading(role).err().or(Some(NotServing::Nobody("the leading master is handing over")))
-        }
+        Leadership::Following { .. } => redirect::leading(role)
+            .err()
+            .or(Some(NotServing::Nobody("the leading master is transferring leadership"))),
     }
 }
 

@@ -1,7 +1,7 @@
-//! Turns calls away that come faster than their principal may send them.
+//! Per-principal rate limiting of scheduler calls.
 //!
-//! Owns whose call one is, the clock and the 429. The limits are the core's. Only the leading master counts, each anew from its
-//! election on.
+//! Identifies the caller, supplies the clock and returns 429; the limiter itself is in the core. Only the leader counts
+//! calls, and its counts are not carried over to the next leader.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -16,24 +16,24 @@ use tokio::time::Instant;
 use crate::http::auth::Principal;
 use crate::http::error::Refusal;
 
-/// The gate in front of the core.
+/// Rate limiter in front of the core.
 pub(crate) struct Gate {
-    /// Absent if nobody is limited.
+    /// `None` if no limits are configured.
     limiter: Option<Mutex<RateLimiter>>,
     begun: Instant,
 }
 
-/// Who sends a call.
+/// The sender of a call.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Sender {
-    /// The principal that was shown, else that of the framework.
+    /// The authenticated principal, or else the framework's principal.
     pub(crate) principal: Option<String>,
-    /// Whether the Registry knows the framework.
+    /// Whether the framework is in the registry.
     pub(crate) known: bool,
 }
 
 impl Sender {
-    /// Whose call this is.
+    /// Identifies the sender of a call.
     pub(crate) fn of(call: &Call, shown: &Principal, registry: &Registry) -> Sender {
         let id = call.framework_id.as_ref().map(FrameworkId::from);
         let record = id.and_then(|id| registry.frameworks.get(&id));
@@ -48,11 +48,11 @@ impl Gate {
         Gate { limiter, begun: Instant::now() }
     }
 
-    /// Lets a call through. One of a stranger who shows no principal passes: it is refused for what it is, and must not use up what
-    /// others share.
+    /// Admits a call. A call from an unknown framework without a principal is not counted: it is rejected later anyway,
+    /// and must not consume the limit that other frameworks share.
     ///
     /// # Errors
-    /// 429 with the seconds after which the call may come again.
+    /// 429 with `Retry-After`.
     pub(crate) fn admit(&self, sender: &Sender) -> Result<(), Refusal> {
         let Some(limiter) = &self.limiter else { return Ok(()) };
         if !sender.known && sender.principal.is_none() {

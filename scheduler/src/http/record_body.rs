@@ -1,6 +1,6 @@
-//! The body of a streaming answer: one record, one HTTP chunk.
+//! Streaming response body that sends each record as one HTTP chunk.
 //!
-//! Owns nothing but the way from a connection's bounded queue to the socket. Who fills the queue is `runtime/streams.rs`.
+//! It drains a connection's bounded queue, which `runtime/streams.rs` fills.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -12,18 +12,19 @@ use hyper::body::{Body as HttpBody, Frame};
 
 use crate::runtime::streams::Inlet;
 
-/// Takes records from an [`Inlet`] as the socket wants them. Each record is one frame, which hyper writes as one chunk.
+/// Pulls records from an [`Inlet`] as the socket accepts them. Each record is one frame, which hyper writes as one
+/// chunk.
 pub(crate) struct RecordBody {
     inlet: Inlet,
 }
 
 impl RecordBody {
-    /// Wraps the reading end of a connection.
+    /// Wraps the receiving end of a connection's queue.
     pub(crate) fn new(inlet: Inlet) -> RecordBody {
         RecordBody { inlet }
     }
 
-    /// The body as axum wants it.
+    /// Converts to an axum body.
     pub(crate) fn into_body(self) -> Body {
         Body::new(self)
     }

@@ -1,6 +1,6 @@
-//! Where a request goes that this master must not answer: to the leading master, or back to the client with 503.
+//! Leader redirection: a request that this master must not serve gets 307 to the leader, or 503 if no leader is ready.
 //!
-//! Owns the form of `Location` (no scheme, always a port, path and query untouched), which clients take apart by hand.
+//! Clients parse `Location` by hand, so its format is fixed: no scheme, always a port, path and query unchanged.
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
@@ -10,31 +10,31 @@ use hyper::{StatusCode, Uri};
 use crate::http::error::Refusal;
 use crate::runtime::role::Role;
 
-/// Why the caller does not get served here.
+/// Reason why this master does not serve a request.
 #[derive(Clone, Debug)]
 pub(crate) enum NotServing {
-    /// Another master leads.
+    /// Another master is the leader.
     Elsewhere { leader: String },
-    /// Nobody is known to lead, or the leader is not ready.
+    /// No leader is known, or the leader is not ready.
     Nobody(&'static str),
 }
 
-/// Whether this master may answer for the cluster now: rows 3 and 4 of the admission order.
+/// Checks that this master is the leader and is ready to serve.
 ///
 /// # Errors
-/// Says where to go instead.
+/// The leader to redirect to, or the reason why there is none.
 pub(crate) fn leading(role: &Role) -> Result<(), NotServing> {
     match role {
         Role::Serving { .. } => Ok(()),
         Role::Recovering => Err(NotServing::Nobody("the leading master is recovering the registry")),
-        Role::Draining => Err(NotServing::Nobody("the leading master is handing over")),
+        Role::Draining => Err(NotServing::Nobody("the leading master is transferring leadership")),
         Role::Following { leader: Some(leader) } => Err(NotServing::Elsewhere { leader: leader.clone() }),
         Role::Following { leader: None } => Err(NotServing::Nobody("no leading master is known")),
     }
 }
 
 impl NotServing {
-    /// The answer for a request to `uri`.
+    /// Builds the response to a request for `uri`.
     pub(crate) fn answer(self, uri: &Uri) -> Response {
         match self {
             NotServing::Elsewhere { leader } => {
@@ -46,7 +46,7 @@ impl NotServing {
     }
 }
 
-/// 307 to `//leader<path>`.
+/// Returns 307 to `//leader<path>`.
 pub(crate) fn to(leader: &str, path: &str) -> Response {
     match HeaderValue::from_str(&format!("//{leader}{path}")) {
         Ok(location) => {
@@ -59,7 +59,7 @@ pub(crate) fn to(leader: &str, path: &str) -> Response {
     }
 }
 
-/// `GET /redirect`: the address of the leading master without a path, from every master.
+/// Handles `GET /redirect` on any master: redirects to the leader's address, without a path.
 pub(crate) fn endpoint(role: &Role, own_address: &str) -> Response {
     match leading(role) {
         Ok(()) => to(own_address, ""),
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_leader_the_answer_is_503() {
+    fn without_a_leader_the_response_is_503() {
         for role in [Role::Following { leader: None }, Role::Recovering, Role::Draining] {
             let response = leading(&role).unwrap_err().answer(&Uri::from_static("/state"));
             assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE, "{role:?}");

@@ -1,5 +1,7 @@
-//! Reservations and volumes by operators: calls of the operator API and the form endpoints become the same operation. Owns the names
-//! of the forms' fields; what is allowed and what it does is the core's.
+//! Operator requests for reservations and persistent volumes.
+//!
+//! Converts both operator API calls and the form endpoints to the same offer operation. The core validates and executes
+//! it.
 
 use axum::extract::Request;
 use axum::response::Response;
@@ -19,7 +21,7 @@ use crate::http::error::Refusal;
 use crate::http::route::Resources;
 use crate::http::{App, answer, plain, redirect};
 
-/// Answers one of the form endpoints.
+/// Handles one request to a form endpoint.
 pub(crate) async fn handle(
     app: &App,
     endpoint: Resources,
@@ -40,7 +42,7 @@ pub(crate) async fn handle(
     answer::reply(MediaType::Json, app.handle.operator(call, principal, None).await)
 }
 
-/// Reads an array of resources in JSON; they may be as another endpoint has shown them, with both forms of a reservation.
+/// Parses a JSON array of resources. Accepts the output of other endpoints, which has both reservation formats.
 fn list(field: &str, text: &str) -> Result<Vec<Resource>, Refusal> {
     let bad =
         |why: String| Refusal::bad_request(format!("'{field}' is not a list of resources in JSON: {why}"));
@@ -104,14 +106,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_are_read_or_refused_by_the_name_of_their_field() {
+    fn resource_lists_are_parsed_and_errors_name_the_field() {
         let text = r#"[{"name":"cpus","type":"SCALAR","scalar":{"value":2},"reservations":
             [{"type":"DYNAMIC","role":"web","principal":"me"}]}]"#;
         let read = list("resources", text).unwrap();
         assert_eq!(read[0].reservations[0].role(), "web");
         let shown = serde_json::to_string(&[tepui_proto::resources::both_forms(&read[0])]).unwrap();
         assert!(shown.contains("\"reservation\":"), "{shown}");
-        assert_eq!(list("resources", &shown).unwrap(), read, "what was shown can be sent back");
+        assert_eq!(list("resources", &shown).unwrap(), read, "endpoint output is accepted as input");
         for bad in ["", "{}", "[{", "[1]", r#"[{"name":"cpus"}]"#, r#"[{"type":"SCALAR"}]"#] {
             let refusal = format!("{:?}", list("resources", bad).unwrap_err());
             assert!(refusal.contains("'resources'"), "{bad}: {refusal}");

@@ -1,5 +1,7 @@
-//! Which path leads where. A pure table: routes match by the longest prefix of whole path segments, as Mesos' do, because
-//! existing clients rely on it (`/api/v1/operator` reaches `/api/v1`). Looks at nothing but the path.
+//! Routing table: maps a request path to its route and authentication realm.
+//!
+//! As in Mesos, routes match by the longest prefix of whole path segments. Existing clients rely on this
+//! (`/api/v1/operator` reaches `/api/v1`).
 
 use std::borrow::Cow;
 
@@ -8,54 +10,54 @@ use tepui_proto::routes::{self, Table, Tail, trimmed};
 use crate::http::auth::Realm;
 use crate::http::fleet::Plain;
 
-/// What answers a path.
+/// The handler for a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Route {
     /// The scheduler API.
     Scheduler,
-    /// Several calls of a framework at once.
+    /// A batch of scheduler calls.
     Calls,
     /// The operator API.
     Operator,
-    /// Agents' conversation with the leading master.
+    /// The protocol between agents and the leader.
     AgentLink,
-    /// Who leads, and which masters there are.
+    /// The stream of leader and membership changes.
     Masters,
-    /// Our own operator calls.
+    /// Tepui's extensions to the operator API.
     TepuiOperator,
-    /// A copy of the replicated state.
+    /// A backup of the replicated state.
     Backup,
-    /// A part of a file of a task.
+    /// A range of a file in a task's sandbox.
     Sandbox,
-    /// The live event stream.
+    /// The dashboard's event stream.
     Events,
     Health,
     Version,
     Redirect,
-    /// The form that ends a framework.
+    /// The form endpoint that tears down a framework.
     Teardown,
-    /// The forms that reserve resources and make volumes.
+    /// The form endpoints for reservations and volumes.
     Resources(Resources),
     Metrics,
-    /// The same under Mesos' names.
+    /// The metrics under their Mesos names.
     Numbers,
-    /// The plain endpoints that change machines.
+    /// The legacy endpoints for machine maintenance.
     Machines(Plain),
-    /// The plain read endpoints.
+    /// The legacy read endpoints.
     Legacy(Legacy),
-    /// What operators set for roles.
+    /// Role weights and quotas.
     Setting(Setting),
-    /// What can be read of files.
+    /// The `/files/*` endpoints.
     Files(Files),
-    /// About the process itself.
+    /// Diagnostic endpoints of the process.
     Process(Process),
-    /// A part of the dashboard.
+    /// A static file of the dashboard.
     Asset(Asset),
 }
 
 impl Route {
-    /// The part of the API that the path belongs to; `None` is open to everyone. As in Mesos the operator API is one realm,
-    /// reads and changes alike. Agents show a secret of their own.
+    /// Returns the route's authentication realm; `None` means always open. As in Mesos, the whole operator API is one
+    /// realm, including its reads. Agents authenticate with the cluster secret instead.
     pub(crate) fn realm(self) -> Option<Realm> {
         match self {
             Route::Scheduler | Route::Calls => Some(Realm::Scheduler),
@@ -87,14 +89,14 @@ impl Route {
     }
 }
 
-/// The plain endpoints that read and change settings of roles.
+/// The legacy endpoints that read and change role settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Setting {
     Weights,
     Quota,
 }
 
-/// The plain read endpoints that render the state.
+/// The legacy read endpoints that render the state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Legacy {
     State,
@@ -108,7 +110,7 @@ pub(crate) enum Legacy {
     MaintenanceStatus,
 }
 
-/// The forms about reservations and volumes.
+/// The form endpoints for reservations and volumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Resources {
     Reserve,
@@ -117,7 +119,7 @@ pub(crate) enum Resources {
     DestroyVolumes,
 }
 
-/// What is asked about a file.
+/// The `/files/*` endpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Files {
     Browse,
@@ -126,7 +128,7 @@ pub(crate) enum Files {
     Debug,
 }
 
-/// What every process of Mesos tells about itself.
+/// The diagnostic endpoints of a Mesos process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Process {
     System,
@@ -203,9 +205,9 @@ const TABLE: &Table<Route> = &[
     ("weights", Tail::Any, Route::Setting(Setting::Weights)),
 ];
 
-/// Finds what answers `path`; `None` is a 404. The process name in front (`/master/state`) makes no difference.
+/// Finds the route for `path`; `None` means 404. A leading process name (`/master/state`) is ignored.
 pub(crate) fn find(path: &str) -> Option<Route> {
-    // The parentheses of a process' name come in either spelling.
+    // Parentheses in a process name may be percent-encoded.
     let path = match path.contains('%') {
         true => Cow::from(path.replace("%28", "(").replace("%29", ")")),
         false => Cow::from(path),
@@ -218,7 +220,7 @@ pub(crate) fn find(path: &str) -> Option<Route> {
     routes::find(TABLE, path)
 }
 
-/// Every path that is known.
+/// Returns every path in the table.
 #[cfg(test)]
 pub(crate) fn paths() -> impl Iterator<Item = &'static str> {
     TABLE.iter().map(|(path, _, _)| *path)

@@ -1,4 +1,5 @@
-//! Lets each request into its realm, hands it to the handler of its route, counts the answers and compresses them if asked.
+//! Request dispatcher: authenticates each request, calls its route's handler, then counts the response and compresses
+//! it if the client accepts gzip.
 
 use std::sync::Arc;
 
@@ -16,9 +17,9 @@ use crate::http::{
     together,
 };
 
-/// The whole public API as one service.
+/// Returns the whole public API as one service.
 pub(crate) fn router(app: Arc<App>) -> Router {
-    // One fallback instead of axum's routes: Mesos matches by the longest prefix and lets handlers see wrong methods.
+    // One fallback instead of axum routes: Mesos matches by longest prefix, and its handlers check the method.
     Router::new().fallback(dispatch).with_state(app)
 }
 
@@ -27,7 +28,7 @@ async fn dispatch(State(app): State<Arc<App>>, request: Request) -> Response {
     let gzip = gzip::wanted(request.headers());
     let mut response = match route {
         Some(route) => handle(&app, route, request).await.unwrap_or_else(IntoResponse::into_response),
-        None => Refusal::new(StatusCode::NOT_FOUND, "nothing is at this path").into_response(),
+        None => Refusal::new(StatusCode::NOT_FOUND, "no such endpoint; see /help").into_response(),
     };
     masters::stamp(&app, route, &mut response);
     app.metrics.count_answer(response.status());
@@ -37,7 +38,7 @@ async fn dispatch(State(app): State<Arc<App>>, request: Request) -> Response {
 async fn handle(app: &Arc<App>, route: Route, request: Request) -> Result<Response, Refusal> {
     let registry = || app.read_view().registry;
     let principal = auth::admit(&app.authentication, registry, route.realm(), request.headers())?;
-    // Large handlers are boxed, or each request would be moved about with room for the largest.
+    // Large handler futures are boxed; otherwise every request's future would be as big as the largest.
     match route {
         Route::Scheduler => Box::pin(scheduler_api::handle(app, request, principal)).await,
         Route::Calls => Box::pin(together::handle(app, request, principal)).await,

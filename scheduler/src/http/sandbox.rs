@@ -1,7 +1,7 @@
-//! `GET /tepui/v1/sandbox?agent_id=…&framework_id=…&task_id=…`: a part of a file of a task, from any master, which asks the agent: so
-//! whoever reads what tasks write has to reach the masters only.
+//! Sandbox proxy, `GET /tepui/v1/sandbox?agent_id=…&framework_id=…&task_id=…`: reads part of a task's file from its
+//! agent. Any master serves it, so clients that read task output need network access to the masters only.
 //!
-//! Owns the way to the agent. What the other parameters mean is the agent's to say, and its answer is passed on as it is.
+//! The agent interprets the other parameters, and its response is forwarded unchanged.
 
 use std::time::Duration;
 
@@ -19,18 +19,18 @@ use tokio::net::TcpStream;
 use crate::http::App;
 use crate::http::error::Refusal;
 
-/// Questions to agents that are under way at once.
+/// Maximum number of concurrent requests to agents.
 pub(crate) const AT_ONCE: usize = 256;
 const PATH: &str = "/tepui/v1/sandbox";
-/// The agent may wait for a disk.
+/// Timeout of a proxied request. The agent may have to wait for its disk.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// An agent sends at most a mebibyte.
+/// Limit on the agent's response body. An agent sends at most 1 MiB.
 const BODY_BYTES_MAX: usize = 2 << 20;
 const PORT_DEFAULT: i32 = 5051;
-/// Headers that are passed on beside the type.
+/// Prefix of the headers that are forwarded in addition to `Content-Type`.
 const OWN: &str = "tepui-";
 
-/// Answers one request.
+/// Handles one request.
 pub(crate) async fn handle(app: &App, method: &Method, query: Option<&str>) -> Result<Response, Refusal> {
     if method != Method::GET {
         return Err(Refusal::method("GET", method));
@@ -42,25 +42,27 @@ pub(crate) async fn handle(app: &App, method: &Method, query: Option<&str>) -> R
         let registry = app.read_view().registry;
         let info = registry.agents.get(&agent_id).and_then(|record| record.info.as_ref());
         let info = info.ok_or_else(|| {
-            Refusal::new(StatusCode::NOT_FOUND, format!("agent '{agent_id}' is not there any more"))
+            Refusal::new(StatusCode::NOT_FOUND, format!("agent '{agent_id}' is not registered"))
         })?;
         format!("{}:{}", info.hostname(), info.port.unwrap_or(PORT_DEFAULT))
     };
-    let _place =
-        app.relays.try_acquire().map_err(|_| Refusal::unavailable("too many sandboxes are being read"))?;
+    let _place = app
+        .relays
+        .try_acquire()
+        .map_err(|_| Refusal::unavailable("too many concurrent sandbox reads; retry later"))?;
     let asked = tokio::time::timeout(TIMEOUT, ask(&address, query.unwrap_or_default())).await;
     let silent = |reason: String| {
         let status = StatusCode::BAD_GATEWAY;
-        Refusal::new(status, format!("agent '{agent_id}' at {address} does not answer: {reason}"))
+        Refusal::new(status, format!("agent '{agent_id}' at {address} did not respond: {reason}"))
     };
     match asked {
         Ok(Ok(response)) => Ok(response),
         Ok(Err(error)) => Err(silent(error.to_string())),
-        Err(_) => Err(silent(format!("nothing within {TIMEOUT:?}"))),
+        Err(_) => Err(silent(format!("timed out after {TIMEOUT:?}"))),
     }
 }
 
-/// A connection for each question: agents are many, and each is asked by few.
+/// Sends the request on a new connection. There is no pool, because there are many agents and each gets few requests.
 async fn ask(address: &str, query: &str) -> anyhow::Result<Response> {
     let connection = TcpStream::connect(address).await?;
     connection.set_nodelay(true)?;
@@ -74,7 +76,7 @@ async fn ask(address: &str, query: &str) -> anyhow::Result<Response> {
         *response.headers_mut() = passed_on(&head.headers);
         anyhow::Ok(response)
     };
-    // Nothing is sent or received unless the connection is worked on; it may end before the answer is looked at.
+    // The connection must be polled to make progress, and it may complete before the response has been consumed.
     let work = async {
         let _ended = connection.await;
         std::future::pending().await

@@ -1,4 +1,5 @@
-//! `POST /api/v1/scheduler`: what frameworks say. Owns the order in which a call is examined; what it means is the core's.
+//! Mesos v1 scheduler API, `POST /api/v1/scheduler`: admits and validates framework calls, then passes them to the
+//! core.
 
 use axum::extract::Request;
 use axum::response::Response;
@@ -17,7 +18,8 @@ use crate::http::{App, admission, answer, redirect};
 pub(crate) const STREAM_ID: &str = "mesos-stream-id";
 const DRIVER_TOKEN: &str = "tepui-driver-token";
 
-/// Answers one request of an authenticated principal. From row 3 on the rows of the admission order stand in their order.
+/// Handles one call from an authenticated principal. The checks run in the admission order, so the first one that fails
+/// determines the response.
 pub(crate) async fn handle(app: &App, request: Request, principal: Principal) -> Result<Response, Refusal> {
     if let Err(elsewhere) = redirect::leading(&app.role.borrow()) {
         return Ok(elsewhere.answer(request.uri()));
@@ -60,10 +62,10 @@ pub(crate) async fn handle(app: &App, request: Request, principal: Principal) ->
     }
 }
 
-/// Reads one call and checks what can be told from it alone.
+/// Decodes a call and runs the stateless validation.
 ///
 /// # Errors
-/// 400, or 501 for a type that is known and not built.
+/// 400 for an invalid call, 501 for a known but unimplemented type.
 pub(crate) fn read(media: MediaType, body: &[u8], principal: &Principal) -> Result<(Call, Type), Refusal> {
     let call: Call = wire::decode(media, body)?;
     if call.r#type.is_none()
@@ -77,11 +79,11 @@ pub(crate) fn read(media: MediaType, body: &[u8], principal: &Principal) -> Resu
     Ok((call, kind))
 }
 
-/// Counts a call other than SUBSCRIBE and lets it through to the core. Returns the principal for whom it counts, if it is one of a framework's:
-/// of those there are only so many.
+/// Rate-limits and counts a call other than SUBSCRIBE. Returns the principal that the call is counted for, but only if
+/// the framework is known, which keeps the number of counted principals bounded.
 ///
 /// # Errors
-/// 429 if it comes faster than its principal may send.
+/// 429 if the principal exceeds its rate limit.
 pub(crate) fn let_in(
     app: &App,
     call: &Call,

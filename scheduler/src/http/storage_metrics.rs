@@ -1,5 +1,5 @@
-//! The numbers of the disk under this master: how long its syncs take, how much room there is, how large log and snapshot are.
-//! Read when they are asked for.
+//! Storage metrics of a master: fsync latency, free disk space, and the sizes of the Raft log and snapshot. They are
+//! sampled on each scrape.
 
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tepui_raft_store::Storage;
 
 type Seconds = Gauge<f64, AtomicU64>;
 
-/// See the module head.
+/// Prometheus metrics for the disk that holds the Raft log.
 #[derive(Default)]
 pub(crate) struct StorageMetrics {
     syncs: Counter,
@@ -31,23 +31,27 @@ impl StorageMetrics {
         let mut seconds = |name, help, gauge: &Seconds| registry.register(name, help, gauge.clone());
         seconds(
             "log_sync_p50_seconds",
-            "median time of a commit of the log in the last 10 s; 0 without commits",
+            "median fsync latency of the Raft log over the last 10 s; 0 if there were no fsyncs",
             &self.sync_p50,
         );
-        seconds("log_sync_p99_seconds", "99th percentile of the same", &self.sync_p99);
+        seconds(
+            "log_sync_p99_seconds",
+            "p99 fsync latency of the Raft log over the last 10 s",
+            &self.sync_p99,
+        );
         seconds(
             "commit_stall_seconds",
-            "for how long no entry was committed although some wait",
+            "how long entries have been pending without any being committed",
             &self.commit_stall,
         );
-        seconds("snapshot_age_seconds", "age of the newest snapshot; 0 without one", &self.snapshot_age);
-        registry.register("log_syncs", "commits of the log", self.syncs.clone());
+        seconds("snapshot_age_seconds", "age of the latest snapshot; 0 if there is none", &self.snapshot_age);
+        registry.register("log_syncs", "fsyncs of the Raft log", self.syncs.clone());
         let mut number = |name, help, gauge: &Gauge| registry.register(name, help, gauge.clone());
-        number("snapshot_bytes", "size of the newest snapshot", &self.snapshot_bytes);
-        number("log_bytes", "size of the log's file", &self.log_bytes);
-        number("disk_free_bytes", "room on the disk of the log", &self.free_bytes);
-        number("disk_level", "0 enough room, 1 low, 2 full, 3 exhausted", &self.level);
-        number("disk_slow", "1 while the disk counts as slow", &self.slow);
+        number("snapshot_bytes", "size of the latest snapshot", &self.snapshot_bytes);
+        number("log_bytes", "size of the Raft log on disk", &self.log_bytes);
+        number("disk_free_bytes", "free space on the disk that holds the Raft log", &self.free_bytes);
+        number("disk_level", "disk space level: 0 sufficient, 1 low, 2 full, 3 exhausted", &self.level);
+        number("disk_slow", "1 if the disk is considered slow", &self.slow);
     }
 
     pub(crate) fn look(&self, storage: &Storage) {
@@ -74,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_known_is_shown() {
+    fn storage_statistics_are_exported() {
         let metrics = StorageMetrics::default();
         let mut registry = Registry::with_prefix("tepui_master");
         metrics.register(&mut registry);

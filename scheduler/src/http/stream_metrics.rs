@@ -1,5 +1,7 @@
-//! What streaming jobs keep in their registers, as numbers for Prometheus, and why their drivers were launched again: every master has them,
-//! whoever leads. Reads defensively: registers belong to whoever writes them, and may be of another build.
+//! Prometheus metrics of streaming jobs, derived from their registers and from the restart history of their drivers.
+//!
+//! Both are replicated, so every master exports these metrics. Parsing is lenient, because a register's content is up
+//! to its writer and may come from another version.
 
 use std::fmt::Write;
 
@@ -12,9 +14,9 @@ use tepui_scheduler_core::registry::RegisterKey;
 
 use super::exposition::escaped;
 
-/// Key of the register in which a job keeps its position.
+/// Key of the register in which a job stores its position.
 const STREAM: &str = "stream";
-/// Key of the one in which its driver says what it waits for.
+/// Key of the register in which a driver reports what it is stalled on.
 const WAITING: &str = "waiting";
 
 #[derive(Default, Deserialize)]
@@ -22,7 +24,7 @@ const WAITING: &str = "waiting";
 struct Stream {
     finished: bool,
     trouble: Option<String>,
-    /// Only topics tell themselves from others of their name.
+    /// Identity of the source. Only topics have one, which distinguishes them from other topics of the same name.
     source: Option<String>,
     unread_bytes: Option<u64>,
     generation: u64,
@@ -39,14 +41,14 @@ struct Committed {
     batch: u64,
     watermark_ms: Option<i64>,
     state: State,
-    /// By partition or file; stands in a file of its own if it is long.
+    /// Offsets by partition or file. A large position is stored in a separate file.
     position: Value,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct State {
-    /// From drivers that know no shards.
+    /// Written by drivers that predate sharded state.
     base: Option<StateFile>,
     shards: Vec<Shard>,
     deltas: Vec<StateFile>,
@@ -82,16 +84,16 @@ struct Batch {
     at: i64,
 }
 
-/// Messages of a topic that have not been read.
+/// Returns the backlog of a topic, in messages.
 fn ahead(stream: &Stream) -> Option<f64> {
     let position = stream.committed.position.as_object().filter(|_| stream.source.is_some())?;
     let of = |at: &Value, key: &str| at[key].as_u64();
-    // What stands in a file has neither.
+    // A position stored in a separate file has neither key.
     let left = position.values().map(|at| Some(of(at, "size")?.saturating_sub(of(at, "offset")?)));
     left.sum::<Option<u64>>().map(|messages| messages as f64)
 }
 
-/// Whether the driver that runs says that it waits; what others have said is left over.
+/// Returns whether the running driver reports a stall. Reports from other generations are stale.
 fn waits(registry: &Registry, job: &str) -> bool {
     let said = registry.registers.get(&RegisterKey { scope: job.into(), key: WAITING.into() });
     let said = said.and_then(|record| serde_json::from_slice::<Value>(&record.value).ok());
@@ -102,9 +104,9 @@ fn waits(registry: &Registry, job: &str) -> bool {
     })
 }
 
-/// Renders all streams, at this wall clock time in milliseconds since 1970.
+/// Renders the metrics of all streams. `now_ms` is the wall-clock time in milliseconds since the Unix epoch.
 pub(super) fn render(registry: &Registry, now_ms: i64) -> String {
-    // A job may wait before it has a position.
+    // A job may stall before it has a position.
     let waits_to_begin = |key: &RegisterKey| {
         let position = RegisterKey { scope: key.scope.clone(), key: STREAM.into() };
         !registry.registers.contains_key(&position) && waits(registry, &key.scope)
@@ -125,7 +127,7 @@ pub(super) fn render(registry: &Registry, now_ms: i64) -> String {
     let mut family = |name: &str, help: &str, of: &dyn Fn(&Stream) -> Option<f64>| {
         let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
         let base = name.strip_suffix("_total").unwrap_or(name);
-        // Writing into a text cannot fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(text, "# HELP tepui_stream_{base} {help}.\n# TYPE tepui_stream_{base} {kind}\n");
         for (job, stream) in &streams {
             if let Some(number) = of(stream) {
@@ -136,49 +138,51 @@ pub(super) fn render(registry: &Registry, now_ms: i64) -> String {
     let seconds = |ms: i64| ms.max(0) as f64 / 1000.0;
     let milliseconds = |ms: u64| ms as f64 / 1000.0;
     family("records_total", "records read and committed", &|one| Some(one.totals.records as f64));
-    family("late_records_total", "records that came after their window had ended", &|one| {
+    family("late_records_total", "records that arrived after their window had closed", &|one| {
         Some(one.totals.dropped_late as f64)
     });
-    family("bad_records_total", "records that did not fit", &|one| Some(one.totals.bad_records as f64));
+    family("bad_records_total", "records rejected as invalid", &|one| Some(one.totals.bad_records as f64));
     family("output_rows_total", "rows written", &|one| Some(one.totals.output_rows as f64));
     family("batch", "number of the last committed batch", &|one| Some(one.committed.batch as f64));
-    family("batch_records", "records of the last batch", &|one| Some(one.stats.last()?.records as f64));
-    family("batch_seconds", "time of the slots of the last batch", &|one| {
+    family("batch_records", "records in the last batch", &|one| Some(one.stats.last()?.records as f64));
+    family("batch_seconds", "processing time of the last batch's slots", &|one| {
         Some(milliseconds(one.stats.last()?.ms))
     });
-    family("delay_seconds", "how much later than due the last batch began", &|one| {
+    family("delay_seconds", "scheduling delay of the last batch", &|one| {
         Some(milliseconds(one.stats.last()?.delay_ms))
     });
-    family("state_bytes", "size of the files with keyed state", &|one| {
+    family("state_bytes", "size of the keyed state files", &|one| {
         let state = &one.committed.state;
         let bases = state.shards.iter().flat_map(|shard| &shard.base).chain(&state.base);
         Some(bases.chain(&state.deltas).map(|file| file.bytes).sum::<u64>() as f64)
     });
-    family("commit_seconds", "time of the last commit that is known", &|one| {
+    family("commit_seconds", "duration of the last measured commit", &|one| {
         one.stats.iter().rev().map(|batch| batch.commit_ms).find(|ms| *ms > 0).map(milliseconds)
     });
     family("idle_seconds", "time since the last commit", &|one| Some(seconds(now_ms - one.stats.last()?.at)));
-    family("watermark_lag_seconds", "how far the watermark is behind the clock", &|one| {
+    family("watermark_lag_seconds", "lag of the watermark behind the wall clock", &|one| {
         let watermark_ms = one.committed.watermark_ms.filter(|_| !one.finished)?;
         Some(seconds(now_ms.saturating_sub(watermark_ms)))
     });
-    family("ahead_messages", "messages of its topic that have not been read", &ahead);
-    family("ahead_bytes", "bytes of files or received records that have not been read", &|one| {
+    family("ahead_messages", "backlog of unread messages in the source topic", &ahead);
+    family("ahead_bytes", "backlog of unread bytes in files or received records", &|one| {
         Some(one.unread_bytes? as f64)
     });
-    family("generation", "drivers so far", &|one| Some(one.generation as f64));
+    family("generation", "generation of the driver; increases with each launch", &|one| {
+        Some(one.generation as f64)
+    });
     family("finished", "1 once the input has ended", &|one| Some(f64::from(u8::from(one.finished))));
-    family("waiting", "1 while source, executors, state or sink hold it up", &|one| {
+    family("waiting", "1 if the job is stalled on its source, executors, state or sink", &|one| {
         Some(f64::from(u8::from(one.waits)))
     });
-    family("stopped", "1 if the last driver stopped and somebody has to mend something", &|one| {
+    family("stopped", "1 if the last driver stopped with an error that an operator must fix", &|one| {
         Some(f64::from(u8::from(one.trouble.is_some())))
     });
     if streams.is_empty() {
         return String::new();
     }
-    // No counter: masters forget the oldest launches.
-    text.push_str("# HELP tepui_stream_restarts launches of the last 50 that followed another one, by how that ended.\n");
+    // A gauge rather than a counter, because masters drop the oldest launches.
+    text.push_str("# HELP tepui_stream_restarts driver restarts among the last 50 launches, by cause.\n");
     text.push_str("# TYPE tepui_stream_restarts gauge\n");
     for (job, _) in &streams {
         let Some(driver) = registry.driver(job) else { continue };
@@ -202,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn registers_become_numbers() {
+    fn registers_are_exported_as_metrics() {
         let mut registry = Registry::default();
         assert_eq!(render(&registry, 0), "");
         let mut add = |scope: &str, key: &str, value: &'static str| {

@@ -1,4 +1,4 @@
-//! `POST /teardown`: ends a framework by a form, for scripts. Owns the name of its field; what it does is the core's.
+//! Legacy `POST /teardown` endpoint: tears down the framework named by the form field `frameworkId`.
 
 use axum::extract::Request;
 use axum::response::Response;
@@ -9,7 +9,7 @@ use crate::http::auth::Principal;
 use crate::http::error::Refusal;
 use crate::http::{App, answer, plain, redirect};
 
-/// Answers one request.
+/// Handles one request.
 pub(crate) async fn handle(app: &App, request: Request, principal: Principal) -> Result<Response, Refusal> {
     if let Err(elsewhere) = redirect::leading(&app.role.borrow()) {
         return Ok(elsewhere.answer(request.uri()));

@@ -1,4 +1,7 @@
-//! `POST /tepui/v1/operator`: drivers, registers and the log. Owns which call any master answers and which only the leading one.
+//! Tepui's extensions to the operator API, `POST /tepui/v1/operator`: drivers, registers and Raft administration.
+//!
+//! Any master serves GET_DRIVERS, GET_RAFT, RAFT_SNAPSHOT, and a local or consistent STATE_GET. All other calls are
+//! redirected to the leader.
 
 use axum::extract::Request;
 use axum::response::Response;
@@ -20,7 +23,7 @@ use crate::runtime::role::Role;
 
 const DRIVER_TOKEN: &str = "tepui-driver-token";
 
-/// Answers one request.
+/// Handles one call.
 pub(crate) async fn handle(app: &App, request: Request, principal: Principal) -> Result<Response, Refusal> {
     let uri = request.uri().clone();
     let consistent = Terms::of(&request).consistent;
@@ -88,7 +91,8 @@ fn get_raft(app: &App, media: MediaType) -> Response {
     answer::stamp(answer::message(media, &message), &view)
 }
 
-/// Proves that this master leads and has applied every write that was answered before; or says who is to be asked.
+/// Read barrier: confirms that this master is the leader and has applied every write acknowledged so far. If it is not
+/// the leader, the inner `Err` holds the response to send instead.
 async fn proven(app: &App, uri: &Uri) -> Result<Result<(), Response>, Refusal> {
     let role = app.role.borrow().clone();
     let Role::Serving { lead } = &role else {
@@ -103,7 +107,8 @@ async fn proven(app: &App, uri: &Uri) -> Result<Result<(), Response>, Refusal> {
     }
 }
 
-/// A register as this replica has it. The caller has seen to it that it is current, or was asked for no more.
+/// Reads a register from this replica. The caller has already ensured freshness, unless the client asked for a local
+/// read.
 fn state_get(app: &App, get: &StateGet, media: MediaType) -> Response {
     let view = app.read_view();
     let state = match view.registry.register(get.scope(), get.key()) {

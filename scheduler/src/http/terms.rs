@@ -1,6 +1,5 @@
-//! How a reader wants to be answered: packed, proven to be current, only if something changed.
-//!
-//! Owns the words for it in the request. What they cost is the business of those who answer.
+//! Read options of a request: gzip (`Accept-Encoding`), consistency (`?consistent=true`) and conditional GET
+//! (`If-None-Match`).
 
 use axum::extract::Request;
 use hyper::Method;
@@ -9,15 +8,15 @@ use tepui_proto::plain::pairs;
 
 use crate::http::gzip;
 
-/// See the module head.
+/// Read options parsed from a request.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Terms {
     pub(crate) gzip: bool,
-    /// Nothing that was acknowledged before the request may be missing.
+    /// The read must include every write that was acknowledged before the request.
     pub(crate) consistent: bool,
-    /// The tags of what the reader has.
+    /// The ETags in `If-None-Match`.
     known: Vec<String>,
-    /// Whether an answer can be left out for its tag: only where nothing is posted.
+    /// Whether ETags apply, which is the case only for GET and HEAD.
     tagged: bool,
 }
 
@@ -34,18 +33,18 @@ impl Terms {
         }
     }
 
-    /// Whether answers have a tag.
+    /// Returns whether the response gets an ETag.
     pub(crate) fn tagged(&self) -> bool {
         self.tagged
     }
 
-    /// Whether the reader has what this tag stands for.
+    /// Returns whether the client already has the version with this ETag.
     pub(crate) fn knows(&self, tag: &str) -> bool {
         self.tagged && self.known.iter().any(|known| known == "*" || known == weak(tag))
     }
 }
 
-/// Tags are compared without their mark of weakness (RFC 9110, 8.8.3.2).
+/// Strips the weakness prefix, for the weak comparison of ETags (RFC 9110, 8.8.3.2).
 fn weak(tag: &str) -> &str {
     tag.strip_prefix("W/").unwrap_or(tag)
 }
@@ -75,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_very_word_asks_for_a_proof() {
+    fn only_consistent_true_requests_a_consistent_read() {
         assert!(terms(Method::GET, "/state?a=b&consistent=true", &[]).consistent);
         for uri in ["/state", "/state?consistent", "/state?consistent=false", "/state?inconsistent=true"] {
             assert!(!terms(Method::GET, uri, &[]).consistent, "{uri}");

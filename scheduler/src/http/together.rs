@@ -1,7 +1,8 @@
-//! `POST /tepui/v1/scheduler`: several calls of one subscribed framework in one request. Our own way for Mesos' calls.
+//! Batch scheduler API, `POST /tepui/v1/scheduler`: a Tepui extension that carries several Mesos calls of one
+//! subscribed framework in one request.
 //!
-//! Owns how they are put together, a record for each, and the answer, which tells of each call that was not simply taken. What a call passes
-//! through is `scheduler_api.rs`', in order, as if each had come alone.
+//! The body has one RecordIO record per call. The calls pass the checks of `scheduler_api.rs` in order, as if each had
+//! been sent alone. The response lists an outcome for each call that was rejected or caused a warning.
 
 use axum::extract::Request;
 use axum::response::Response;
@@ -20,15 +21,15 @@ use crate::http::error::{Refusal, empty};
 use crate::http::{App, admission, answer, redirect, scheduler_api};
 use crate::runtime::handle::CALLS_TOGETHER;
 
-/// A call on its way to the core, beside the call itself.
+/// Bookkeeping for a call that was admitted to the core.
 struct LetIn {
     index: u32,
     kind: Type,
-    /// The principal for whom it counts.
+    /// The principal that the call is counted for.
     counted: Option<String>,
 }
 
-/// Answers one request of an authenticated principal.
+/// Handles one batch from an authenticated principal.
 pub(crate) async fn handle(app: &App, request: Request, principal: Principal) -> Result<Response, Refusal> {
     if let Err(elsewhere) = redirect::leading(&app.role.borrow()) {
         return Ok(elsewhere.answer(request.uri()));
@@ -42,7 +43,7 @@ pub(crate) async fn handle(app: &App, request: Request, principal: Principal) ->
     let mut early: Option<Refusal> = None;
     for (index, record) in (0..).zip(records(&admitted.body)?) {
         let entered = match &early {
-            // It will come again, and must not be overtaken.
+            // The client will retry the rate-limited call, so later calls must not overtake it.
             Some(refusal) => Err(refusal.clone()),
             None => enter(app, admitted.media, &record, &principal),
         };
@@ -81,7 +82,7 @@ pub(crate) async fn handle(app: &App, request: Request, principal: Principal) ->
     Ok(response)
 }
 
-/// Takes the body apart.
+/// Splits the body into one record per call.
 fn records(body: &[u8]) -> Result<Vec<Bytes>, Refusal> {
     let malformed =
         |error: RecordError| Refusal::bad_request(format!("expecting a record for each call: {error}"));
@@ -101,7 +102,7 @@ fn records(body: &[u8]) -> Result<Vec<Bytes>, Refusal> {
     }
 }
 
-/// Reads one call and lets it in.
+/// Decodes, validates and rate-limits one call.
 fn enter(
     app: &App,
     media: MediaType,
@@ -111,7 +112,7 @@ fn enter(
     let (call, kind) = scheduler_api::read(media, record, principal)?;
     if matches!(kind, Type::Subscribe | Type::UpdateFramework) {
         let kind = kind.as_str_name();
-        return Err(Refusal::bad_request(format!("{kind} has an answer of its own: it has to come alone")));
+        return Err(Refusal::bad_request(format!("{kind} needs its own response and must be sent alone")));
     }
     let counted = scheduler_api::let_in(app, &call, kind, principal)?;
     Ok((call, kind, counted))
@@ -125,7 +126,7 @@ fn refused(index: u32, refusal: &Refusal) -> Outcome {
     }
 }
 
-/// What there is to say about a call that reached the core.
+/// Converts the core's reply to an outcome. Returns `None` if the call was accepted without a warning.
 fn outcome(index: u32, reply: Reply) -> Option<Outcome> {
     match reply {
         Reply::Accepted | Reply::Ok | Reply::Operator(_) => None,

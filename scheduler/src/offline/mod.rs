@@ -1,7 +1,8 @@
-//! Work on a master's folder or on a copy of its state while no master runs there: verifying, restoring, recovering.
+//! Offline disaster recovery: verifies a backup, restores from it, or recovers from a stopped master's working
+//! directory.
 //!
-//! Owns what an operator is told of a state, and the beginning of a new cluster: the state with another name and an epoch far
-//! above the former cluster's, so that agents come over and never go back. Where bytes lie is the store's business.
+//! Restore and recovery bootstrap a new cluster from the old state, with a new cluster ID and an epoch far above the
+//! former cluster's, so that agents switch over and never go back. The Raft store handles the on-disk layout.
 
 pub(crate) mod state;
 
@@ -18,41 +19,41 @@ use tepui_scheduler_core::registry::{Envelope, FEATURE_LEVEL, Operation, Outcome
 use self::state::Replay;
 use crate::runtime::timers;
 
-/// Where the replicated store lies within a master's folder.
+/// Subdirectory of a master's working directory that holds the Raft store.
 pub(crate) const STORE: &str = "raft";
 
-/// Why something could not be done; in each case nothing was changed.
+/// Error of an offline operation. In every case nothing was changed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OfflineError {
-    /// A file cannot be read or written, is damaged, or is no such thing.
+    /// A file cannot be read or written, is corrupt, or is not of the expected kind.
     #[error(transparent)]
     Store(#[from] OpenError),
     #[error("{}: {source}", path.display())]
     File { path: PathBuf, source: std::io::Error },
-    /// The folder for the new cluster has something in it.
-    #[error("{} is not empty: a cluster is founded where nothing is", .0.display())]
+    /// The working directory for the new cluster is not empty.
+    #[error("{} is not empty: a new cluster needs an empty directory", .0.display())]
     NotEmpty(PathBuf),
-    #[error("{0:?} is no id of a cluster: those look like 3f2b8c1e-7a41-4d0e-9c55-0b6d2e8f4a17")]
+    #[error("{0:?} is not a cluster ID: expected a UUID such as 3f2b8c1e-7a41-4d0e-9c55-0b6d2e8f4a17")]
     ClusterId(String),
-    /// What was read is no state that a cluster could begin with.
+    /// The state that was read cannot bootstrap a cluster.
     #[error("{}: {reason}", path.display())]
     State { path: PathBuf, reason: String },
 }
 
-/// What is in a state, in numbers.
+/// Summary of a replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Contents {
-    /// Of its last leadership.
+    /// Epoch of the last leader.
     pub epoch: u64,
-    /// What every master must be able to do.
+    /// The feature level that every master must support.
     pub feature_level: u32,
     pub agents: usize,
     pub frameworks: usize,
     pub tasks: usize,
     pub drivers: usize,
     pub registers: usize,
-    /// Wall clock of its last change, milliseconds since 1970.
+    /// Wall-clock time of the last change, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
 }
 
@@ -71,21 +72,21 @@ impl Contents {
     }
 }
 
-/// A verified copy of the state.
+/// Report on a verified backup.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct BackupReport {
     pub cluster_id: String,
-    /// The last entry of the log that it contains, and its term.
+    /// Index of the last log entry in the backup; `term` is its term.
     pub index: u64,
     pub term: u64,
-    /// Length of the file in bytes, and its SHA-256 in hexadecimal.
+    /// File size in bytes; `sha256` is the file's digest in hexadecimal.
     pub bytes: u64,
     pub sha256: String,
     #[serde(flatten)]
     pub contents: Contents,
 }
 
-/// Verifies all of a copy: every checksum, and that this build understands the state in it. Blocks.
+/// Verifies a whole backup: every checksum, and that this build can read the state. Blocks the calling thread.
 ///
 /// # Errors
 /// Names the file and what is wrong with it.
@@ -102,7 +103,7 @@ fn read_backup(path: &Path) -> Result<(BackupInfo, Registry), OfflineError> {
 }
 
 fn last_of(path: &Path, info: &BackupInfo) -> Result<Position, OfflineError> {
-    let reason = "there is nothing in it".to_owned();
+    let reason = "the backup is empty".to_owned();
     info.last.ok_or_else(|| OfflineError::State { path: path.to_owned(), reason })
 }
 
@@ -119,20 +120,20 @@ fn digest(path: &Path) -> std::io::Result<String> {
     Ok(hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// What a stopped master's folder has.
+/// Report on a stopped master's working directory.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct SurvivorReport {
     pub folder: PathBuf,
     pub node_id: NodeId,
     pub cluster_id: String,
-    /// The last entry that it has, committed or not, and its term: of several folders the one with the greatest term, and the
-    /// greatest index within it, has the most.
+    /// Term of the last log entry, committed or not. Of several directories, the most up to date is the one with the
+    /// highest term and, within that term, the highest index.
     pub term: u64,
     pub leader: NodeId,
     pub index: u64,
-    /// How far it knew its entries to be committed.
+    /// The last index that the master knew to be committed.
     pub committed: u64,
-    /// Where that master was reached by the others, and by everybody else.
+    /// The master's address for other masters; `api_addr` is its address for clients.
     pub peer_addr: Option<String>,
     pub api_addr: Option<String>,
     #[serde(flatten)]
@@ -140,21 +141,21 @@ pub struct SurvivorReport {
 }
 
 impl SurvivorReport {
-    /// Greater is better.
+    /// Returns a sort key: the greater it is, the more up to date the log.
     pub fn reach(&self) -> (u64, NodeId, u64) {
         (self.term, self.leader, self.index)
     }
 }
 
-/// Reads a stopped master's folder: its newest snapshot and every entry of its log.
+/// Reads a stopped master's working directory: its latest snapshot and every log entry.
 ///
 /// # Errors
-/// When a master runs there, or anything in it is damaged or of another format version.
+/// If a master is running in the directory, or a file in it is corrupt or has another format version.
 pub async fn survey(work_dir: &Path) -> Result<SurvivorReport, OfflineError> {
     survive(work_dir).await.map(|(report, _, _)| report)
 }
 
-// Not an `async fn`: its body would be compiled again in the crate of the command line.
+// Not an `async fn`, because its body would then be compiled again in the CLI crate.
 #[inline(never)]
 fn survive(work_dir: &Path) -> BoxFuture<'_, Result<(SurvivorReport, Survivor, Registry), OfflineError>> {
     Box::pin(async move {
@@ -162,9 +163,11 @@ fn survive(work_dir: &Path) -> BoxFuture<'_, Result<(SurvivorReport, Survivor, R
         let dir = work_dir.join(STORE);
         let (survivor, replay) = tepui_raft_store::survive(&dir, Replay::new(FEATURE_LEVEL)).await?;
         let registry = replay.finish().map_err(wrong)?;
-        let last = survivor.last.ok_or_else(|| wrong("its log is empty".to_owned()))?;
-        let cluster_id =
-            survivor.cluster_id.clone().ok_or_else(|| wrong("it belongs to no cluster".to_owned()))?;
+        let last = survivor.last.ok_or_else(|| wrong("the Raft log is empty".to_owned()))?;
+        let cluster_id = survivor
+            .cluster_id
+            .clone()
+            .ok_or_else(|| wrong("this master belongs to no cluster".to_owned()))?;
         let own = survivor.members.get(&survivor.node_id).map(|(peer, _)| peer);
         let report = SurvivorReport {
             folder: work_dir.to_owned(),
@@ -182,26 +185,27 @@ fn survive(work_dir: &Path) -> BoxFuture<'_, Result<(SurvivorReport, Survivor, R
     })
 }
 
-/// A cluster that was founded anew; its first master has not been started yet.
+/// A newly bootstrapped cluster whose first master has not been started yet.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Founded {
     pub folder: PathBuf,
     pub cluster_id: String,
     pub former_cluster_id: String,
-    /// Its first and only master so far.
+    /// Node ID of the first, and so far only, master.
     pub node_id: NodeId,
-    /// The last entry of the former log that is contained.
+    /// Index of the last entry of the former log that the state includes.
     pub index: u64,
     pub term: u64,
     #[serde(flatten)]
     pub contents: Contents,
 }
 
-/// Founds a cluster from a copy of the state. `work_dir` becomes the folder of its first master, which is `node_id` and reached
-/// as `me`. `since` are the ids of all clusters that were founded after the copy was taken, whose agents are to come over as well.
+/// Bootstraps a cluster from a backup. `work_dir` becomes the working directory of its first master, which has ID
+/// `node_id` and addresses `me`. `since` lists the IDs of all clusters bootstrapped after the backup was taken, whose
+/// agents should switch over too.
 ///
 /// # Errors
-/// When the copy is not whole, the folder is not empty, or an id is none.
+/// If the backup is incomplete or corrupt, the directory is not empty, or a cluster ID is malformed.
 pub async fn restore(
     file: &Path,
     work_dir: &Path,
@@ -227,38 +231,40 @@ pub async fn restore(
     found(work_dir, node_id, me, state).await
 }
 
-/// Ids are compared as texts, so another spelling of the same would name nobody.
+/// Accepts only the canonical UUID form: IDs are compared as strings, so another spelling would match no cluster.
 fn is_cluster_id(id: &str) -> bool {
     id.parse::<uuid::Uuid>().is_ok_and(|parsed| parsed.to_string() == id)
 }
 
-/// Founds a cluster from what a master's folder has, in another folder; the survivor's is left as it is. Without `me` its
-/// first master is reached where the survivor was.
+/// Bootstraps a cluster in `work_dir` from a surviving master's directory, which is left unchanged. Without `me`, the
+/// first master keeps the survivor's addresses.
 ///
 /// # Errors
-/// When a master runs in the survivor's folder, anything in it is damaged, or the new folder is not empty.
+/// If a master is running in the survivor's directory, a file in it is corrupt, or the new directory is not empty.
 pub async fn recover(survivor: &Path, work_dir: &Path, me: Option<Peer>) -> Result<Founded, OfflineError> {
     let (report, read, registry) = survive(survivor).await?;
     let wrong = |reason: &str| OfflineError::State { path: survivor.to_owned(), reason: reason.to_owned() };
     let known = read.members.get(&read.node_id).map(|(peer, _)| peer.clone());
-    let me = me.or(known).ok_or_else(|| wrong("it does not know its own address: name it"))?;
-    let last = read.last.ok_or_else(|| wrong("its log is empty"))?;
+    let me = me
+        .or(known)
+        .ok_or_else(|| wrong("this master's address is not recorded; specify it with --master"))?;
+    let last = read.last.ok_or_else(|| wrong("the Raft log is empty"))?;
     let state = State { former: report.cluster_id, since: Vec::new(), last, term: read.term, registry };
     found(work_dir, read.node_id, me, state).await
 }
 
-/// What a cluster begins with.
+/// The initial state of a new cluster.
 struct State {
     former: String,
-    /// Clusters that have continued `former` since the state was kept.
+    /// Clusters that succeeded `former` after this state was saved.
     since: Vec<String>,
     last: Position,
-    /// The highest term that was voted in, as far as known.
+    /// The highest term known to have had a vote.
     term: u64,
     registry: Registry,
 }
 
-// Not an `async fn`: its body would be compiled again in the crate of the command line.
+// Not an `async fn`, because its body would then be compiled again in the CLI crate.
 #[inline(never)]
 fn found(
     work_dir: &Path,
@@ -274,7 +280,7 @@ fn found(
         }
         fs::create_dir_all(work_dir).map_err(file)?;
         let cluster_id = uuid::Uuid::new_v4().to_string();
-        // As if each of them had been founded from this state: epoch and generations get one margin for each, as theirs did.
+        // Replay each intermediate bootstrap, so that epoch and generations jump once per cluster, as they did there.
         for id in since.iter().chain([&cluster_id]) {
             if registry.continues(id) {
                 continue;
@@ -289,7 +295,7 @@ fn found(
             };
             let (outcome, _) = registry.apply(&envelope);
             if outcome != Outcome::Done {
-                let reason = format!("its state cannot begin a cluster: {outcome:?}");
+                let reason = format!("failed to bootstrap a cluster from this state: {outcome:?}");
                 return Err(OfflineError::State { path: work_dir.to_owned(), reason });
             }
         }

@@ -1,6 +1,6 @@
-//! The replicated state without a master around it: applies what a log holds and shows it to nobody.
+//! Offline replay of the replicated state: reads a snapshot and applies log entries without a running master.
 //!
-//! Owns the refusal of a state that needs a newer build than this one.
+//! Also holds the feature level check, which rejects a state that needs a newer build.
 
 use std::io::{Read, Write};
 
@@ -9,7 +9,7 @@ use tepui_raft_store::{Entry, StateMachine};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::decode_envelope;
 
-/// Says that this build is too old for a state, if it is.
+/// Checks that this build supports the state's feature level.
 ///
 /// # Errors
 /// Names both levels.
@@ -19,18 +19,19 @@ pub(crate) fn check_level(registry: &Registry, own: u32) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "the cluster is at feature level {needed}, this build can only do {own}: it needs a newer build, levels never fall"
+        "the cluster is at feature level {needed}, this build supports only {own}: \
+         use a newer build, because the level cannot be lowered"
     ))
 }
 
-/// Reads the state of a snapshot.
+/// Reads a registry from a snapshot and checks its feature level.
 pub(crate) fn read(input: &mut dyn Read, level: u32) -> Result<Registry, anyhow::Error> {
     let registry = Registry::read_snapshot(input)?;
     check_level(&registry, level).map_err(anyhow::Error::msg)?;
     Ok(registry)
 }
 
-/// A state machine for reading a log to its end.
+/// State machine that replays a log to its end.
 pub(crate) struct Replay {
     level: u32,
     registry: Registry,
@@ -42,10 +43,10 @@ impl Replay {
         Replay { level, registry: Registry::default(), broken: None }
     }
 
-    /// The state after the last entry.
+    /// Returns the state after the last entry.
     ///
     /// # Errors
-    /// Names the entry that could not be understood.
+    /// Names the entry that could not be applied.
     pub(crate) fn finish(self) -> Result<Registry, String> {
         self.broken.map_or(Ok(self.registry), Err)
     }

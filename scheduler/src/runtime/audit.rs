@@ -1,13 +1,13 @@
-//! Masters compare the hashes of their states: each counts its own beside the log, the leader collects what they found and has it
-//! committed, and whoever differs from a majority stops.
+//! Consistency check between masters: each hashes its state in the background, the leader collects the hashes and
+//! commits them, and a master that differs from the majority exits.
 //!
 //! ```text
-//! Registrar ──Judge, Freeze──► Auditor (a thread, in log order) ──► Findings ◄── questions of the leader
-//! leader: every so many entries or seconds ──► asks the voters ──► Checkpoint { words } ──► log ──► every Registrar
+//! Registrar ──Judge, Freeze──► Auditor (a thread, in log order) ──► Findings ◄── hash requests from the leader
+//! leader: every N entries or seconds ──► queries the voters ──► Checkpoint { words } ──► log ──► every Registrar
 //! ```
 //!
-//! Owns the thread, what was found, and when the leader asks. What the words mean is judged in the core, by the words alone. Nothing
-//! here delays the log: when the thread cannot follow, a checkpoint stays without a hash.
+//! Each check is one `Checkpoint` log entry. The core derives the verdict from the committed hashes alone. Nothing here
+//! delays the log: if the hashing thread falls behind, this master has no hash for that check.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -29,20 +29,20 @@ use crate::runtime::handle::Handle;
 use crate::runtime::replica::Replica;
 use crate::runtime::role::Role;
 
-/// Jobs that wait for the thread; more are dropped.
+/// Capacity of the hashing thread's queue; further jobs are dropped.
 const QUEUE: usize = 8;
-/// Checkpoints whose hashes are remembered.
+/// Number of recent checks whose hashes are kept.
 const REMEMBERED: usize = 16;
-/// Every so many checkpoints everything is counted anew.
+/// The hash is recomputed from scratch once in this many checks.
 const COUNT_ALL: u64 = 64;
-/// Checkpoints that are so many entries apart need not be some time apart.
+/// A check starts after this many entries even if the interval has not elapsed.
 const ENTRIES: u64 = 1_000;
-/// How long the others have to say what they found.
+/// Timeout for the other masters to report their hashes.
 const ASK_WITHIN: Duration = Duration::from_secs(2);
-/// How often the leader looks whether it is time.
+/// How often the leader polls whether a check is due.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// What this master found, for whoever asks.
+/// This master's state hashes and check results, shared between threads.
 #[derive(Debug, Default)]
 pub(crate) struct Findings {
     found: Mutex<Found>,
@@ -53,18 +53,18 @@ struct Found {
     digests: BTreeMap<u64, StateDigest>,
     compared: u64,
     undecided: u64,
-    /// Why this master must stop.
+    /// Why this master must exit, if its state has diverged.
     odd: Option<String>,
 }
 
-/// What is shown of it.
+/// Check statistics, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
-    /// The newest checkpoint whose hash is known here.
+    /// The latest check for which this master has a hash.
     pub(crate) newest: u64,
-    /// Comparisons with the words of a majority.
+    /// Checks in which this master's hash was compared and found sound.
     pub(crate) compared: u64,
-    /// Comparisons in which masters contradicted each other and none had a majority.
+    /// Checks in which the masters disagreed and no hash had a majority.
     pub(crate) undecided: u64,
     pub(crate) odd: bool,
 }
@@ -86,12 +86,12 @@ impl Findings {
         self.lock().digests.get(&number).copied()
     }
 
-    /// What was found at the checkpoints that are remembered, oldest first.
+    /// Returns the hashes of recent checks, oldest first.
     pub(crate) fn digests(&self) -> Vec<(u64, StateDigest)> {
         self.lock().digests.iter().map(|(number, digest)| (*number, *digest)).collect()
     }
 
-    /// Why this master must not go on, if it is the odd one.
+    /// Returns why this master must exit, if its state differs from the majority's.
     pub(crate) fn odd(&self) -> Option<String> {
         self.lock().odd.clone()
     }
@@ -106,7 +106,7 @@ impl Findings {
         }
     }
 
-    /// Answers another master: its question is the number of a checkpoint.
+    /// Responds to another master's hash request. `question` is the encoded number of a check.
     pub(crate) fn answer(&self, node_id: NodeId, question: &[u8]) -> Bytes {
         let number = question.try_into().map(u64::from_be_bytes);
         let word = number.ok().and_then(|number| self.word(node_id, number));
@@ -120,20 +120,20 @@ impl Findings {
 }
 
 enum Job {
-    /// The state was replaced.
+    /// The state was replaced by a snapshot.
     Reset(Registry),
     Judge(Checkpoint),
     Freeze(u64, Registry),
 }
 
-/// The thread, as the state machine sees it.
+/// The state machine's handle to the hashing thread.
 pub(crate) struct Auditor {
     jobs: SyncSender<Job>,
     pub(crate) findings: Arc<Findings>,
 }
 
 impl Auditor {
-    /// Starts the thread; it ends with this.
+    /// Starts the hashing thread, which exits when the handle is dropped.
     pub(crate) fn start(node_id: NodeId, board: Arc<Board>) -> Auditor {
         let (jobs, queue) = sync_channel(QUEUE);
         let findings = Arc::new(Findings::default());
@@ -141,12 +141,12 @@ impl Auditor {
             Worker { node_id, findings: findings.clone(), board, hash: StateHash::default(), number: 0 };
         let thread = std::thread::Builder::new().name(format!("audit-{node_id}"));
         if let Err(error) = thread.spawn(move || worker.run(&queue)) {
-            tracing::warn!(%error, "states of masters are not compared: no thread");
+            tracing::warn!(%error, "failed to spawn the hashing thread; consistency checks are disabled");
         }
         Auditor { jobs, findings }
     }
 
-    /// A checkpoint was applied, and this is the state after it.
+    /// Reports that a `Checkpoint` entry was applied. `registry` is the state after it.
     pub(crate) fn passed(&self, checkpoint: &Checkpoint, registry: &Registry) {
         if checkpoint.of > 0 {
             self.send(Job::Judge(checkpoint.clone()));
@@ -159,7 +159,7 @@ impl Auditor {
     }
 
     fn send(&self, job: Job) {
-        // Whatever is dropped is missed once; the next checkpoint counts from wherever the thread stands.
+        // A dropped job misses one check; the next one continues from the last state that the thread hashed.
         let _ = self.jobs.try_send(job);
     }
 }
@@ -169,7 +169,7 @@ struct Worker {
     findings: Arc<Findings>,
     board: Arc<Board>,
     hash: StateHash,
-    /// The checkpoint that it stands at; 0 if at none.
+    /// The check that `hash` corresponds to; 0 if none.
     number: u64,
 }
 
@@ -196,7 +196,7 @@ impl Worker {
         self.findings.remember(number, self.hash.digest());
     }
 
-    /// Counts everything anew; returns whether that gives what was kept up to date.
+    /// Recomputes the hash from scratch. Returns whether it matches the incrementally updated one.
     fn count_all(&mut self) -> bool {
         let anew = StateHash::of(self.hash.registry());
         let same = anew.digest() == self.hash.digest();
@@ -205,7 +205,7 @@ impl Worker {
                 checkpoint = self.number,
                 kept = %self.hash.digest(),
                 anew = %anew.digest(),
-                "the hash of the state that was kept up to date is not that of the state"
+                "the incremental state hash differs from the recomputed one"
             );
             self.hash = anew;
         }
@@ -222,21 +222,22 @@ impl Worker {
                 tracing::error!(
                     checkpoint = checkpoint.of,
                     words = words.join(", "),
-                    "masters differ in their states, and no majority tells which of them are right"
+                    "masters differ in their states, and no state hash has a majority"
                 );
             }
             Verdict::Odd { majority } => {
-                // Only what is counted anew may stop a master.
+                // Only a hash recomputed from scratch may stop a master.
                 if self.number == checkpoint.of && !self.count_all() && self.hash.digest() == majority {
                     self.findings.remember(self.number, majority);
                     return;
                 }
                 let own = own.map_or_else(|| "unknown".to_owned(), |own| own.to_string());
                 let reason = format!(
-                    "the state of master {} differs from that of the majority at checkpoint {}: hash {own}, theirs {majority}",
+                    "the state of master {} differs from that of the majority at consistency check {}: \
+                     local hash {own}, majority hash {majority}",
                     self.node_id, checkpoint.of
                 );
-                // First: who sees that entries are passed over must see why.
+                // Set the fatal error first, so that its reason is visible by the time entries are skipped.
                 self.board.fail(reason.clone());
                 self.findings.lock().odd = Some(reason);
             }
@@ -249,7 +250,7 @@ fn in_words(word: &HashWord) -> String {
     format!("master {} {hash}", word.node_id)
 }
 
-/// What the leader's part is made of.
+/// Dependencies of the leader's side of the check.
 pub(crate) struct Parts {
     pub(crate) node_id: NodeId,
     pub(crate) board: Arc<Board>,
@@ -257,11 +258,11 @@ pub(crate) struct Parts {
     pub(crate) findings: Arc<Findings>,
     pub(crate) handle: Handle,
     pub(crate) role: watch::Receiver<Role>,
-    /// Longest time between two checkpoints while anything is applied; zero: none are made.
+    /// Maximum interval between checks while entries are being applied; zero disables the checks.
     pub(crate) interval: Duration,
 }
 
-/// Makes checkpoints as long as this master leads.
+/// Starts consistency checks whenever this master is the leader.
 pub(crate) async fn lead(parts: Parts, stop: CancellationToken) {
     if parts.interval.is_zero() {
         return;
@@ -272,7 +273,7 @@ pub(crate) async fn lead(parts: Parts, stop: CancellationToken) {
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
         let serving = matches!(*parts.role.borrow(), Role::Serving { .. });
         let newest = parts.board.newest();
-        // The entry that is the last checkpoint's own is nothing new.
+        // The previous check's own entry does not count as a change.
         let entries = newest.applied_index.saturating_sub(index + 1);
         let due = entries >= ENTRIES || entries > 0 && since.elapsed() >= parts.interval;
         let agreed = newest.registry.feature_level >= CHECKPOINTS_LEVEL;
@@ -281,13 +282,13 @@ pub(crate) async fn lead(parts: Parts, stop: CancellationToken) {
         }
         let checkpoint = parts.collect(newest.registry.checkpoint).await;
         (index, since) = (parts.board.newest().applied_index, Instant::now());
-        // Refused only if this master does not lead any more.
+        // Fails only if the event loop has exited.
         let _ = parts.handle.checkpoint(checkpoint).await;
     }
 }
 
 impl Parts {
-    /// Asks every voter what it found at this checkpoint.
+    /// Collects every voter's hash for check number `of`.
     async fn collect(&self, of: u64) -> Checkpoint {
         let voters: BTreeMap<NodeId, tepui_raft_store::Peer> = self.replica.voters();
         let mut checkpoint = Checkpoint { of, words: Vec::new(), voters: voters.keys().copied().collect() };

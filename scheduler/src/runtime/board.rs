@@ -1,8 +1,8 @@
-//! What the state machine shows to the rest of the process: the newest Registry for reads, the outcomes of this master's
-//! own proposals for the event loop, and the keys that changed for the event streams.
+//! Applied state, as the state machine publishes it to the rest of the process: the latest registry for reads, the
+//! outcomes of this master's proposals for the event loop, and the changed keys for the event streams.
 //!
-//! Owns the hand-over between the thread that applies committed entries, which must never wait, and everyone else. The
-//! queues are bounded by what they hold: outcomes by the proposals in flight, keys by the objects that exist.
+//! The thread that applies committed entries must never wait for these consumers. The queues are bounded by their
+//! contents: outcomes by the number of proposals in flight, keys by the number of objects.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,41 +12,41 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use tepui_scheduler_core::{Change, LocalView, Outcome, ProposalId, Registry};
 use tokio::sync::{Notify, watch};
 
-/// A Registry and where in the log it stands.
+/// A registry with its position in the log.
 #[derive(Clone)]
 pub(crate) struct Published {
     pub(crate) registry: Registry,
-    /// The log index of the last entry in it; 0 before the first.
+    /// Index of the last applied entry; 0 before the first.
     pub(crate) applied_index: u64,
 }
 
-/// What only the leading master knows, and the how-manieth it is.
+/// The leader-only state with its version number.
 #[derive(Clone)]
 pub(crate) struct Local {
     pub(crate) view: Arc<LocalView>,
     pub(crate) version: u64,
 }
 
-/// The outcome of an entry that this replica proposed, under whatever leadership.
+/// The outcome of an entry that this replica proposed, in any of its leaderships.
 pub(crate) struct Own {
     pub(crate) proposal: ProposalId,
     pub(crate) outcome: Outcome,
-    /// The master id, if the entry is the first of a leadership.
+    /// The master ID, if this is the first entry of a leadership.
     pub(crate) began: Option<String>,
 }
 
-/// What the event loop gets after one or more applied batches.
+/// The event loop's input after one or more applied batches.
 pub(crate) struct Batch {
     pub(crate) registry: Registry,
     pub(crate) outcomes: Vec<(ProposalId, Outcome)>,
 }
 
-/// The shared board.
+/// The applied state, shared between threads.
 pub(crate) struct Board {
     newest: ArcSwap<Published>,
-    /// What only the leading master knows, published by its event loop.
+    /// Leader-only state, published by the event loop.
     local: ArcSwapOption<Local>,
-    /// Rises whenever readers would see something else of it.
+    /// Incremented whenever the leader-only state changes in a way that readers can see.
     local_version: AtomicU64,
     outbox: Mutex<Outbox>,
     applied: Notify,
@@ -57,25 +57,26 @@ pub(crate) struct Board {
 #[derive(Default)]
 struct Outbox {
     session: Session,
-    /// Whether something was applied since the event loop last looked.
+    /// Whether anything was applied since the event loop last took a batch.
     fresh: bool,
     outcomes: Vec<(ProposalId, Outcome)>,
 }
 
-/// A leader that lost contact and found it again may see entries of its former leadership committed during the new one, and
-/// their numbers mean something else by then. Only what follows the first entry of the present one is an outcome of it.
+/// Filters outcomes by leadership. A leader that lost its quorum and regained it may see entries of its previous
+/// leadership commit during the new one, when their proposal numbers have been reused. Only outcomes from the first
+/// entry of the current leadership onward count.
 #[derive(Default)]
 enum Session {
-    /// The event loop does not lead.
+    /// This master is not the leader.
     #[default]
     None,
-    /// The first entry of this master id has not been applied yet.
+    /// The first entry with this master ID has not been applied yet.
     Begins(String),
     Open,
 }
 
 impl Board {
-    /// A board that shows an empty Registry and tells `feeds` what changes.
+    /// Creates the state with an empty registry. Changed keys are reported to `feeds`.
     pub(crate) fn new(feeds: Vec<Arc<ChangeFeed>>) -> Arc<Board> {
         let empty = Published { registry: Registry::default(), applied_index: 0 };
         Arc::new(Board {
@@ -89,17 +90,17 @@ impl Board {
         })
     }
 
-    /// The newest Registry of this replica.
+    /// Returns this replica's latest registry.
     pub(crate) fn newest(&self) -> Arc<Published> {
         self.newest.load_full()
     }
 
-    /// What only the leading master knows; `None` on the others.
+    /// Returns the leader-only state, or `None` on a standby.
     pub(crate) fn local(&self) -> Option<Local> {
         self.local.load().as_deref().cloned()
     }
 
-    /// Shows what the leading master knows, or that this master does not lead. Called by one thread.
+    /// Publishes the leader-only state, or `None` if this master is not the leader. Only one thread calls this.
     pub(crate) fn publish_local(&self, local: Option<LocalView>) {
         let before = self.local.load();
         let same = match (before.as_ref(), &local) {
@@ -112,11 +113,11 @@ impl Board {
         self.local.store(local.map(|view| Arc::new(Local { view: Arc::new(view), version })));
     }
 
-    /// Takes an applied batch from the state machine. `own` are the outcomes of this replica's own proposals.
+    /// Publishes a batch that the state machine applied. `own` holds the outcomes of this replica's proposals.
     pub(crate) fn publish(&self, published: Published, own: Vec<Own>, changes: &[Change]) {
         {
             let mut outbox = self.outbox();
-            // Under the lock, so that a session that begins sees either the entry in its Registry or its outcome later.
+            // Stored under the lock, so that a new session sees either the entry in its registry or its outcome later.
             self.newest.store(Arc::new(published));
             outbox.fresh = true;
             for own in own {
@@ -129,14 +130,14 @@ impl Board {
         }
     }
 
-    /// Tells the streams that something changed that is not in the Registry.
+    /// Notifies the event streams of changes that are not in the registry.
     pub(crate) fn touch(&self, changes: impl IntoIterator<Item = Change> + Clone) {
         for feed in &self.feeds {
             feed.extend(changes.clone());
         }
     }
 
-    /// Replaces everything, after a snapshot was installed: whoever follows changes has to begin anew.
+    /// Replaces the whole state after a snapshot was installed. Consumers of the change feeds must start over.
     pub(crate) fn reset(&self, published: Published) {
         self.newest.store(Arc::new(published));
         self.applied.notify_one();
@@ -145,7 +146,7 @@ impl Board {
         }
     }
 
-    /// Starts to collect the outcomes of the leadership of this master id, and returns the Registry as it is now.
+    /// Starts collecting outcomes for the leadership with this master ID. Returns the current registry.
     pub(crate) fn begin_session(&self, master_id: &str) -> Registry {
         let mut outbox = self.outbox();
         *outbox = Outbox { session: Session::Begins(master_id.to_owned()), ..Outbox::default() };
@@ -162,7 +163,7 @@ impl Board {
         self.applied.notified().await;
     }
 
-    /// What was applied since the last call, if anything.
+    /// Takes what was applied since the last call, if anything.
     pub(crate) fn take(&self) -> Option<Batch> {
         let mut outbox = self.outbox();
         if !outbox.fresh {
@@ -173,24 +174,25 @@ impl Board {
         Some(Batch { registry: self.newest.load().registry.clone(), outcomes })
     }
 
-    /// Outcomes that the event loop has not taken yet.
+    /// Returns the number of outcomes that the event loop has not taken yet.
     pub(crate) fn waiting(&self) -> usize {
         self.outbox().outcomes.len()
     }
 
-    /// Takes the replica out of service: its state can no longer be trusted, or it has no place in this cluster.
+    /// Takes the replica out of service, because its state can no longer be trusted or it does not belong in this
+    /// cluster.
     pub(crate) fn fail(&self, reason: String) {
-        tracing::error!(%reason, "this master cannot go on");
+        tracing::error!(%reason, "this master cannot continue");
         self.fatal.send_replace(Some(reason));
     }
 
-    /// Becomes `Some` when the process must stop.
+    /// Returns a watch that becomes `Some(reason)` when the process must exit.
     pub(crate) fn fatal(&self) -> watch::Receiver<Option<String>> {
         self.fatal.subscribe()
     }
 
     fn outbox(&self) -> MutexGuard<'_, Outbox> {
-        // Nothing in the critical sections can panic half-way, so a poisoned lock still guards sound data.
+        // Nothing in the critical sections can panic midway, so a poisoned lock still guards consistent data.
         self.outbox.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -208,7 +210,7 @@ impl Outbox {
     }
 }
 
-/// The keys that changed since one follower last looked: each at most once, oldest first.
+/// Queue of the keys that changed since its consumer last read it: each at most once, oldest first.
 #[derive(Default)]
 pub(crate) struct ChangeFeed {
     dirty: Mutex<Dirty>,
@@ -222,16 +224,16 @@ struct Dirty {
     reset: bool,
 }
 
-/// What a follower finds.
+/// One read from a change feed.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Changes {
-    /// The whole Registry was replaced; `keys` is empty then.
+    /// The whole registry was replaced; `keys` is then empty.
     pub(crate) reset: bool,
     pub(crate) keys: Vec<Change>,
 }
 
 impl ChangeFeed {
-    /// Remembers keys.
+    /// Adds keys that are not already queued.
     pub(crate) fn extend(&self, changes: impl IntoIterator<Item = Change>) {
         let mut any = false;
         {
@@ -254,12 +256,12 @@ impl ChangeFeed {
         self.ready.notify_one();
     }
 
-    /// Waits until there is something to take.
+    /// Waits until there are changes to take.
     pub(crate) async fn ready(&self) {
         self.ready.notified().await;
     }
 
-    /// Takes up to `limit` keys; whatever is left makes the feed ready again.
+    /// Takes up to `limit` keys. If any remain, the feed becomes ready again.
     pub(crate) fn take(&self, limit: usize) -> Changes {
         let mut dirty = self.dirty.lock().unwrap_or_else(PoisonError::into_inner);
         let count = dirty.order.len().min(limit);
@@ -312,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_feed_names_each_key_once_and_in_order() {
+    fn a_feed_yields_each_key_once_and_in_order() {
         let feed = ChangeFeed::default();
         let driver = |name: &str| Change::Driver(name.to_owned());
         feed.extend([driver("b"), driver("a"), driver("b")]);

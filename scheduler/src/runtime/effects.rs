@@ -1,6 +1,7 @@
-//! Performs the core's effects, in order: proposals into the log, events onto streams, answers to waiting requests.
+//! Effect runner: performs the core's effects in order. It proposes log entries, sends events on streams and replies to
+//! pending requests.
 //!
-//! Owns the open streams, the requests that wait for an answer and the proposals in flight. Decides nothing, and never waits.
+//! It holds the open streams, the pending requests and the proposals in flight. Performing an effect never blocks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,14 +27,14 @@ use crate::runtime::streams::{ConnectionId, Streams};
 use crate::runtime::timers::Clock;
 use crate::stats::Stats;
 
-/// Whatever came of a proposal that was not applied.
+/// A proposal that failed or whose outcome is unknown.
 pub(crate) struct Failed {
     pub(crate) proposal: ProposalId,
     pub(crate) unknown: bool,
     pub(crate) reason: String,
 }
 
-/// The hands of the event loop.
+/// Performs effects for the event loop.
 pub(crate) struct Hands {
     replica: Arc<dyn Replica>,
     board: Arc<Board>,
@@ -42,7 +43,7 @@ pub(crate) struct Hands {
     waiting: BTreeMap<RequestId, oneshot::Sender<Reply>>,
     next_request: RequestId,
     in_flight: FuturesUnordered<BoxFuture<'static, Option<Failed>>>,
-    /// Connections that were cut because they did not read; the core has not been told yet.
+    /// Slow consumers that were disconnected and have not yet been reported to the core.
     cut: Vec<ConnectionId>,
 }
 
@@ -65,7 +66,7 @@ impl Hands {
         }
     }
 
-    /// Performs what one input caused.
+    /// Performs the effects of one input.
     pub(crate) fn perform(&mut self, effects: &mut Vec<Effect>, lead: &Lead, clock: &mut Clock) {
         let mut touched = Vec::new();
         for effect in effects.drain(..) {
@@ -90,7 +91,7 @@ impl Hands {
         }
     }
 
-    /// Notes that somebody waits for the answer to a request.
+    /// Registers a pending request and returns its ID.
     pub(crate) fn expect_reply(&mut self, reply: oneshot::Sender<Reply>) -> RequestId {
         let request = self.next_request;
         self.next_request += 1;
@@ -98,17 +99,18 @@ impl Hands {
         request
     }
 
-    /// Connections cut since the last call.
+    /// Takes the slow consumers that were disconnected since the last call.
     pub(crate) fn take_cut(&mut self) -> Vec<ConnectionId> {
         std::mem::take(&mut self.cut)
     }
 
-    /// Proposals that wait for their outcome.
+    /// Returns the number of proposals that await their outcome.
     pub(crate) fn proposals_in_flight(&self) -> usize {
         self.in_flight.len()
     }
 
-    /// The next proposal that failed, or nothing as soon as fewer than `limit` wait, if as many did. Pending for ever otherwise.
+    /// Waits for the next failed proposal. If at least `limit` proposals were in flight, returns `None` as soon as
+    /// fewer are. Otherwise stays pending until one fails.
     pub(crate) async fn next_failure(&mut self, limit: usize) -> Option<Failed> {
         let full = self.in_flight.len() >= limit;
         loop {
@@ -121,12 +123,12 @@ impl Hands {
         }
     }
 
-    /// Ends everything that belongs to one leadership: whoever waits is told that nobody can answer.
+    /// Drops everything that belongs to the current leadership. Pending requests fail as unavailable.
     pub(crate) fn end_session(&mut self) {
         self.in_flight = FuturesUnordered::new();
         self.cut.clear();
         self.streams.close_all();
-        // Dropping the sender is the answer "unavailable".
+        // Dropping a sender makes its request fail as unavailable.
         self.waiting.clear();
     }
 
@@ -135,7 +137,7 @@ impl Hands {
         let (stats, began) = (self.stats.clone(), Instant::now());
         let watched = async move {
             match outcome.await {
-                // The outcome itself comes over the board, in log order.
+                // The outcome itself arrives through the `Board`, in log order.
                 Ok(_) => {
                     stats.stored(began.elapsed());
                     None
@@ -162,20 +164,20 @@ impl Hands {
 
     fn push(&mut self, connection: ConnectionId, record: Bytes) {
         if self.streams.push(connection, record).is_err() {
-            tracing::warn!(connection, "disconnected a consumer that does not read its stream");
+            tracing::warn!(connection, "disconnected a slow consumer: its stream queue is full");
             self.cut.push(connection);
         }
     }
 
     fn reply(&mut self, request: RequestId, reply: Reply) {
         if let Some(waiting) = self.waiting.remove(&request) {
-            // The client may have gone away meanwhile.
+            // The client may have disconnected in the meantime.
             let _ = waiting.send(reply);
         }
     }
 }
 
-/// Writes one of the core's notes.
+/// Writes a log record from the core.
 fn log(note: &Note) {
     let mut fields = String::new();
     for (name, value) in &note.fields {

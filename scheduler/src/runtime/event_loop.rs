@@ -1,7 +1,8 @@
-//! The only owner of the core: takes inputs one after the other, performs what the core wants, and publishes the result.
+//! The master's event loop, and the only owner of the core: it feeds the core one input at a time, performs the
+//! resulting effects and publishes the result.
 //!
-//! Owns the order of things. A leadership is a *session*: it begins with `Elected`, ends with `Deposed`, and nothing of it
-//! survives. Decides nothing about agents, frameworks or tasks.
+//! Each leadership is a *session*: it begins with `Elected` and ends with `Deposed`, and none of its state outlives it.
+//! All decisions about agents, frameworks and tasks are made in the core.
 //!
 //! ```text
 //!   leadership ─┐
@@ -33,12 +34,12 @@ use crate::runtime::role::Role;
 use crate::runtime::streams::ConnectionId;
 use crate::runtime::timers::Clock;
 
-/// So many messages are taken at once before the rest of the world is looked at again; one with several calls counts as many.
+/// Messages handled per iteration before the other event sources are polled again. Each call in a batch counts as one.
 const MESSAGES_PER_TURN: usize = 128;
-/// A standby takes in what was applied so much later, so that what changes often is looked at once. Elections take longer.
+/// Delay before a standby processes applied entries, which coalesces frequent changes. It is shorter than an election.
 const FOLLOW_DELAY: Duration = Duration::from_millis(100);
 
-/// What the loop is made of.
+/// Dependencies of the event loop.
 pub(crate) struct Parts {
     pub(crate) master: Master,
     pub(crate) identity: MasterIdentity,
@@ -51,20 +52,20 @@ pub(crate) struct Parts {
     pub(crate) role: watch::Sender<Role>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) proposals_in_flight: usize,
-    /// Hosts whose agents may be offered; nothing means all.
+    /// Hosts whose agents may be offered; `None` allows all.
     pub(crate) whitelist: Option<BTreeSet<String>>,
     pub(crate) stop: CancellationToken,
 }
 
-/// The loop.
+/// The master's event loop.
 pub(crate) struct EventLoop {
     parts: Parts,
     session: Option<Session>,
     draining: bool,
     effects: Vec<Effect>,
-    /// When a master that does not lead is told next what has been applied.
+    /// When a standby next passes the applied state to its core.
     follow_at: Option<Instant>,
-    /// The core was told what it forgets with each leadership.
+    /// Whether the core has been given the whitelist, which it forgets at the end of each leadership.
     prepared: bool,
 }
 
@@ -72,13 +73,13 @@ struct Session {
     lead: Lead,
     clock: Clock,
     elected_at: Instant,
-    /// The Registry serves: how long that took has been noted.
+    /// Whether the time from election to serving has been recorded.
     fetched: bool,
-    /// What the turns of the present run of the allocator have taken so far.
+    /// Time spent so far on the slices of the current allocation run.
     allocating: Duration,
 }
 
-/// Why the loop woke up.
+/// The reason why the loop woke up.
 enum Wake {
     Stop,
     Leadership,
@@ -86,14 +87,14 @@ enum Wake {
     Failed(Failed),
     Closed(ConnectionId),
     Messages,
-    /// There is room for proposals again, so that messages are taken.
+    /// Proposals in flight fell below the limit, so messages can be taken again.
     Room,
-    /// A standby takes in what was applied.
+    /// A standby is due to process applied entries.
     Follow,
     Alarm,
 }
 
-/// Resolves then; never if there is no such time.
+/// Sleeps until `time`, or forever if it is `None`.
 async fn at(time: Option<Instant>) {
     match time {
         Some(time) => tokio::time::sleep_until(time).await,
@@ -101,7 +102,7 @@ async fn at(time: Option<Instant>) {
     }
 }
 
-/// Returns how many of the messages that came are taken at once.
+/// Returns how many of the received messages fit in one iteration.
 fn in_one_turn(messages: &[Message]) -> usize {
     let mut taken = 0;
     let fits = |message: &&Message| {
@@ -118,7 +119,7 @@ impl EventLoop {
         EventLoop { parts, session: None, draining: false, effects: Vec::new(), follow_at, prepared: false }
     }
 
-    /// Runs until it is stopped.
+    /// Runs until the stop token is cancelled.
     pub(crate) async fn run(mut self) {
         let mut leadership = self.parts.replica.leadership();
         leadership.mark_changed();
@@ -142,7 +143,7 @@ impl EventLoop {
                 Wake::Follow => self.follow(),
                 Wake::Alarm | Wake::Room => {}
             }
-            // Under a steady load the alarm would be the last to be looked at, so it is looked at each time.
+            // Under steady load the biased select would starve the timer, so check it on every iteration.
             let now = Instant::now();
             if self.session.as_mut().is_some_and(|session| session.clock.rang(now)) {
                 self.turn(Input::Tick);
@@ -165,7 +166,7 @@ impl EventLoop {
             () = parts.board.applied() => Wake::Applied,
             failed = parts.hands.next_failure(parts.proposals_in_flight) => failed.map_or(Wake::Room, Wake::Failed),
             Some(connection) = parts.closed.recv() => Wake::Closed(connection),
-            // Left over from the last turn.
+            // Messages left over from the previous iteration.
             () = std::future::ready(()), if room && !batch.is_empty() => Wake::Messages,
             count = parts.messages.recv_many(batch, MESSAGES_PER_TURN), if room && batch.is_empty() => match count {
                 0 => Wake::Stop,
@@ -187,7 +188,7 @@ impl EventLoop {
             }
             Leadership::Following { leader } => {
                 self.depose();
-                // A replica that lost its quorum may still name itself; nobody must be sent back here.
+                // A replica that lost its quorum may still name itself as leader; never redirect clients back here.
                 let other = leader.filter(|(id, _)| *id != self.parts.node_id);
                 let leader = other.map(|(_, peer)| peer.api_addr).filter(|address| !address.is_empty());
                 self.parts.role.send_replace(Role::Following { leader });
@@ -233,7 +234,7 @@ impl EventLoop {
         (self.follow_at, self.prepared) = (Some(Instant::now()), false);
     }
 
-    /// Has a master that does not lead prepare itself, one slice in a turn.
+    /// Warms up a standby's core from the applied state, one slice per iteration.
     fn follow(&mut self) {
         let registry = self.parts.board.newest().registry.clone();
         let now = Now { cluster_ms: registry.cluster_ms, wall_ms: registry.wall_ms };
@@ -245,7 +246,7 @@ impl EventLoop {
         master.handle(now, Input::Follow { registry }, &mut self.effects);
         self.parts.metrics.standby_turn_seconds.observe(started.elapsed().as_secs_f64());
         self.follow_at = master.behind().then(Instant::now);
-        // A standby has nothing to do but to be ready.
+        // A standby performs no effects.
         self.effects.clear();
     }
 
@@ -272,7 +273,7 @@ impl EventLoop {
         }
     }
 
-    /// Whoever asks while this master does not serve is refused by dropping the way back.
+    /// Handles one message. While this master is not serving, requests are rejected by dropping their reply channel.
     fn on_message(&mut self, message: Message) {
         if matches!(message, Message::Drain) {
             self.draining = true;
@@ -306,7 +307,8 @@ impl EventLoop {
         if let Message::Subscribe { opened, .. } | Message::AgentRegister { opened, .. } = &message
             && opened.is_closed()
         {
-            // Whoever gave up waiting asks again. To let him in now and see him leave would be more work, and could end a framework.
+            // The client timed out and will retry. Subscribing it only to see it disconnect would waste work, and could
+            // tear down a framework.
             return;
         }
         let hands = &mut self.parts.hands;
@@ -314,7 +316,7 @@ impl EventLoop {
             Message::Subscribe { call, principal, driver_token, media, opened } => {
                 let (connection, inlet) = hands.streams.open(media);
                 let stream_id = uuid::Uuid::new_v4().to_string();
-                // If the client is gone already, dropping the inlet reports the connection as closed.
+                // If the client has already disconnected, dropping the inlet reports the connection as closed.
                 let _ = opened.send(Opened { stream_id: stream_id.clone(), inlet });
                 Input::Subscribe { connection, stream_id, call: *call, principal, driver_token }
             }
@@ -346,7 +348,8 @@ impl EventLoop {
         self.turn(input);
     }
 
-    /// One input, everything it causes, and what that causes in turn: consumers that were cut are reported at once.
+    /// Handles one input and performs its effects. Slow consumers that those effects disconnect are reported to the
+    /// core immediately.
     fn turn(&mut self, input: Input) {
         let Some(session) = &mut self.session else { return };
         let Parts { master, hands, metrics, board, .. } = &mut self.parts;
@@ -365,7 +368,7 @@ impl EventLoop {
             if after.runs > before.runs {
                 hands.stats.allocated(std::mem::take(&mut session.allocating), after.latency_ms);
             }
-            // Before anyone is told: whoever has heard of something finds it when it reads.
+            // Publish before sending anything, so that a client that receives an event can also read its result.
             board.publish_local(Some(master.local_view()));
             hands.perform(&mut self.effects, &session.lead, &mut session.clock);
             cut.extend(hands.take_cut());
@@ -373,7 +376,7 @@ impl EventLoop {
         }
     }
 
-    /// Shows the outside whether this master serves.
+    /// Publishes this master's role and updates the gauges.
     fn publish(&mut self) {
         let Some(session) = &mut self.session else { return };
         if self.parts.master.serving() && !session.fetched {
@@ -408,7 +411,7 @@ mod tests {
     use crate::runtime::handle::CALLS_TOGETHER;
 
     #[test]
-    fn calls_that_came_together_make_no_turn_longer() {
+    fn batched_calls_do_not_lengthen_an_iteration() {
         let together = |_| {
             let calls = (0..CALLS_TOGETHER).map(|_| (Call::default(), oneshot::channel().0)).collect();
             Message::Calls { calls, stream_id: None, principal: None }

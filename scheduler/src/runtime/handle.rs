@@ -1,6 +1,6 @@
-//! The way from the HTTP handlers to the event loop: one cheap handle with a method for each kind of work.
+//! Handle to the event loop: a cheaply cloneable sender for the HTTP handlers, with one method per kind of request.
 //!
-//! Owns the messages of the bounded queue between them and how long a caller waits. Looks into no call.
+//! Defines the messages of the loop's bounded input queue, and the timeouts for replies.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,15 +16,15 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::runtime::streams::Inlet;
 
-/// Calls that a framework may send in one message: the event loop takes all of them before it looks at anything else.
+/// Maximum number of calls in a framework's batch. The event loop handles a whole batch without interruption.
 pub(crate) const CALLS_TOGETHER: u32 = 64;
-/// No client waits longer than this for an answer; some give up after ten seconds.
+/// Reply timeout. It is below ten seconds, after which some clients give up.
 const LONGEST_WAIT: Duration = Duration::from_secs(8);
-/// An agent that gets no answer gives its link up, registers anew and says everything again, which helps a busy master least of all: it is
-/// rather answered late. Those that are older give up after ten seconds themselves.
+/// Reply timeout for agent calls. An agent that gets no response drops its link, re-registers and resends its state,
+/// which only adds load to a busy master, so a late response is better. Older agents time out after ten seconds anyway.
 const LONGEST_WAIT_OF_AGENTS: Duration = Duration::from_secs(18);
 
-/// The event loop cannot take this now: it does not lead, or it stops.
+/// The event loop cannot handle the request: this master is not serving, is shutting down, or did not reply in time.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Unavailable;
 
@@ -34,7 +34,7 @@ pub(crate) struct Opened {
     pub(crate) inlet: Inlet,
 }
 
-/// What arrives at the event loop.
+/// Input message of the event loop.
 pub(crate) enum Message {
     Subscribe {
         call: Box<scheduler::Call>,
@@ -49,7 +49,7 @@ pub(crate) enum Message {
         principal: Option<String>,
         reply: oneshot::Sender<Reply>,
     },
-    /// Several of one framework, in order.
+    /// A batch of calls from one framework, in order.
     Calls {
         calls: Vec<(scheduler::Call, oneshot::Sender<Reply>)>,
         stream_id: Option<String>,
@@ -70,20 +70,20 @@ pub(crate) enum Message {
         driver_token: Option<String>,
         reply: oneshot::Sender<Reply>,
     },
-    /// Only agents on these hosts may be offered, or all.
+    /// The hosts whose agents may be offered; `None` allows all.
     Whitelist(Option<BTreeSet<String>>),
-    /// Every voter can do at least this much.
+    /// The feature level that every voter supports.
     VoterLevel(u32),
-    /// What masters found about an earlier checkpoint.
+    /// The state hashes that the masters reported for an earlier consistency check.
     Checkpoint(Checkpoint),
     /// `host:port` of all masters.
     Masters(Vec<String>),
-    /// No more work is to be taken: the process is about to stop.
+    /// Stop accepting work: the process is about to exit.
     Drain,
 }
 
 impl Message {
-    /// How many calls came in it.
+    /// Returns the number of calls in the message.
     pub(crate) fn calls(&self) -> usize {
         match self {
             Message::Calls { calls, .. } => calls.len(),
@@ -93,15 +93,15 @@ impl Message {
     }
 }
 
-/// The handlers' end.
+/// Sending end of the event loop's input queue.
 #[derive(Clone)]
 pub(crate) struct Handle {
     messages: mpsc::Sender<Message>,
-    /// Of those that wait: what agents sent.
+    /// Number of pending messages from agents.
     of_agents: Arc<AtomicUsize>,
 }
 
-/// A message of an agent, as long as it waits.
+/// Guard that counts an agent's message while it is pending.
 struct OfAgent(Arc<AtomicUsize>);
 
 impl OfAgent {
@@ -118,7 +118,7 @@ impl Drop for OfAgent {
 }
 
 impl Handle {
-    /// A handle, and the queue that it fills.
+    /// Creates a handle and the receiving end of its queue.
     pub(crate) fn new(queued_inputs: usize) -> (Handle, mpsc::Receiver<Message>) {
         let (messages, queue) = mpsc::channel(queued_inputs);
         (Handle { messages, of_agents: Arc::default() }, queue)
@@ -137,7 +137,7 @@ impl Handle {
         self.ask(Message::Subscribe { call, principal, driver_token, media, opened }, answer).await
     }
 
-    /// Any other call of a framework.
+    /// Submits a framework call other than SUBSCRIBE.
     pub(crate) async fn call(
         &self,
         call: scheduler::Call,
@@ -148,7 +148,8 @@ impl Handle {
         self.ask(Message::Call { call: Box::new(call), stream_id, principal, reply }, answer).await
     }
 
-    /// Several of them, at most [`CALLS_TOGETHER`], each as if it came alone. Returns the replies in the same order.
+    /// Submits a batch of at most [`CALLS_TOGETHER`] calls, each handled as if sent alone. Returns the replies in the
+    /// same order.
     pub(crate) async fn calls(
         &self,
         calls: Vec<scheduler::Call>,
@@ -161,7 +162,7 @@ impl Handle {
             let message = Message::Calls { calls, stream_id, principal };
             self.messages.send(message).await.map_err(|_| Unavailable)?;
             let mut replies = Vec::with_capacity(answers.len());
-            // The last one comes last, so that this wakes up once.
+            // Await the last reply first: it arrives last, so this task wakes only once.
             while let Some(answer) = answers.pop() {
                 replies.push(answer.await.map_err(|_| Unavailable)?);
             }
@@ -178,7 +179,7 @@ impl Handle {
         self.ask(Message::AgentRegister { call: Box::new(call), opened }, answer).await
     }
 
-    /// Any other call of an agent.
+    /// Submits an agent call that does not open a stream.
     pub(crate) async fn agent_call(
         &self,
         call: agent_link::Call,
@@ -190,7 +191,7 @@ impl Handle {
         self.ask_within(LONGEST_WAIT_OF_AGENTS, message, answer).await
     }
 
-    /// An operator's call that changes something.
+    /// Submits a mutating operator call.
     pub(crate) async fn operator(
         &self,
         call: OperatorCall,
@@ -201,40 +202,41 @@ impl Handle {
         self.ask(Message::Operator { call: Box::new(call), principal, driver_token, reply }, answer).await
     }
 
-    /// Tells the event loop which hosts may be offered.
+    /// Sets the hosts whose agents may be offered.
     pub(crate) async fn whitelist(&self, hosts: Option<BTreeSet<String>>) -> Result<(), Unavailable> {
         self.messages.send(Message::Whitelist(hosts)).await.map_err(|_| Unavailable)
     }
 
-    /// Tells the event loop what all voters can do.
+    /// Reports the feature level that all voters support.
     pub(crate) async fn voter_level(&self, level: u32) -> Result<(), Unavailable> {
         self.messages.send(Message::VoterLevel(level)).await.map_err(|_| Unavailable)
     }
 
-    /// Has a checkpoint committed.
+    /// Submits a consistency check to be committed.
     pub(crate) async fn checkpoint(&self, checkpoint: Checkpoint) -> Result<(), Unavailable> {
         self.messages.send(Message::Checkpoint(checkpoint)).await.map_err(|_| Unavailable)
     }
 
-    /// Tells the event loop which masters there are.
+    /// Reports the current list of masters.
     pub(crate) async fn masters(&self, masters: Vec<String>) -> Result<(), Unavailable> {
         self.messages.send(Message::Masters(masters)).await.map_err(|_| Unavailable)
     }
 
-    /// What waits for the event loop: messages of agents, and requests of all others.
+    /// Returns the numbers of pending agent messages and of other queued requests.
     pub(crate) fn queued(&self) -> (usize, usize) {
         let all = self.messages.max_capacity().saturating_sub(self.messages.capacity());
         let of_agents = self.of_agents.load(Ordering::Relaxed);
         (of_agents, all.saturating_sub(of_agents))
     }
 
-    /// Tells the event loop to take no more work.
+    /// Makes the event loop stop accepting work.
     pub(crate) async fn drain(&self) {
-        // Fails only if the loop has already ended, which is as good.
+        // Fails only if the loop has already exited, which has the same effect.
         let _ = self.messages.send(Message::Drain).await;
     }
 
-    /// A dropped answer means that the loop refused or ended; so does one that takes too long.
+    /// Sends a message and waits for the reply. A dropped reply channel (the loop rejected the message or exited) and a
+    /// timeout both count as unavailable.
     async fn ask<T>(&self, message: Message, answer: oneshot::Receiver<T>) -> Result<T, Unavailable> {
         self.ask_within(LONGEST_WAIT, message, answer).await
     }

@@ -1,6 +1,7 @@
-//! Tells the core what all voters can do, while that is more than the cluster's level.
+//! Feature level watcher: reports the lowest feature level among the voters to the core whenever it exceeds the
+//! cluster's.
 //!
-//! Owns the look at the voters. One that does not answer now keeps the level where it is: it may come back as another build.
+//! An unresponsive voter blocks the raise, because it may come back running a different build.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +13,10 @@ use crate::runtime::board::Board;
 use crate::runtime::handle::Handle;
 use crate::runtime::replica::Replica;
 
-/// Between two looks: nobody waits for a level, but tests do.
+/// Poll interval. Raising the level is not urgent, but tests wait for it.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// Looks until it is stopped.
+/// Polls until `stop` is cancelled.
 pub(crate) async fn watch(
     board: Arc<Board>,
     replica: Arc<dyn Replica>,
@@ -39,7 +40,7 @@ pub(crate) async fn watch(
     }
 }
 
-/// What every voter can do; nothing if one of them is not known, or away.
+/// Returns the lowest feature level among the voters, or `None` if any voter is unresponsive or its level is unknown.
 fn lowest(status: &Status) -> Option<u32> {
     let voters = status.members.iter().filter(|(_, (_, votes))| *votes);
     let level = |id: &u64| status.levels.get(id).copied().filter(|_| !status.silent.contains(id));
@@ -53,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everybody_who_votes_counts_and_nobody_else() {
+    fn the_lowest_level_considers_all_voters_and_only_voters() {
         let status = |voters: &[u64], levels: &[(u64, u32)]| Status {
             members: (1..=3).map(|id| (id, (Peer::default(), voters.contains(&id)))).collect(),
             levels: levels.iter().copied().collect(),
@@ -69,7 +70,7 @@ mod tests {
         ] {
             assert_eq!(lowest(&status(voters, levels)), expected, "{voters:?} {levels:?}");
         }
-        // What was heard of it before it went away says nothing of the build that comes back.
+        // An unresponsive voter's last reported level may not apply to the build that comes back.
         let levels = [(1, 2), (2, 2), (3, 2)];
         for (voters, expected) in [(&[1, 2, 3][..], None), (&[1, 2], Some(2))] {
             let away = Status { silent: vec![3], ..status(voters, &levels) };

@@ -1,8 +1,8 @@
-//! Who leads and which masters there are, as this master tells those who follow it: agents, schedulers and drivers that want to be
-//! with the next leader at once.
+//! Leader announcements: publishes the leader and the member list to the agents, schedulers and drivers that subscribe
+//! in order to fail over quickly.
 //!
-//! Owns the news and when they are published. That this master serves is told at once; what it only heard of others is told later,
-//! because the leader itself tells it first to everybody who listens to all masters. Looks into no connection.
+//! That this master starts or stops serving is published immediately. Second-hand information about other masters is
+//! delayed, because the leader itself announces it first to the clients that subscribe to all masters.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,24 +22,25 @@ use crate::runtime::board::Board;
 use crate::runtime::handle::{CALLS_TOGETHER, Handle};
 use crate::runtime::role::Role;
 
-/// What was only heard is told after this …
+/// Base delay before second-hand information is published.
 const HEARSAY_DELAY: Duration = Duration::from_millis(250);
-/// … and so many times the time over which agents spread: as many listen as come back to a new leader, which goes first.
+/// Additional delay, as a multiple of the agents' reconnect spread. The subscribers are the same agents that are
+/// re-registering with the new leader, and that takes priority.
 const HEARSAY_SPREADS: u32 = 4;
-/// How many agents there are is looked at this often.
+/// Poll interval for the number of agents.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// So many agents can be taken back in a millisecond.
+/// Number of agents that a leader can re-register per millisecond.
 const AGENTS_PER_MS: usize = 20;
-/// Nobody is asked to wait any longer.
+/// Upper bound of the reconnect spread.
 const SPREAD_MAX_MS: usize = 2_000;
 
-/// The news in all the forms in which they are sent.
+/// A leader update, pre-encoded in every format in which it is sent.
 #[derive(Debug)]
 pub(crate) struct Told {
     news: News,
     json: Bytes,
     protobuf: Bytes,
-    /// The list of masters for a header; absent while it is not this master's to give.
+    /// The list of masters as a header value; `None` unless this master is serving.
     header: Option<HeaderValue>,
 }
 
@@ -53,12 +54,12 @@ impl Told {
         Told { news, json, protobuf, header }
     }
 
-    /// Nothing is known yet.
+    /// Returns the initial update, in which nothing is known.
     pub(crate) fn nothing() -> Arc<Told> {
         Arc::new(Told::new(News::default()))
     }
 
-    /// One record.
+    /// Returns the update as one stream record.
     pub(crate) fn record(&self, media: MediaType) -> Bytes {
         match media {
             MediaType::Json => self.json.clone(),
@@ -66,13 +67,13 @@ impl Told {
         }
     }
 
-    /// The list of masters as the value of a header, if this master leads.
+    /// Returns the list of masters as a header value, if this master is serving.
     pub(crate) fn header(&self) -> Option<&HeaderValue> {
         self.header.as_ref()
     }
 }
 
-/// Keeps the news.
+/// Task that publishes leader updates.
 pub(crate) struct Announcer {
     pub(crate) api_address: String,
     pub(crate) board: Arc<Board>,
@@ -83,7 +84,7 @@ pub(crate) struct Announcer {
 }
 
 impl Announcer {
-    /// Publishes until it is stopped.
+    /// Publishes updates until `stop` is cancelled.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let mut looks = tokio::time::interval(LOOK_EVERY);
         looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -108,7 +109,7 @@ impl Announcer {
             };
             let now = self.news();
             if now.serving() && list_told.as_ref() != Some(&(now.epoch(), now.masters.clone())) {
-                // The core tells it to agents, and to drivers that it starts.
+                // The core forwards the list to agents and to the drivers that it launches.
                 if self.handle.masters(now.masters.clone()).await.is_ok() {
                     list_told = Some((now.epoch(), now.masters.clone()));
                 }
@@ -129,7 +130,7 @@ impl Announcer {
         }
     }
 
-    /// Over how long the agents that there are should spread.
+    /// Returns the time over which the agents should spread their reconnects.
     fn spread_ms(&self) -> usize {
         (self.board.newest().registry.agents.len() / AGENTS_PER_MS).min(SPREAD_MAX_MS)
     }
@@ -146,7 +147,7 @@ impl Announcer {
                 serving: Some(true),
                 epoch: Some(self.board.newest().registry.epoch),
                 masters,
-                // Coarse, so that not every agent that comes is news.
+                // Rounded, so that not every new agent causes an update.
                 spread_ms: u32::try_from(self.spread_ms().next_multiple_of(50)).ok(),
                 calls_together: Some(CALLS_TOGETHER),
             },
@@ -156,23 +157,23 @@ impl Announcer {
     }
 }
 
-/// Never nothing at all: an empty record is none.
+/// Always sets `serving`, so that an update never encodes to an empty record, which is invalid.
 fn whole(news: News) -> News {
     News { serving: Some(news.serving()), ..news }
 }
 
-/// When something is told.
+/// When an update is published.
 #[derive(Debug, PartialEq, Eq)]
 enum Urgency {
-    /// It has been told.
+    /// It has already been published.
     Known,
-    /// Somebody else tells it too, and first.
+    /// Later: another master announces it too, and first.
     Hearsay,
-    /// Others wait for it, and nobody else tells it.
+    /// Immediately: clients are waiting for it, and no other master announces it.
     AtOnce,
 }
 
-/// How urgent it is to tell `now` after `before`, which was told.
+/// Decides when to publish `now`, given that `before` was published last.
 fn urgency(before: &News, now: &News) -> Urgency {
     if whole(now.clone()) == *before {
         return Urgency::Known;
@@ -187,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_only_this_master_knows_is_urgent_and_hearsay_is_not() {
+    fn first_hand_updates_are_urgent_and_second_hand_ones_are_not() {
         let serving = |epoch, masters: &[&str]| News {
             leader: Some("a:1".into()),
             serving: Some(true),
@@ -204,14 +205,14 @@ mod tests {
         assert_eq!(told(serving(1, &["a:1"]), &heard(None)), Urgency::AtOnce);
         assert_eq!(told(heard(None), &heard(Some("b:2"))), Urgency::Hearsay);
         assert_eq!(told(serving(1, &[]), &News { spread_ms: Some(50), ..serving(1, &[]) }), Urgency::Hearsay);
-        // Ten thousand listeners are told the same once, not at every look.
+        // An unchanged update must not be resent to 10,000 subscribers on every poll.
         for news in [News::default(), heard(None), heard(Some("b:2")), serving(1, &["a:1"])] {
             assert_eq!(told(news.clone(), &news), Urgency::Known);
         }
     }
 
     #[test]
-    fn only_a_leading_master_gives_its_list_in_headers() {
+    fn only_the_leader_sends_the_masters_header() {
         let masters = vec!["a:1".to_owned(), "b:2".to_owned()];
         let leading = News { serving: Some(true), masters: masters.clone(), ..News::default() };
         assert_eq!(Told::new(leading).header().unwrap(), "a:1,b:2");

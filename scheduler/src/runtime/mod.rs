@@ -1,5 +1,7 @@
-//! Everything of a master that waits, reads a clock or owns a socket's other end: the event loop around the core, the
-//! replicated state machine, streams, and what reads are answered from. Decides nothing about the cluster.
+//! The master's runtime: the event loop around the core, the replicated state machine, event streams, read views and
+//! background tasks.
+//!
+//! Everything that waits or reads a clock is here. Decisions about the cluster are made in the core.
 
 pub(crate) mod audit;
 pub(crate) mod board;

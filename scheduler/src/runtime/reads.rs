@@ -1,6 +1,7 @@
-//! What reads are answered from: the Registry of this replica and, on the leading master, what only it knows.
+//! Read view: a snapshot of this replica's registry, paired with the leader-only state on the leader, and its
+//! staleness.
 //!
-//! Owns the pairing of the two and how old they are. Never waits for the event loop.
+//! Taking a view never waits for the event loop.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,24 +12,25 @@ use crate::http::Info;
 use crate::runtime::board::Board;
 use crate::runtime::replica::Replica;
 
-/// One consistent look.
+/// A consistent snapshot of the state, for serving a read.
 #[derive(Clone)]
 pub(crate) struct ReadView {
     pub(crate) registry: Registry,
     /// Offers and connections; only the leading master has them.
     pub(crate) local: Option<Arc<LocalView>>,
-    /// Which of those it is.
+    /// Version of `local`.
     local_version: u64,
-    /// Log index of the last entry in it.
+    /// Index of the last applied log entry.
     pub(crate) applied_index: u64,
-    /// How long before the look this replica surely had everything that was committed; absent if it never had.
+    /// Time since this replica was last known to have every committed entry; `None` if it never was.
     age: Option<Duration>,
 }
 
 impl ReadView {
-    /// The newest look at `board`.
+    /// Takes a view of the latest state.
     pub(crate) fn of(board: &Board) -> ReadView {
-        // The local view first: it must not name an offer or a connection of something that the Registry does not hold yet.
+        // Load the local view first: it must not refer to an offer or connection of an object that the registry does
+        // not have yet.
         let local = board.local();
         let newest = board.newest();
         ReadView {
@@ -40,21 +42,21 @@ impl ReadView {
         }
     }
 
-    /// The newest look, and how old it is.
+    /// Takes a view of the latest state, with its staleness.
     pub(crate) fn aged(board: &Board, replica: &dyn Replica) -> ReadView {
-        // Asked first: what is looked at afterwards can only be newer.
+        // Get the age first: a view taken afterwards can only be newer.
         let age = replica.age();
         ReadView { age, ..ReadView::of(board) }
     }
 
-    /// What stands for everything that can be read from this look: another look of this process with the same tag shows the same. Weak, since
-    /// nobody promises the same bytes.
+    /// Returns the view's ETag. Two views of this process with the same tag have the same content. The tag is weak
+    /// because the bytes are not guaranteed to be identical.
     pub(crate) fn tag(&self, info: &Info) -> String {
         let (process, local) = (info.started_wall_ms, self.local_version);
         format!("W/\"{}-{process:x}-{:x}-{local:x}\"", info.node_id, self.applied_index)
     }
 
-    /// An upper bound of how stale the look is, in milliseconds; nothing if that is not known.
+    /// Returns an upper bound on the view's staleness in milliseconds, or `None` if it is unknown.
     pub(crate) fn age_ms(&self) -> Option<u64> {
         self.age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
     }

@@ -1,7 +1,8 @@
-//! All masters of a cluster are in one region: what is remote is measured from it, and who leads must not change that.
+//! Region check: all masters of a cluster must be in the same region, because that region determines which agents are
+//! remote, and a leader change must not alter it.
 //!
-//! Owns the comparison of this master with the one that leads, as the log tells it. A standby of another region stops its process; one of two
-//! where only one names a region is warned of, so that domains can be given to masters one after the other.
+//! A standby compares its region with the leader's, as recorded in the log, and exits if they differ. If only one of
+//! the two has a region it logs a warning, so that domains can be rolled out one master at a time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,21 +15,21 @@ use tokio_util::sync::CancellationToken;
 use crate::runtime::board::Board;
 use crate::runtime::replica::Replica;
 
-/// How often it is looked who leads.
+/// Poll interval for the leader's region.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// What a look at the leading master gives.
+/// Result of comparing this master's region with the leader's.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
-    /// The same region, or none on either side, or nobody to compare with.
+    /// The regions match, neither master has one, or there is no other leader to compare with.
     Fine,
-    /// One of the two names no region.
+    /// Only one of the two masters has a region.
     Unclear(String),
-    /// Two regions.
+    /// The regions differ.
     Apart(String),
 }
 
-/// Looks until it is stopped, or until this master has no place in its cluster.
+/// Polls until `stop` is cancelled, or until a region mismatch takes this master out of service.
 pub(crate) async fn watch(
     domain: Option<DomainInfo>,
     board: Arc<Board>,
@@ -58,7 +59,8 @@ pub(crate) async fn watch(
     }
 }
 
-/// The Registry names the leader of its last epoch, which may be over: only one of the present term counts.
+/// Compares this master's region with the leader's. The registry's leader record may be outdated, so it counts only if
+/// it is from the current term.
 fn compare(own: Option<&DomainInfo>, registry: &Registry, status: &Status) -> Verdict {
     let Some(leader) = &registry.leader else { return Verdict::Fine };
     if leader.node_id == status.node_id || leader.term != status.term || status.leader != Some(leader.node_id)
@@ -70,13 +72,14 @@ fn compare(own: Option<&DomainInfo>, registry: &Registry, status: &Status) -> Ve
         (None, None) => Verdict::Fine,
         (Some(own), Some(other)) if own == other => Verdict::Fine,
         (Some(own), Some(other)) => Verdict::Apart(format!(
-            "this master is in region '{own}' and {who} in region '{other}': all masters of a cluster are in one region, see --domain"
+            "this master is in region '{own}' but {who} is in region '{other}': \
+             all masters must be in one region, see --domain"
         )),
         (Some(own), None) => Verdict::Unclear(format!(
-            "this master is in region '{own}' and {who} has no domain: give all masters one"
+            "this master is in region '{own}' and {who} has no domain: set --domain on all masters"
         )),
         (None, Some(other)) => Verdict::Unclear(format!(
-            "this master has no domain and {who} is in region '{other}': give all masters one"
+            "this master has no domain and {who} is in region '{other}': set --domain on all masters"
         )),
     }
 }
@@ -109,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_standby_stands_where_its_leader_stands() {
+    fn a_standby_must_be_in_the_leaders_region() {
         assert_eq!(judged("north", "north", 2, 7), Verdict::Fine);
         assert_eq!(judged("", "", 2, 7), Verdict::Fine);
         assert!(matches!(judged("north", "south", 2, 7), Verdict::Apart(why) if why.contains("'south'")));
@@ -120,7 +123,7 @@ mod tests {
     #[test]
     fn only_the_leader_of_this_term_counts() {
         assert_eq!(judged("north", "south", 2, 6), Verdict::Fine, "an earlier term of the same master");
-        assert_eq!(judged("north", "south", 3, 7), Verdict::Fine, "not the one that leads");
+        assert_eq!(judged("north", "south", 3, 7), Verdict::Fine, "not the current leader");
         assert_eq!(judged("north", "south", 1, 7), Verdict::Fine, "this master itself");
         assert_eq!(compare(None, &Registry::default(), &Status::default()), Verdict::Fine);
     }

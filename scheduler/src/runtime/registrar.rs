@@ -1,6 +1,7 @@
-//! The replicated state machine: decodes committed entries, applies them to the Registry, and shows the result on the board.
+//! The replicated state machine: decodes committed entries, applies them to this replica's registry, and publishes the
+//! result.
 //!
-//! Owns the one Registry of this replica. Decides nothing: what an operation means is `registry/apply.rs` in the core.
+//! The semantics of each operation are in the core's `registry/apply.rs`.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -18,32 +19,32 @@ use crate::runtime::board::{Board, Own, Published};
 /// Applies entries for one replica.
 pub(crate) struct Registrar {
     node_id: NodeId,
-    /// What this master can do: a state that needs more is not applied.
+    /// The feature level that this master supports. A state that needs a higher one is not applied.
     level: u32,
     registry: Registry,
     board: Arc<Board>,
     auditor: Auditor,
-    /// For tests: the state goes astray once this is true.
+    /// For tests: once set, the state is made to diverge.
     astray: Arc<AtomicBool>,
-    /// Set when an entry could not be understood. From then on nothing is applied and no snapshot is written: a replica
-    /// that skipped an entry would differ from the others without anyone noticing.
+    /// Set when an entry could not be applied or the state has diverged. From then on nothing is applied and no
+    /// snapshot is written, because a replica that skipped an entry would silently differ from the others.
     broken: Option<String>,
 }
 
-/// What a snapshot is written from.
+/// Point-in-time copy of the state, from which a snapshot is written.
 pub(crate) struct Frozen {
     registry: Registry,
     broken: Option<String>,
 }
 
 impl Registrar {
-    /// An empty state machine of replica `node_id`, which can do `level`.
+    /// Creates an empty state machine for replica `node_id`, which supports feature level `level`.
     pub(crate) fn new(node_id: NodeId, level: u32, board: Arc<Board>, astray: Arc<AtomicBool>) -> Registrar {
         let auditor = Auditor::start(node_id, board.clone());
         Registrar { node_id, level, registry: Registry::default(), board, auditor, astray, broken: None }
     }
 
-    /// What was found about the state, for whoever asks.
+    /// Returns the shared results of the consistency checks.
     pub(crate) fn findings(&self) -> Arc<Findings> {
         self.auditor.findings.clone()
     }
@@ -67,7 +68,7 @@ impl StateMachine for Registrar {
         let mut own = Vec::new();
         let mut changes = Vec::new();
         let mut last_index = None;
-        // Whoever differs from the others must not be asked for its state, nor write it down.
+        // A replica that has diverged must neither serve its state nor write it to a snapshot.
         self.broken = self.broken.take().or_else(|| self.auditor.findings.odd());
         for entry in entries {
             if self.broken.is_some() {

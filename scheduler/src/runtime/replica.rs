@@ -1,6 +1,4 @@
-//! The replicated store as the rest of the master sees it, so that tests can put something smaller in its place.
-//!
-//! Owns a trait and its one real implementation. No decisions.
+//! The `Replica` trait: the master's interface to the Raft store, which lets tests substitute a fake.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,9 +12,9 @@ use tepui_raft_store::{
 };
 use tokio::sync::watch;
 
-/// One replica of the log.
+/// One replica of the Raft log.
 pub(crate) trait Replica: Send + Sync + 'static {
-    /// See [`RaftStore::propose`]: the place in the log's order is taken by the call, not by the first poll.
+    /// See [`RaftStore::propose`]. The entry's position in the log is fixed by the call, not by the first poll.
     fn propose(&self, lead: &Lead, command: Bytes) -> BoxFuture<'static, Result<Applied, ProposeError>>;
 
     /// See [`RaftStore::read_barrier`].
@@ -28,40 +26,40 @@ pub(crate) trait Replica: Send + Sync + 'static {
     /// See [`RaftStore::age`].
     fn age(&self) -> Option<Duration>;
 
-    /// Who leads, as it changes.
+    /// Returns a watch on the leadership.
     fn leadership(&self) -> watch::Receiver<Leadership>;
 
-    /// Which masters there are, as it changes.
+    /// Returns a watch on the member list.
     fn members(&self) -> watch::Receiver<Members>;
 
-    /// What there is to show to an operator.
+    /// Returns the Raft status, for operators.
     fn status(&self) -> Status;
 
-    /// The cluster this replica belongs to.
+    /// Returns the ID of the cluster that this replica belongs to.
     fn cluster_id(&self) -> Option<String>;
 
-    /// See [`RaftStore::backup`]; a replica without files has none to give.
+    /// See [`RaftStore::backup`]. Fails by default, for replicas without files.
     fn backup(&self) -> BoxFuture<'static, Result<Backup, SnapshotError>> {
         async { Err(SnapshotError("this replica keeps nothing on disk".to_owned())) }.boxed()
     }
 
-    /// How its disk fares.
+    /// Returns the disk statistics.
     fn storage(&self) -> Storage {
         Storage::default()
     }
 
-    /// The store itself, for what only it can do.
+    /// Returns the underlying store, for operations that this trait does not cover.
     fn store(&self) -> Option<RaftStore> {
         None
     }
 
-    /// Who has a vote, and where they are.
+    /// Returns the voters and their addresses.
     fn voters(&self) -> BTreeMap<NodeId, Peer> {
         let members = self.status().members.into_iter();
         members.filter(|(_, (_, votes))| *votes).map(|(id, (peer, _))| (id, peer)).collect()
     }
 
-    /// See [`RaftStore::ask`]; nothing if there is no answer.
+    /// See [`RaftStore::ask`]. Returns `None` if there is no response.
     fn ask(
         &self,
         _: NodeId,
@@ -131,7 +129,9 @@ impl Replica for RaftStore {
         let store = self.clone();
         async move {
             let answer = RaftStore::ask(&store, target, peer, question, within).await;
-            answer.inspect_err(|error| tracing::debug!(target, %error, "no word about the state")).ok()
+            answer
+                .inspect_err(|error| tracing::debug!(target, %error, "failed to get a peer's state hash"))
+                .ok()
         }
         .boxed()
     }

@@ -1,22 +1,23 @@
-//! What this master is right now, as the outside may rely on it. Plain data; the event loop publishes it.
+//! The master's current role: standby, or a leader that is recovering, serving or draining. The event loop publishes
+//! it.
 
 use tepui_raft_store::Lead;
 
-/// The part that this master plays.
+/// The current role of this master.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Role {
-    /// Another master leads, at this `host:port`, or nobody is known to.
+    /// A standby. `leader` is the leader's `host:port`, if one is known.
     Following { leader: Option<String> },
-    /// This master was elected; its first operation is not applied yet.
+    /// Elected, but its first operation has not been applied yet.
     Recovering,
-    /// This master leads and answers for the cluster.
+    /// The leader, serving requests.
     Serving { lead: Lead },
-    /// This master leads, is about to stop, and takes no more work.
+    /// The leader, shutting down and accepting no more work.
     Draining,
 }
 
 impl Role {
-    /// Whether this master holds the leadership, ready or not.
+    /// Returns whether this master is the leader, serving or not.
     pub(crate) fn is_leader(&self) -> bool {
         !matches!(self, Role::Following { .. })
     }

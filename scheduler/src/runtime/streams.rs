@@ -1,11 +1,10 @@
-//! Open streaming connections: a number, a bounded queue and a media type each.
+//! Table of open streaming connections, each with an ID, a bounded queue and a media type.
 //!
-//! Owns the way from an effect of the core to the queue of the connection. A consumer that lets its queue run full is
-//! disconnected, never waited for. Decides nothing about frameworks or agents.
+//! A consumer whose queue fills up is disconnected; the sender never waits for it.
 //!
 //! ```text
 //!   Streams::push ─▶ [ bounded queue ] ─▶ Inlet (in the HTTP body)
-//!        ▲                                   │ dropped: the client went away
+//!        ▲                                   │ dropped: the client disconnected
 //!        └──────────── Closed ◀──────────────┘
 //! ```
 
@@ -20,40 +19,40 @@ use bytes::Bytes;
 use tepui_proto::MediaType;
 use tokio::sync::mpsc;
 
-/// The first records of a stream are joined until they are this long.
+/// The first records of a stream are coalesced until they reach this size.
 const TOGETHER_BYTES: usize = 4096;
 
-/// Number of a connection, unique in this process.
+/// Connection ID, unique within this process.
 pub(crate) type ConnectionId = u64;
 
-/// How much may wait for one connection.
+/// Queue limits for one connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
     pub(crate) records: usize,
     pub(crate) bytes: usize,
 }
 
-/// The writing ends of all open connections.
+/// The sending ends of all open connections.
 pub(crate) struct Streams {
     next: ConnectionId,
     bounds: Bounds,
     open: BTreeMap<ConnectionId, Outlet>,
-    /// Each connection sends its number here exactly once, so the number of open connections bounds the queue.
+    /// Each connection sends its ID here exactly once, so the number of open connections bounds the queue.
     gone: mpsc::UnboundedSender<ConnectionId>,
 }
 
 struct Outlet {
-    /// Records, and what each counts.
+    /// Records, each with the size that it was charged against the byte limit.
     records: mpsc::Sender<(Bytes, usize)>,
     queued_bytes: Arc<AtomicUsize>,
     media: MediaType,
 }
 
-/// The reading end of a connection; dropping it reports the connection as gone.
+/// The receiving end of a connection. Dropping it reports the connection as closed.
 pub(crate) struct Inlet {
     id: ConnectionId,
     records: mpsc::Receiver<(Bytes, usize)>,
-    /// Taken ahead of its time.
+    /// Records that `ready` has already dequeued.
     first: Option<Bytes>,
     queued_bytes: Arc<AtomicUsize>,
     gone: mpsc::UnboundedSender<ConnectionId>,
@@ -64,13 +63,13 @@ pub(crate) struct Inlet {
 pub(crate) struct TooSlow;
 
 impl Streams {
-    /// No connections yet. The receiver yields the number of every connection whose client went away or that was closed.
+    /// Creates an empty table. The receiver yields the ID of each connection that is closed by either side.
     pub(crate) fn new(bounds: Bounds) -> (Streams, mpsc::UnboundedReceiver<ConnectionId>) {
         let (gone, closed) = mpsc::unbounded_channel();
         (Streams { next: 1, bounds, open: BTreeMap::new(), gone }, closed)
     }
 
-    /// Opens a connection whose records are in `media`.
+    /// Opens a connection whose records are encoded as `media`.
     pub(crate) fn open(&mut self, media: MediaType) -> (ConnectionId, Inlet) {
         let id = self.next;
         self.next += 1;
@@ -80,19 +79,19 @@ impl Streams {
         (id, Inlet { id, records: receiver, first: None, queued_bytes, gone: self.gone.clone() })
     }
 
-    /// The media type of an open connection.
+    /// Returns the media type of an open connection.
     pub(crate) fn media(&self, id: ConnectionId) -> Option<MediaType> {
         self.open.get(&id).map(|outlet| outlet.media)
     }
 
-    /// Queues one record. A connection that is no longer open swallows it: its client is gone anyway.
+    /// Queues one record. A record for a closed connection is discarded.
     ///
     /// # Errors
-    /// [`TooSlow`] if the queue was full; the connection is closed then.
+    /// [`TooSlow`] if the queue is full; the connection is then closed.
     pub(crate) fn push(&mut self, id: ConnectionId, record: Bytes) -> Result<(), TooSlow> {
         let Some(outlet) = self.open.get(&id) else { return Ok(()) };
-        // A record longer than all of the queue is let in where nothing else waits, else it could never be delivered; it hardly
-        // counts, else nothing could follow it before it has left.
+        // A record larger than the byte limit is accepted into an empty queue, or it could never be delivered. It is
+        // charged one byte, or no record could follow it until it has been sent.
         let alone = outlet.queued_bytes.load(Ordering::Relaxed) == 0;
         let length = if alone && record.len() > self.bounds.bytes { 1 } else { record.len() };
         let queued = outlet.queued_bytes.fetch_add(length, Ordering::Relaxed);
@@ -109,24 +108,24 @@ impl Streams {
         }
     }
 
-    /// Ends a connection after everything that was queued. Returns whether it was open.
+    /// Closes a connection once its queued records have been sent. Returns whether it was open.
     pub(crate) fn close(&mut self, id: ConnectionId) -> bool {
         self.open.remove(&id).is_some()
     }
 
-    /// Ends all connections.
+    /// Closes all connections.
     pub(crate) fn close_all(&mut self) {
         self.open.clear();
     }
 
-    /// How many are open.
+    /// Returns the number of open connections.
     pub(crate) fn len(&self) -> usize {
         self.open.len()
     }
 }
 
 impl Inlet {
-    /// The next record, `None` at the end.
+    /// Polls for the next record; `None` marks the end of the stream.
     pub(crate) fn poll_record(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
         if let Some(first) = self.first.take() {
             return Poll::Ready(Some(first));
@@ -138,7 +137,8 @@ impl Inlet {
         })
     }
 
-    /// Waits until there is a record to be read, or the end, but no longer than this. What waits behind it by then is read with it.
+    /// Waits at most `longest` for a record or the end of the stream. Records already queued behind the first are
+    /// coalesced with it.
     pub(crate) async fn ready(&mut self, longest: Duration) {
         let next = poll_fn(|context| self.poll_record(context));
         let first = tokio::time::timeout(longest, next).await;
@@ -156,7 +156,7 @@ impl Inlet {
 
 impl Drop for Inlet {
     fn drop(&mut self) {
-        // Fails only when the event loop is gone, and then nobody needs to know.
+        // Fails only if the event loop has exited, and then the report is not needed.
         let _ = self.gone.send(self.id);
     }
 }
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn waiting_for_the_first_record_takes_nothing_away_and_ends() {
+    async fn waiting_for_the_first_record_times_out_and_loses_no_data() {
         let (mut streams, _closed) = streams(8, 1000);
         let (id, mut inlet) = streams.open(MediaType::Protobuf);
         inlet.ready(Duration::from_secs(1)).await;

@@ -1,4 +1,5 @@
-//! The event loop around the real core, over a log that commits at once: what a leadership begins with, and what is left of it.
+//! Tests of the event loop with the real core and a log that commits immediately: the start and end of a leadership,
+//! and the state machine's failure modes.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,7 +37,7 @@ use crate::stats::Stats;
 const LONG: Duration = Duration::from_secs(10);
 const SUBSCRIBE: &[u8] = br#"{"type":"SUBSCRIBE","subscribe":{"framework_info":{"user":"u","name":"n"}}}"#;
 
-/// A log of one replica. A proposal is applied where it is made, unless the test holds the log up.
+/// A single-replica log that applies each proposal synchronously, unless the test sets `refuse`.
 struct InstantLog {
     leadership: watch::Sender<Leadership>,
     machine: Mutex<Registrar>,
@@ -161,8 +162,8 @@ impl Records {
         let next = poll_fn(|context| self.inlet.poll_record(context));
         let record = tokio::time::timeout(LONG, next).await.expect("a record or the end in time")?;
         self.decoder.push(&record);
-        let event = self.decoder.next_record().unwrap().expect("a queued record is whole");
-        assert_eq!(self.decoder.next_record().unwrap(), None, "a queued record is one");
+        let event = self.decoder.next_record().unwrap().expect("a queued record is complete");
+        assert_eq!(self.decoder.next_record().unwrap(), None, "a queue item holds exactly one record");
         Some(serde_json::from_slice(&event).unwrap())
     }
 }
@@ -199,11 +200,11 @@ async fn a_leadership_begins_with_an_epoch_and_leaves_nothing_behind() {
 }
 
 #[tokio::test]
-async fn who_gave_up_waiting_is_not_let_in() {
+async fn an_abandoned_subscribe_is_ignored() {
     let mut fixture = Fixture::new();
     fixture.lead(1);
     fixture.role(is_serving).await;
-    assert!(fixture.subscribe().now_or_never().is_none(), "gone before the event loop has a turn");
+    assert!(fixture.subscribe().now_or_never().is_none(), "dropped before the event loop runs");
     let mut events = fixture.subscribe().await.unwrap();
     let subscribed = events.next().await.unwrap();
     let id = subscribed["subscribed"]["framework_id"]["value"].as_str().unwrap();
@@ -211,7 +212,7 @@ async fn who_gave_up_waiting_is_not_let_in() {
 }
 
 #[tokio::test]
-async fn calls_that_came_together_have_their_replies_in_order() {
+async fn batched_calls_get_their_replies_in_order() {
     let mut fixture = Fixture::new();
     fixture.lead(1);
     fixture.role(is_serving).await;
@@ -235,7 +236,7 @@ async fn calls_that_came_together_have_their_replies_in_order() {
 }
 
 #[tokio::test]
-async fn a_new_leadership_without_a_pause_is_a_new_session() {
+async fn an_immediate_reelection_starts_a_new_session() {
     let mut fixture = Fixture::new();
     fixture.lead(1);
     fixture.role(is_serving).await;
@@ -259,7 +260,7 @@ async fn a_leader_whose_first_entry_fails_never_serves() {
 }
 
 #[tokio::test]
-async fn a_draining_leader_says_so_and_nobody_is_sent_back_to_it() {
+async fn a_draining_leader_reports_it_and_never_redirects_to_itself() {
     let mut fixture = Fixture::new();
     fixture.lead(1);
     fixture.role(is_serving).await;
@@ -271,7 +272,7 @@ async fn a_draining_leader_says_so_and_nobody_is_sent_back_to_it() {
 }
 
 #[tokio::test]
-async fn an_entry_that_cannot_be_understood_takes_the_replica_out_of_service() {
+async fn an_undecodable_entry_takes_the_replica_out_of_service() {
     let fixture = Fixture::new();
     let mut machine = fixture.log.machine.lock().unwrap();
     let entry = |index| Entry { index, command: Bytes::from_static(&[0, 0, 0, 99, 1, 2]) };
@@ -284,7 +285,7 @@ async fn an_entry_that_cannot_be_understood_takes_the_replica_out_of_service() {
 }
 
 #[tokio::test]
-async fn a_snapshot_brings_the_whole_registry() {
+async fn a_snapshot_restores_the_whole_registry() {
     let mut fixture = Fixture::new();
     fixture.lead(1);
     fixture.role(is_serving).await;
@@ -300,7 +301,7 @@ async fn a_snapshot_brings_the_whole_registry() {
 }
 
 #[tokio::test]
-async fn a_state_of_a_higher_level_keeps_this_build_out() {
+async fn a_state_with_a_higher_feature_level_is_rejected() {
     let mut fixture = Fixture::new();
     fixture.lead(1);
     fixture.role(is_serving).await;
@@ -310,16 +311,16 @@ async fn a_state_of_a_higher_level_keeps_this_build_out() {
         ..Envelope::default()
     };
     let entry = |index| Entry { index, command: encode_envelope(&raise) };
-    let words = format!("at feature level {}, this build can only do {FEATURE_LEVEL}", FEATURE_LEVEL + 1);
+    let words = format!("at feature level {}, this build supports only {FEATURE_LEVEL}", FEATURE_LEVEL + 1);
     let before = fixture.board.newest().applied_index;
     let mut machine = fixture.log.machine.lock().unwrap();
     machine.apply(vec![entry(before + 1)]);
     let fatal = fixture.board.fatal().borrow().clone().unwrap();
     assert!(fatal.contains(&words), "{fatal}");
-    assert_eq!(fixture.board.newest().applied_index, before, "nothing of it is shown");
+    assert_eq!(fixture.board.newest().applied_index, before, "the entry is not published");
     let frozen = machine.freeze();
-    assert!(Registrar::write_snapshot(&frozen, &mut Vec::new()).is_err(), "nor written");
-    // The same from a snapshot, at the start of a master.
+    assert!(Registrar::write_snapshot(&frozen, &mut Vec::new()).is_err(), "no snapshot is written");
+    // The same check applies to a snapshot installed at startup.
     let mut registry = fixture.board.newest().registry.clone();
     registry.apply(&raise);
     let mut bytes = Vec::new();

@@ -1,14 +1,14 @@
-//! Clocks and the alarm of the event loop.
+//! Clock and wake-up timer of the event loop.
 //!
-//! Owns the translation between cluster time, which only committed operations advance, and this process' monotonic time. The
-//! instants themselves are given, so that everything here can be tested without waiting.
+//! Converts between cluster time, which advances only through committed operations, and the process's monotonic time.
+//! Instants are passed in, so that tests need not sleep.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tepui_scheduler_core::Now;
 use tokio::time::Instant;
 
-/// While it leads, the core hears from the clock at least this often.
+/// Maximum interval between ticks to the core on the leader.
 const LONGEST_SLEEP: Duration = Duration::from_secs(1);
 
 /// The clock of one leadership.
@@ -20,26 +20,26 @@ pub(crate) struct Clock {
 }
 
 impl Clock {
-    /// Starts at the cluster time that the Registry stood at when this master was elected.
+    /// Starts the clock at the registry's cluster time as of this master's election.
     pub(crate) fn start(cluster_ms: u64, started_at: Instant) -> Clock {
         Clock { cluster_ms_at_start: cluster_ms, started_at, wake_at: started_at + LONGEST_SLEEP }
     }
 
-    /// An instant in cluster time, with the wall time of this moment.
+    /// Converts `instant` to cluster time, paired with the current wall-clock time.
     pub(crate) fn now(&self, instant: Instant) -> Now {
         let elapsed = instant.saturating_duration_since(self.started_at);
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         Now { cluster_ms: self.cluster_ms_at_start.saturating_add(elapsed_ms), wall_ms: wall_ms() }
     }
 
-    /// Sets the alarm to a cluster time, in place of what was set before.
+    /// Sets the timer to a cluster time, replacing the previous deadline.
     pub(crate) fn wake_at(&mut self, cluster_ms: u64, now: Instant) {
         let after_start = Duration::from_millis(cluster_ms.saturating_sub(self.cluster_ms_at_start));
         let latest = now + LONGEST_SLEEP;
         self.wake_at = self.started_at.checked_add(after_start).map_or(latest, |wanted| wanted.min(latest));
     }
 
-    /// Whether the alarm rang; sets it anew if so.
+    /// Returns whether the timer has expired, and rearms it if so.
     pub(crate) fn rang(&mut self, now: Instant) -> bool {
         let rang = now >= self.wake_at;
         if rang {
@@ -48,13 +48,13 @@ impl Clock {
         rang
     }
 
-    /// When the alarm rings.
+    /// Returns the timer's deadline.
     pub(crate) fn alarm(&self) -> Instant {
         self.wake_at
     }
 }
 
-/// Milliseconds since 1970, for display only.
+/// Returns the milliseconds since the Unix epoch, for display only.
 pub(crate) fn wall_ms() -> u64 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_wish_counts_and_the_longest_sleep_bounds_it() {
+    fn the_latest_deadline_wins_and_is_capped_by_the_longest_sleep() {
         let start = Instant::now();
         let mut clock = Clock::start(5000, start);
         clock.wake_at(5100, start);

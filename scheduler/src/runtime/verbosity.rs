@@ -1,6 +1,6 @@
-//! How much this process logs, raised by an operator for a while and lowered again by itself.
+//! Runtime log verbosity: an operator raises it for a given duration, after which it reverts automatically.
 //!
-//! Owns the level and when it falls back. What a level means is known to whoever set the log up.
+//! The code that set up logging defines what each level means.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::SetVerbosity;
 
-/// The present level.
+/// The current log level and its expiry.
 pub(crate) struct Verbosity {
     set: Option<SetVerbosity>,
     state: Mutex<State>,
@@ -20,36 +20,36 @@ pub(crate) struct Verbosity {
 
 #[derive(Default)]
 struct State {
-    /// 0 is what the process was started with.
+    /// 0 is the startup level.
     level: u32,
     falls_back: Option<Instant>,
 }
 
-/// The process has no log that could be changed.
+/// Error: the log verbosity cannot be changed at runtime.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Fixed;
 
 impl Verbosity {
-    /// As the process was started. Without `set` it stays so.
+    /// Starts at level 0. Without `set`, the level cannot be changed.
     pub(crate) fn new(set: Option<SetVerbosity>) -> Arc<Verbosity> {
         Arc::new(Verbosity { set, state: Mutex::default(), changed: Notify::new() })
     }
 
-    /// The present level.
+    /// Returns the current level.
     pub(crate) fn level(&self) -> u32 {
         self.state.lock().unwrap_or_else(PoisonError::into_inner).level
     }
 
-    /// Logs at `level` for `duration`, counted from now.
+    /// Sets the level for `duration`, starting now.
     ///
     /// # Errors
-    /// When the log cannot be changed.
+    /// If the verbosity cannot be changed.
     pub(crate) fn raise(&self, level: u32, duration: Duration) -> Result<(), Fixed> {
         let set = self.set.as_ref().ok_or(Fixed)?;
         {
             let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
             set(level);
-            // A time beyond all clocks is as good as for ever.
+            // A duration that overflows the clock means forever.
             let falls_back = (level > 0).then(|| Instant::now().checked_add(duration)).flatten();
             *state = State { level, falls_back };
         }
@@ -57,7 +57,7 @@ impl Verbosity {
         Ok(())
     }
 
-    /// Lowers the level when its time is over, until it is stopped.
+    /// Reverts the level whenever it expires. Runs until `stop` is cancelled.
     pub(crate) async fn run(self: Arc<Verbosity>, stop: CancellationToken) {
         loop {
             let falls_back = self.state.lock().unwrap_or_else(PoisonError::into_inner).falls_back;
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_level_falls_back_by_itself() {
+    async fn a_raised_level_reverts_automatically() {
         let seen = Arc::new(AtomicU32::new(0));
         let told = seen.clone();
         let verbosity = Verbosity::new(Some(Arc::new(move |level| told.store(level, Ordering::Relaxed))));
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_cannot_be_changed_says_so() {
+    fn raising_a_fixed_level_fails() {
         let verbosity = Verbosity::new(None);
         assert_eq!(verbosity.raise(1, Duration::ZERO), Err(Fixed));
         assert_eq!(verbosity.level(), 0);

@@ -1,4 +1,4 @@
-//! The file that lists hosts whose agents may be offered: one name a line, read again every second.
+//! Agent whitelist: a file with one host name per line, reloaded every second. Only agents on those hosts are offered.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -9,18 +9,18 @@ use tokio_util::sync::CancellationToken;
 
 use crate::runtime::handle::Handle;
 
-/// Between two looks at the file: an operator who waits for the effect of a change should not wait long.
+/// Reload interval; short, because an operator may be waiting for an edit to take effect.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Reads the list; empty lines do not count.
+/// Reads the whitelist, ignoring empty lines.
 ///
 /// # Errors
-/// When the file cannot be read as text.
+/// If the file cannot be read as text.
 pub(crate) fn read(path: &Path) -> io::Result<BTreeSet<String>> {
     Ok(parse(&std::fs::read_to_string(plain(path))?))
 }
 
-/// As Mesos, takes `file:///hosts` for `/hosts`.
+/// Strips a `file://` prefix, as Mesos does.
 fn plain(path: &Path) -> &Path {
     path.to_str().and_then(|text| text.strip_prefix("file://")).map_or(path, Path::new)
 }
@@ -29,7 +29,8 @@ fn parse(text: &str) -> BTreeSet<String> {
     text.lines().map(str::trim).filter(|line| !line.is_empty()).map(str::to_owned).collect()
 }
 
-/// Tells the event loop what changed in the file, until it is stopped. A file that cannot be read changes nothing.
+/// Reports changes of the file to the event loop until `stop` is cancelled. While the file is unreadable, the previous
+/// list stays in effect.
 pub(crate) async fn watch(
     path: PathBuf,
     mut known: BTreeSet<String>,
@@ -69,13 +70,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_host_a_line() {
+    fn the_file_has_one_host_per_line() {
         assert_eq!(parse(" a \n\nb\r\n"), BTreeSet::from(["a".to_owned(), "b".to_owned()]));
         assert!(parse("").is_empty());
     }
 
     #[test]
-    fn a_path_may_be_written_as_a_locator() {
+    fn a_path_may_be_a_file_url() {
         assert_eq!(plain(Path::new("file:///etc/hosts.list")), Path::new("/etc/hosts.list"));
         assert_eq!(plain(Path::new("/etc/file://")), Path::new("/etc/file://"));
     }

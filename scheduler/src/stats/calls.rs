@@ -1,4 +1,4 @@
-//! Which counter a call of a framework or an agent belongs to.
+//! Counting of framework and agent calls: maps each call, and the core's reply to it, to a Mesos counter.
 
 use tepui_proto::tepui::agent_link;
 use tepui_proto::tepui::agent_link::call::Type as AgentType;
@@ -9,7 +9,7 @@ use tepui_scheduler_core::Reply;
 use super::{Counter, Stats};
 
 impl Stats {
-    /// A call of a framework arrived that is right in itself.
+    /// Counts a framework call that has passed stateless validation.
     pub(crate) fn call(&self, call: &Call, kind: Type) {
         let counter = match kind {
             Type::Subscribe => {
@@ -38,10 +38,10 @@ impl Stats {
         self.frameworks.call(call, kind);
     }
 
-    /// What the core said to a call of a framework.
+    /// Counts the core's reply to a framework call.
     pub(crate) fn answered(&self, kind: Type, reply: &Reply) {
         let rejected = matches!(reply, Reply::Rejected { .. });
-        // An acknowledgement that is answered 202 and dropped counts as Mesos counts it.
+        // As in Mesos, an acknowledgment that gets 202 but is dropped counts as invalid.
         let dropped = matches!(reply, Reply::Warned(_))
             && matches!(kind, Type::Acknowledge | Type::AcknowledgeOperationStatus);
         let valid = !rejected && !dropped;
@@ -60,7 +60,7 @@ impl Stats {
         self.count(counter);
     }
 
-    /// A call of an agent arrived.
+    /// Counts an agent call.
     pub(crate) fn agent_call(&self, call: &agent_link::Call, kind: AgentType) {
         let counter = match kind {
             AgentType::Register => {
@@ -81,7 +81,7 @@ impl Stats {
         self.count(counter);
     }
 
-    /// What the core said to a call of an agent.
+    /// Counts the core's reply to an agent call.
     pub(crate) fn agent_answered(&self, kind: AgentType, reply: &Reply) {
         let valid = !matches!(reply, Reply::Rejected { .. });
         let counter = match (kind, valid) {
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_are_counted_by_kind_and_by_what_became_of_them() {
+    fn calls_are_counted_by_type_and_outcome() {
         let stats = Stats::new(true);
         stats.call(&Call::default(), Type::Subscribe);
         let info =

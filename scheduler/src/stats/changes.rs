@@ -1,5 +1,5 @@
-//! Counts what happened to agents and tasks as the difference between two Registries, so that no place that changes them has to
-//! think of it.
+//! Counting of agent and task transitions. They are derived by comparing successive registries, so the code that makes
+//! the changes needs no instrumentation.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::runtime::role::Role;
 use crate::view;
 use crate::view::agents::{Standing, standing};
 
-/// Follows the changes.
+/// Background task that counts transitions from the change feed.
 pub(crate) struct Changes {
     board: Arc<Board>,
     feed: Arc<ChangeFeed>,
@@ -35,7 +35,7 @@ impl Changes {
         Changes { board, feed, role, stats, seen: Registry::default() }
     }
 
-    /// Runs until it is stopped.
+    /// Runs until `stop` is cancelled.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         loop {
             tokio::select! {
@@ -48,7 +48,7 @@ impl Changes {
     fn look(&mut self) {
         let changes = self.feed.take(usize::MAX);
         let newest = self.board.newest().registry.clone();
-        // What is read from the log at start, or learned from a leader, did not happen here.
+        // Only the leader counts; entries replayed at startup or replicated from a leader did not happen here.
         if self.role.borrow().is_leader() {
             for key in &changes.keys {
                 count(&self.stats, &self.seen, &newest, key);
@@ -104,7 +104,7 @@ fn task(stats: &Stats, before: &Registry, after: &Registry, key: &TaskKey) {
     if old.is_some_and(|old| old.state() == new.state()) {
         return;
     }
-    // A status that was recorded together with the state explains it; without one there is only the state.
+    // A status with the same state supplies the source and reason; without one, only the state is counted.
     let status = new.last_status().filter(|status| status.state() == new.state());
     let bare = || TaskStatus { state: Some(new.state() as i32), ..Default::default() };
     stats.transition(&status.unwrap_or_else(bare));
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn agents_come_go_and_come_back() {
+    fn agent_registrations_and_removals_are_counted() {
         let with = |connected_epoch, unreachable_ms| {
             let mut registry = Registry { epoch: 3, ..Registry::default() };
             let record = AgentRecord { connected_epoch, unreachable_ms, ..Default::default() };
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_counts_once_for_each_state_that_it_comes_into() {
+    fn a_task_is_counted_once_per_state_transition() {
         let with = |state: Option<TaskState>| {
             let mut registry = Registry::default();
             registry.frameworks.insert("f".into(), Arc::new(FrameworkRecord::default()));

@@ -1,6 +1,7 @@
-//! Numbers of each subscribed framework: its calls, its events and its offers.
+//! Per-framework metrics: counters of each subscribed framework's calls, events and offers.
 //!
-//! Bounded by the frameworks that exist: a framework is known here from its first SUBSCRIBED until it is gone.
+//! A framework is tracked from its first SUBSCRIBED event until it is removed, so memory is bounded by the number of
+//! frameworks.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -12,7 +13,7 @@ use tepui_proto::v1::scheduler::{Call, Event, event};
 use tepui_scheduler_core::registry::FrameworkRecord;
 use tepui_scheduler_core::{ConnectionId, Registry};
 
-/// The numbers of all frameworks.
+/// The counters of all frameworks.
 pub(crate) struct PerFramework {
     wanted: bool,
     known: Mutex<Known>,
@@ -41,12 +42,12 @@ impl PerFramework {
         PerFramework { wanted, known: Mutex::default() }
     }
 
-    /// Whether there are numbers for each framework.
+    /// Returns whether per-framework metrics are enabled.
     pub(crate) fn wanted(&self) -> bool {
         self.wanted
     }
 
-    /// A call of a framework; one that is not known here is not counted.
+    /// Counts a framework's call. Calls of untracked frameworks are ignored.
     pub(super) fn call(&self, call: &Call, kind: Type) {
         if !self.wanted {
             return;
@@ -54,7 +55,7 @@ impl PerFramework {
         let Some(id) = call.framework_id.as_ref().map(FrameworkId::from) else { return };
         let mut known = self.known();
         let Some(numbers) = known.frameworks.get_mut(&id) else { return };
-        // SUBSCRIBE is counted when it succeeded, because only then its framework is known.
+        // SUBSCRIBE is counted when it succeeds, because only then is its framework known.
         if kind != Type::Subscribe {
             *numbers.calls.entry(kind).or_default() += 1;
         }
@@ -70,7 +71,7 @@ impl PerFramework {
         }
     }
 
-    /// An event goes to the framework at this connection.
+    /// Counts an event sent to the framework on `connection`.
     pub(crate) fn event(&self, connection: ConnectionId, event: &Event) {
         if !self.wanted {
             return;
@@ -102,7 +103,7 @@ impl PerFramework {
         }
     }
 
-    /// A framework is gone.
+    /// Drops the counters of a removed framework.
     pub(super) fn forget(&self, id: &FrameworkId) {
         let mut known = self.known();
         if let Some(numbers) = known.frameworks.remove(id) {
@@ -110,12 +111,12 @@ impl PerFramework {
         }
     }
 
-    /// This master no longer leads.
+    /// Drops all counters, when this master is not the leader.
     pub(super) fn clear(&self) {
         *self.known() = Known::default();
     }
 
-    /// Everything under its name; frameworks that the Registry does not know are left out.
+    /// Returns all counters with their metric names, omitting frameworks that are not in the registry.
     pub(super) fn numbers(&self, registry: &Registry) -> Vec<(String, f64)> {
         let known = self.known();
         let mut all = Vec::new();
@@ -148,7 +149,7 @@ impl PerFramework {
     }
 }
 
-/// Where the numbers of a framework stand: its name percent-encoded, because it may have slashes, and its id.
+/// Returns a framework's metric name prefix: its name, percent-encoded because it may contain slashes, and its ID.
 pub(crate) fn prefix(record: &FrameworkRecord) -> String {
     let name = record.info.as_ref().and_then(|info| info.name.as_deref()).unwrap_or_default();
     format!("master/frameworks/{}/{}", encoded(name), record.id())
@@ -218,7 +219,7 @@ mod tests {
         let registry = registry();
         all.call(&decline("f"), Type::Decline);
         all.event(1, &of(event::Type::Heartbeat));
-        assert!(all.numbers(&registry).is_empty(), "nobody has subscribed");
+        assert!(all.numbers(&registry).is_empty(), "no framework has subscribed");
 
         all.event(1, &subscribed("f"));
         all.event(1, &of(event::Type::Rescind));
@@ -231,7 +232,7 @@ mod tests {
         assert_eq!(find("calls"), Some(3.0));
         assert_eq!(find("calls/subscribe"), Some(2.0));
         assert_eq!(find("events"), Some(4.0));
-        assert_eq!(find("events/heartbeat"), Some(1.0), "the replaced stream counts no more");
+        assert_eq!(find("events/heartbeat"), Some(1.0), "the replaced stream is no longer counted");
         assert_eq!(find("offers/declined"), Some(2.0));
         assert_eq!(find("offers/rescinded"), Some(1.0));
 
@@ -241,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn unwanted_numbers_are_not_kept() {
+    fn nothing_is_counted_when_per_framework_metrics_are_disabled() {
         let all = PerFramework::new(false);
         all.event(1, &subscribed("f"));
         assert!(all.numbers(&registry()).is_empty());

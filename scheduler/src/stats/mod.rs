@@ -1,11 +1,11 @@
-//! What this master has counted, under the names that dashboards for Mesos know.
+//! Mesos-compatible counters and timers of this master, under the names that Mesos dashboards use.
 //!
 //! ```text
-//!   HTTP handlers ──▶ calls, by framework          Hands ──▶ events, by framework; how long the log takes
-//!   Registry before and after ──▶ changes.rs ──▶ registrations, removals, states of tasks
+//!   HTTP handlers ──▶ calls, by framework          Hands ──▶ events, by framework; commit latency
+//!   Registry before and after ──▶ changes.rs ──▶ registrations, removals, task states
 //! ```
-//! Owns the numbers that grow. What can be counted in the Registry is counted when it is asked for (`http/legacy/snapshot.rs`). Counts
-//! only while this master leads, as Mesos does: a standby's numbers stand still.
+//! Gauges are computed from the registry on each request (`http/legacy/snapshot.rs`). As in Mesos, only the leader
+//! counts; a standby's counters do not advance.
 
 mod calls;
 mod changes;
@@ -32,17 +32,17 @@ use size::Size;
 pub(crate) use system::system;
 use window::Window;
 
-/// Into which state a task came, who said so and why.
+/// A task's new state, with the source and reason of the transition.
 type Transition = (TaskState, task_status::Source, Option<task_status::Reason>);
 
-/// All numbers of one master.
+/// All counters and timers of one master.
 pub(crate) struct Stats {
     counters: Vec<AtomicU64>,
-    /// Transitions of tasks by state, source and reason; bounded by what the protocol names.
+    /// Task transitions by state, source and reason; bounded by the protocol's enums.
     transitions: Mutex<BTreeMap<Transition, u64>>,
     pub(crate) frameworks: PerFramework,
     pub(crate) principals: Principals,
-    /// From an election until the Registry served, milliseconds.
+    /// Time from an election until the master is serving, in milliseconds.
     fetch: Window,
     store: Window,
     allocation: Window,
@@ -51,7 +51,7 @@ pub(crate) struct Stats {
 }
 
 impl Stats {
-    /// All at zero; with or without numbers for each framework.
+    /// Creates all counters at zero. `per_framework` enables the per-framework metrics.
     pub(crate) fn new(per_framework: bool) -> Stats {
         Stats {
             counters: names::NAMES.iter().map(|_| AtomicU64::new(0)).collect(),
@@ -66,14 +66,14 @@ impl Stats {
         }
     }
 
-    /// Adds one.
+    /// Increments a counter.
     pub(crate) fn count(&self, counter: Counter) {
         if let Some(number) = self.counters.get(counter as usize) {
             number.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// A task came into the state that this status tells.
+    /// Counts a task's transition to the state in `status`.
     pub(crate) fn transition(&self, status: &TaskStatus) {
         let state = status.state();
         if let Some(counter) = names::ended(state) {
@@ -84,38 +84,38 @@ impl Stats {
         *self.transitions.lock().unwrap_or_else(PoisonError::into_inner).entry(key).or_default() += 1;
     }
 
-    /// An event goes to the framework at this connection.
+    /// Counts an event sent to the framework on `connection`.
     pub(crate) fn event(&self, connection: ConnectionId, event: &scheduler::Event) {
         self.frameworks.event(connection, event);
-        // What became of a task that never was has no place in the Registry, so it counts where it is told.
+        // A rejected task never enters the registry, so it is counted when its update is sent.
         let status = event.update.as_ref().and_then(|update| update.status.as_ref());
         if let Some(status) = status.filter(|status| never_was(status)) {
             self.transition(status);
         }
     }
 
-    /// An entry of the log took this long from the proposal to its commit.
+    /// Records the latency of a log entry from proposal to commit.
     pub(crate) fn stored(&self, took: Duration) {
         self.store.observe(took.as_secs_f64() * 1000.0);
     }
 
-    /// After an election the Registry served this much later.
+    /// Records the time from an election until the master is serving.
     pub(crate) fn fetched(&self, took: Duration) {
         self.fetch.observe(took.as_secs_f64() * 1000.0);
     }
 
-    /// A run of the allocator took this long in all its turns, and had waited for so many milliseconds.
+    /// Records an allocation run: the total time of its slices, and how long it waited to start.
     pub(crate) fn allocated(&self, took: Duration, latency_ms: u64) {
         self.allocation.observe(took.as_secs_f64() * 1000.0);
         self.allocation_latency.observe(latency_ms as f64);
     }
 
-    /// Bytes of the Registry when it is written out, about as of now.
+    /// Returns the size of the serialized registry in bytes. The value may be slightly stale.
     pub(crate) fn registry_bytes(&self, registry: &Registry, applied_index: u64, term: u64) -> Option<u64> {
         self.size.of(registry, applied_index, term)
     }
 
-    /// Everything under its name.
+    /// Returns all counters and timers with their metric names.
     pub(crate) fn numbers(&self, registry: &Registry) -> Vec<(String, f64)> {
         let counted = names::NAMES.iter().zip(&self.counters);
         let mut all: Vec<(String, f64)> = counted
@@ -148,7 +148,7 @@ impl Stats {
     }
 }
 
-/// Whether a status of the master tells that a task was refused.
+/// Returns whether `status` is the master's rejection of a launch.
 fn never_was(status: &TaskStatus) -> bool {
     use task_status::Reason::{
         InvalidOffers, TaskGroupInvalid, TaskGroupUnauthorized, TaskInvalid, TaskUnauthorized,
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn what_took_time_is_shown_with_its_spread() {
+    fn timers_are_exported_with_their_statistics() {
         let stats = Stats::new(false);
         assert_eq!(find(&stats, "registrar/state_store_ms/count"), None);
         stats.stored(Duration::from_millis(3));

@@ -1,16 +1,16 @@
-//! The counters and their names. The names are Mesos' and never change.
+//! The master's counters and their metric names, which are those of Mesos and must not change.
 
 use tepui_proto::v1::TaskState;
 
 macro_rules! counters {
     ($($variant:ident => $name:literal,)*) => {
-        /// A number that only grows.
+        /// A monotonic counter.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub(crate) enum Counter {
             $($variant,)*
         }
 
-        /// In the order of [`Counter`].
+        /// Metric names, in the order of [`Counter`].
         pub(super) const NAMES: &[&str] = &[$($name,)*];
     };
 }
@@ -65,7 +65,8 @@ counters! {
     TasksGoneByOperator => "master/tasks_gone_by_operator",
 }
 
-/// Names of Mesos for what cannot happen here (`docs/protocol/metrics.md` says why); shown as zero, so that nobody's query fails.
+/// Mesos counters for events that cannot occur in Tepui. They are exported as zero so that existing queries keep
+/// working.
 pub(super) const ZEROS: &[&str] = &[
     "master/messages_deactivate_framework",
     "master/messages_authenticate",
@@ -76,7 +77,7 @@ pub(super) const ZEROS: &[&str] = &[
     "master/slave_removals/reason_registered",
 ];
 
-/// The counter of tasks that ended in this state.
+/// Returns the counter for a terminal task state.
 pub(super) fn ended(state: TaskState) -> Option<Counter> {
     match state {
         TaskState::TaskFinished => Some(Counter::TasksFinished),

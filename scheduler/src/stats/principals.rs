@@ -1,23 +1,23 @@
-//! Numbers of each principal: the calls that its frameworks sent, and those that were carried out.
+//! Per-principal metrics: the calls received from each principal's frameworks, and the calls processed.
 //!
-//! Bounded by the principals of the frameworks that exist: those that are gone are forgotten by and by.
+//! Principals that no longer have a framework are pruned lazily, so memory is bounded by the number of frameworks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tepui_scheduler_core::Registry;
 
-/// So many principals are kept before it is worth a look which of them are gone.
+/// Minimum number of tracked principals at which pruning starts.
 const FEW: usize = 64;
 
-/// The numbers of all principals.
+/// The counters of all principals.
 #[derive(Default)]
 pub(crate) struct Principals(Mutex<Known>);
 
 #[derive(Default)]
 struct Known {
     numbers: BTreeMap<String, Numbers>,
-    /// With more than so many it is looked which of them are gone.
+    /// The number of tracked principals that triggers the next pruning.
     room: usize,
 }
 
@@ -28,7 +28,7 @@ struct Numbers {
 }
 
 impl Principals {
-    /// A call of a framework of this principal arrived.
+    /// Counts a call received from one of the principal's frameworks.
     pub(crate) fn received(&self, principal: &str, registry: &Registry) {
         let mut known = self.known();
         if let Some(numbers) = known.numbers.get_mut(principal) {
@@ -43,19 +43,19 @@ impl Principals {
         known.numbers.insert(principal.to_owned(), Numbers { received: 1, processed: 0 });
     }
 
-    /// It was carried out, or refused for what it is.
+    /// Counts a call that the core executed or rejected, as opposed to one that was rate-limited.
     pub(crate) fn processed(&self, principal: &str) {
         if let Some(numbers) = self.known().numbers.get_mut(principal) {
             numbers.processed += 1;
         }
     }
 
-    /// This master no longer leads.
+    /// Drops all counters, when this master is not the leader.
     pub(super) fn clear(&self) {
         *self.known() = Known::default();
     }
 
-    /// Everything under its name.
+    /// Returns all counters with their metric names.
     pub(super) fn numbers(&self, registry: &Registry) -> Vec<(String, f64)> {
         let known = self.known();
         let mut all = Vec::new();
@@ -72,7 +72,7 @@ impl Principals {
     }
 }
 
-/// The principals of all frameworks.
+/// Returns the principals of all frameworks.
 fn there(registry: &Registry) -> BTreeSet<&str> {
     let infos = registry.frameworks.values().filter_map(|record| record.info.as_ref());
     infos.filter_map(|info| info.principal.as_deref()).filter(|name| !name.is_empty()).collect()
@@ -100,7 +100,7 @@ mod tests {
         let all = Principals::default();
         let registry = registry("foo");
         let zero = [("frameworks/foo/messages_received".to_owned(), 0.0)];
-        assert_eq!(all.numbers(&registry)[..1], zero, "there before the first call");
+        assert_eq!(all.numbers(&registry)[..1], zero, "exported before the first call");
         all.received("foo", &registry);
         all.received("foo", &registry);
         all.processed("foo");
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn those_that_are_gone_are_forgotten() {
+    fn principals_without_frameworks_are_pruned() {
         let all = Principals::default();
         for number in 0..10_000 {
             let name = format!("p{number}");

@@ -1,4 +1,5 @@
-//! How long the Registry is when it is written out. Counting takes a walk over all of it, so it is done rarely.
+//! The registry size metric: its serialized size in bytes. Measuring traverses the whole registry, so the result is
+//! cached.
 
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,20 +11,20 @@ use tokio::time::Instant;
 use crate::priority;
 use crate::runtime::timers::wall_ms;
 
-/// A Registry with more rows than this is not counted anew within [`REST`].
+/// A registry with more rows than this is measured at most once per [`REST`].
 const SMALL: usize = 1000;
 const REST: Duration = Duration::from_secs(60);
-/// For so long after an election a large Registry is not counted: all its agents are coming back.
+/// A large registry is not measured for this long after an election, while all agents re-register.
 const NEW_LEADER_MS: u64 = 10_000;
 
-/// The last count.
+/// Cache of the last measurement.
 #[derive(Clone, Default)]
 pub(super) struct Size(Arc<Mutex<Known>>);
 
 #[derive(Default)]
 struct Known {
     last: Option<Counted>,
-    /// A thread counts at the moment.
+    /// Whether a background measurement is running.
     counting: bool,
 }
 
@@ -35,8 +36,9 @@ struct Counted {
 }
 
 impl Size {
-    /// Bytes of a snapshot of this Registry. A large one is counted beside everything else, while whoever asks gets the last count, or
-    /// nothing if it is the first. `term` is that of Raft: the Registry learns of an election a moment later.
+    /// Returns the size of a snapshot of `registry` in bytes. A large registry is measured in the background, while the
+    /// caller gets the previous result, or `None` if there is none yet. `term` is the Raft term, which reflects an
+    /// election slightly before the registry does.
     pub(super) fn of(&self, registry: &Registry, applied_index: u64, term: u64) -> Option<u64> {
         let ended: usize = registry.history.values().map(|ended| ended.len()).sum();
         let small = registry.tasks.len() + ended + registry.agents.len() <= SMALL;
@@ -63,7 +65,7 @@ impl Size {
                 known.last = counted.or(known.last);
                 known.counting = false;
             });
-            // Asked again later.
+            // If the spawn failed, a later call retries.
             known.counting = thread.is_ok();
         }
         last.map(|last| last.bytes)
@@ -80,7 +82,7 @@ fn count(registry: &Registry, applied_index: u64, at: Instant) -> Option<Counted
     Some(Counted { applied_index, at, bytes: counter.0 })
 }
 
-/// Counts what is written and keeps nothing of it.
+/// A writer that counts bytes and discards them.
 #[derive(Default)]
 struct Counter(u64);
 
@@ -102,7 +104,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_large_registry_is_counted_once_in_a_minute_and_a_small_one_whenever_it_changed() {
+    async fn a_large_registry_is_measured_once_a_minute_and_a_small_one_on_every_change() {
         let size = Size::default();
         let mut registry = Registry::default();
         let mut bytes = Vec::new();
@@ -122,8 +124,8 @@ mod tests {
         let leader = LeaderRecord { elected_wall_ms: wall_ms(), ..Default::default() };
         size.of(&Registry { leader: Some(Arc::new(leader)), ..registry.clone() }, 3, 0);
         size.of(&Registry { leader: Some(Arc::default()), ..registry.clone() }, 3, 1);
-        assert!(!size.known().counting, "a new leader has better things to do");
-        // Nobody waits for the count.
+        assert!(!size.known().counting, "a new leader does not measure");
+        // The caller does not wait for the measurement.
         assert_eq!(size.of(&registry, 3, 0), Some(more));
         while size.of(&registry, 3, 0) == Some(more) {
             std::thread::yield_now();

@@ -1,6 +1,7 @@
-//! The host: its processors, load and memory, as Mesos names them. What the system does not tell is left out.
+//! Host metrics (CPU count, load and memory) under their Mesos names. Values that the system does not provide are
+//! omitted.
 
-/// Names and numbers.
+/// Returns the host metrics as name-value pairs.
 pub(crate) fn system() -> Vec<(String, f64)> {
     let cpus = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
     let mut numbers = vec![("system/cpus_total".to_owned(), cpus as f64)];
@@ -30,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_system_tells_is_read() {
+    fn loadavg_and_meminfo_are_parsed() {
         let loads = loads("0.50 1.25 2.00 1/234 5678\n");
         assert_eq!(loads[0], ("system/load_1min".to_owned(), 0.5));
         assert_eq!(loads[2], ("system/load_15min".to_owned(), 2.0));

@@ -1,4 +1,4 @@
-//! Times of the last hour: the newest, and how they spread.
+//! Sliding window of timer samples from the last hour: reports the latest value and percentiles.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Values older than this no longer count.
+/// Samples older than this are ignored.
 const SPAN: Duration = Duration::from_secs(3600);
-/// So many of the newest values are kept.
+/// Maximum number of samples kept.
 const KEPT: usize = 1000;
 
-/// The newest values.
+/// The most recent samples of one timer.
 #[derive(Default)]
 pub(super) struct Window {
     values: Mutex<VecDeque<(Instant, f64)>>,
 }
 
 impl Window {
-    /// Adds a value.
+    /// Records a sample.
     pub(super) fn observe(&self, value: f64) {
         let mut values = self.values.lock().unwrap_or_else(PoisonError::into_inner);
         if values.len() == KEPT {
@@ -27,7 +27,8 @@ impl Window {
         values.push_back((Instant::now(), value));
     }
 
-    /// The newest value under `name`, and below it the number, the extremes and percentiles; nothing if there is none.
+    /// Returns the latest sample as `name`, and the count, minimum, maximum and percentiles as `name/...`. Returns
+    /// nothing if there are no samples.
     pub(super) fn numbers(&self, name: &str) -> Vec<(String, f64)> {
         let values = self.values.lock().unwrap_or_else(PoisonError::into_inner);
         let recent = values.iter().filter(|(at, _)| at.elapsed() <= SPAN).map(|(_, value)| *value);
@@ -36,7 +37,7 @@ impl Window {
         let Some(newest) = sorted.last().copied() else { return Vec::new() };
         sorted.sort_by(f64::total_cmp);
         let at = |share: f64| {
-            // Both are small: the position is exact.
+            // The length is small, so the casts are exact.
             let position = ((sorted.len() - 1) as f64 * share).round() as usize;
             sorted.get(position).copied().unwrap_or_default()
         };
@@ -61,7 +62,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_spread_is_that_of_the_last_hour() {
+    async fn statistics_cover_only_the_last_hour() {
         let window = Window::default();
         assert!(window.numbers("x").is_empty());
         window.observe(1e9);
@@ -78,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn only_so_many_are_kept() {
+    fn the_number_of_samples_is_bounded() {
         let window = Window::default();
         for value in 0..2 * KEPT {
             window.observe(value as f64);

@@ -1,4 +1,4 @@
-//! Agents as the operator API shows them.
+//! Operator API view of agents: builds GET_AGENTS from the registry and the outstanding offers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,20 +15,20 @@ use tepui_scheduler_core::{LocalView, Registry};
 use crate::view::instant;
 use crate::view::wanted::Wanted;
 
-/// Where an agent stands.
+/// An agent's connection state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Standing {
-    /// Registered with the present leader.
+    /// Registered with the current leader.
     Registered,
-    /// Its stream to the present leader ended; it may come back.
+    /// Its stream to the current leader has closed; it may re-register.
     Disconnected,
-    /// Known from before the last leader change and not back yet.
+    /// Known from before the last leader change, and not yet re-registered.
     Recovered,
-    /// Given up for now.
+    /// Marked unreachable.
     Unreachable,
 }
 
-/// Says where an agent stands.
+/// Returns an agent's connection state.
 pub(crate) fn standing(registry: &Registry, agent: &AgentRecord) -> Standing {
     if agent.unreachable_ms.is_some() {
         Standing::Unreachable
@@ -41,7 +41,7 @@ pub(crate) fn standing(registry: &Registry, agent: &AgentRecord) -> Standing {
     }
 }
 
-/// GET_AGENTS. Unreachable agents are in no list, as in Mesos.
+/// Builds GET_AGENTS. As in Mesos, unreachable agents are not listed.
 pub(crate) fn get_agents(registry: &Registry, local: Option<&LocalView>) -> GetAgents {
     let all = Wanted::default();
     GetAgents {
@@ -52,7 +52,7 @@ pub(crate) fn get_agents(registry: &Registry, local: Option<&LocalView>) -> GetA
     }
 }
 
-/// The agents that are there or may come back by themselves.
+/// Returns the agents that are registered or may still re-register on their own.
 pub(crate) fn there<'a>(
     registry: &'a Registry,
     local: Option<&LocalView>,
@@ -62,7 +62,7 @@ pub(crate) fn there<'a>(
     records_there(registry, wanted).map(move |record| agent(registry, &offered, record))
 }
 
-/// The records of the same agents.
+/// Returns the registry records of the registered and disconnected agents.
 pub(crate) fn records_there<'a>(
     registry: &'a Registry,
     wanted: &'a Wanted,
@@ -71,7 +71,7 @@ pub(crate) fn records_there<'a>(
     standing_as(registry, wanted, there)
 }
 
-/// The agents that are known from before the last change of leader and are not back yet.
+/// Returns the recovered agents: those known from before the last leader change that have not yet re-registered.
 pub(crate) fn recovered<'a>(
     registry: &'a Registry,
     wanted: &'a Wanted,
@@ -88,13 +88,13 @@ fn standing_as<'a>(
     records.map(|(_, record)| record).filter(move |record| shown(standing(registry, record)))
 }
 
-/// One agent.
+/// Builds the message for one agent.
 pub(crate) fn agent(registry: &Registry, offered: &Offered, record: &Arc<AgentRecord>) -> Agent {
     let allocated_resources = allocated(registry, &record.id());
     Agent { allocated_resources, ..unallocated(registry, offered, record) }
 }
 
-/// The same without what live tasks hold on it.
+/// Builds the message for one agent, without its allocated resources.
 pub(crate) fn unallocated(registry: &Registry, offered: &Offered, record: &Arc<AgentRecord>) -> Agent {
     Agent {
         agent_info: record.info.as_deref().cloned(),
@@ -117,17 +117,17 @@ pub(crate) fn unallocated(registry: &Registry, offered: &Offered, record: &Arc<A
     }
 }
 
-/// The names of what agents can do.
+/// Returns the names of the agent capabilities.
 pub(crate) fn capabilities() -> impl Iterator<Item = &'static str> {
     AGENT_CAPABILITIES.iter().map(CapabilityType::as_str_name)
 }
 
-/// What live tasks hold on an agent.
+/// Returns the resources that live tasks hold on an agent.
 pub(crate) fn allocated(registry: &Registry, id: &AgentId) -> Vec<Resource> {
     held(registry, id).flat_map(|(role, resources)| in_role(resources, role)).collect()
 }
 
-/// The same as it lies in the Registry, with the role for each framework.
+/// Returns an agent's allocated resources as stored in the registry: one item per framework and role.
 pub(crate) fn held<'a>(
     registry: &'a Registry,
     id: &AgentId,
@@ -136,15 +136,15 @@ pub(crate) fn held<'a>(
     held.map(|((_, role), resources)| (&**role, resources))
 }
 
-/// What is held in a role.
+/// Converts resources to messages that are allocated to `role`.
 pub(crate) fn in_role(resources: &Resources, role: &str) -> impl Iterator<Item = Resource> {
     resources.to_proto().into_iter().map(move |resource| allocated_to(resource, role))
 }
 
-/// What outstanding offers hold, by agent.
+/// Resources in outstanding offers, by agent ID.
 pub(crate) type Offered = BTreeMap<String, Vec<Resource>>;
 
-/// What outstanding offers hold of each agent; empty where only the leading master knows.
+/// Returns the offered resources of each agent. Empty on a standby, which knows no offers.
 pub(crate) fn offered(local: Option<&LocalView>) -> Offered {
     let mut all = Offered::new();
     for offer in local.into_iter().flat_map(|local| local.offers.values()) {
@@ -154,19 +154,19 @@ pub(crate) fn offered(local: Option<&LocalView>) -> Offered {
     all
 }
 
-/// The address in the form that clients of Mesos take apart.
+/// Returns the agent's address as a libprocess PID, which Mesos clients parse.
 pub(crate) fn pid(record: &AgentRecord) -> Option<String> {
     let info = record.info.as_deref()?;
     let host = ip(record).or(info.hostname.as_deref())?;
     Some(format!("slave(1)@{host}:{}", info.port.unwrap_or(5051)))
 }
 
-/// The address that the agent named, if it did.
+/// Returns the IP address that the agent reported, if any.
 pub(crate) fn ip(record: &AgentRecord) -> Option<&str> {
     (!record.ip.is_empty()).then_some(record.ip.as_str())
 }
 
-/// Names the role that a resource is allocated to.
+/// Sets the role that a resource is allocated to.
 pub(crate) fn allocated_to(mut resource: Resource, role: &str) -> Resource {
     resource.allocation_info = Some(v1::resource::AllocationInfo { role: Some(role.to_owned()) });
     resource

@@ -1,10 +1,10 @@
-//! Resource lists as they are shown: sums of scalars for people, flat lists for messages.
+//! Resource arithmetic for read views: sums of the standard scalar resources, rounded for display.
 
 use serde::Serialize;
 use tepui_proto::resources::{Amount, Resources};
 use tepui_proto::v1::{Resource, value};
 
-/// The scalars that every table shows.
+/// The four standard scalar resources.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub(crate) struct Scalars {
     pub(crate) cpus: f64,
@@ -15,7 +15,7 @@ pub(crate) struct Scalars {
     pub(crate) gpus: f64,
 }
 
-/// Adds up the scalars in a list.
+/// Sums the standard scalars in a list.
 pub(crate) fn scalars<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> Scalars {
     let mut sum = Scalars::default();
     for resource in resources {
@@ -32,26 +32,28 @@ pub(crate) fn scalars<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> 
     sum
 }
 
-/// Returns what is revocable, and what is not: the former is there a second time, in the hands of others.
+/// Returns the sums of the revocable and the non-revocable resources. They are kept apart because revocable resources
+/// duplicate capacity that others hold.
 pub(crate) fn split(resources: &[Resource]) -> (Scalars, Scalars) {
     let those =
         |revocable: bool| scalars(resources.iter().filter(|one| one.revocable.is_some() == revocable));
     (those(true), those(false))
 }
 
-/// Whether these are plain numbers, which can be added to those of other agents: no ranges or sets, no volumes, nothing revocable.
+/// Returns whether these are plain scalars that can be summed across agents: no ranges, sets, volumes or revocable
+/// resources.
 pub(crate) fn are_numbers(resources: &Resources) -> bool {
     resources.iter().all(|(identity, amount)| {
         matches!(amount, Amount::Scalar(_)) && !identity.is_revocable() && identity.disk().is_none()
     })
 }
 
-/// The amount of a scalar resource.
+/// Returns the value of a scalar resource.
 pub(crate) fn scalar(resource: &Resource) -> Option<f64> {
     (resource.r#type == Some(value::Type::Scalar as i32)).then(|| resource.scalar?.value).flatten()
 }
 
-/// Amounts have three decimals; without this, sums would show what binary fractions leave behind.
+/// Rounds to the three decimals that amounts have, so that sums show no floating-point error.
 pub(crate) fn round(amount: f64) -> f64 {
     (amount * 1000.0).round() / 1000.0
 }
@@ -70,21 +72,21 @@ mod tests {
     }
 
     #[test]
-    fn scalars_are_summed_by_name_without_binary_dust() {
+    fn scalars_are_summed_by_name_without_rounding_error() {
         let list =
             [resource("cpus", 0.1), resource("cpus", 0.2), resource("mem", 32.0), resource("bandwidth", 7.0)];
         assert_eq!(scalars(&list), Scalars { cpus: 0.3, mem: 32.0, ..Default::default() });
     }
 
     #[test]
-    fn what_is_revocable_is_told_apart() {
+    fn revocable_resources_are_summed_separately() {
         let lent = Resource { revocable: Some(Default::default()), ..resource("cpus", 1.0) };
         let (revocable, own) = split(&[resource("cpus", 4.0), lent]);
         assert_eq!((revocable.cpus, own.cpus), (1.0, 4.0));
     }
 
     #[test]
-    fn what_is_no_scalar_does_not_count() {
+    fn non_scalar_resources_are_ignored() {
         let ports = Resource {
             name: Some("cpus".into()),
             r#type: Some(value::Type::Ranges as i32),

@@ -1,4 +1,5 @@
-//! How many there are of everything: one walk over the Registry for metrics and summaries.
+//! Cluster totals for metrics and summaries: counts of agents, frameworks, tasks, drivers and resources, from one pass
+//! over the registry.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,30 +13,30 @@ use crate::view::agents::{Standing, standing};
 use crate::view::amounts::{Scalars, are_numbers, round, split};
 use crate::view::tasks;
 
-/// The numbers.
+/// Cluster totals.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Counts {
-    /// Registered with the present leader.
+    /// Agents registered with the current leader.
     pub(crate) agents_registered: usize,
-    /// Of these: offered, because no operator deactivated or drained them.
+    /// Registered agents that are offered, because they are neither deactivated nor draining.
     pub(crate) agents_active: usize,
-    /// Known but not there: disconnected or not yet back after a leader change.
+    /// Agents that are disconnected, or have not re-registered since a leader change.
     pub(crate) agents_disconnected: usize,
     pub(crate) agents_unreachable: usize,
     pub(crate) frameworks_connected: usize,
     pub(crate) frameworks_disconnected: usize,
-    /// Live tasks by state, and ended ones that are still remembered.
+    /// Live and retained terminal tasks, by state.
     pub(crate) tasks: BTreeMap<&'static str, usize>,
-    /// By state.
+    /// Drivers by state.
     pub(crate) drivers: BTreeMap<&'static str, usize>,
-    /// Without what is revocable, like `allocated`.
+    /// Excludes revocable resources, as does `allocated`.
     pub(crate) total: Scalars,
     pub(crate) allocated: Scalars,
     pub(crate) revocable_total: Scalars,
     pub(crate) revocable_allocated: Scalars,
 }
 
-/// Counts everything.
+/// Computes the cluster totals.
 pub(crate) fn count(registry: &Registry) -> Counts {
     let mut counts = Counts::default();
     for agent in registry.agents.values() {
@@ -85,9 +86,9 @@ pub(crate) fn count(registry: &Registry) -> Counts {
     counts
 }
 
-/// How many of these tasks are in each state.
+/// Counts tasks by state.
 pub(crate) fn by_state<'a>(rows: impl Iterator<Item = &'a Arc<TaskRow>>) -> BTreeMap<TaskState, usize> {
-    // Hardly any row is in the processor's cache. In a loop that does nothing else it waits for many at once.
+    // Few rows are in the CPU cache. A loop that only loads their states lets the cache misses overlap.
     let rows: Vec<&TaskRow> = rows.map(Arc::as_ref).collect();
     let mut numbers = BTreeMap::new();
     for state in rows.iter().map(|row| row.state()).collect::<Vec<_>>() {
@@ -96,7 +97,7 @@ pub(crate) fn by_state<'a>(rows: impl Iterator<Item = &'a Arc<TaskRow>>) -> BTre
     numbers
 }
 
-/// The state's name on the wire.
+/// Returns the state's wire name.
 pub(crate) fn state_name(state: TaskState) -> &'static str {
     state.as_str_name()
 }

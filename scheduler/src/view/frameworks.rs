@@ -1,4 +1,4 @@
-//! Frameworks as the operator API shows them.
+//! Operator API view of frameworks: builds GET_FRAMEWORKS and the offer constraints debug output.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::view::amounts::are_numbers;
 use crate::view::instant;
 use crate::view::wanted::Wanted;
 
-/// GET_FRAMEWORKS.
+/// Builds GET_FRAMEWORKS.
 pub(crate) fn get_frameworks(registry: &Registry, local: Option<&LocalView>) -> GetFrameworks {
     let all = Wanted::default();
     GetFrameworks {
@@ -26,7 +26,7 @@ pub(crate) fn get_frameworks(registry: &Registry, local: Option<&LocalView>) -> 
     }
 }
 
-/// The frameworks that are there.
+/// Returns the registered frameworks.
 pub(crate) fn live<'a>(
     registry: &'a Registry,
     local: Option<&'a LocalView>,
@@ -39,7 +39,7 @@ pub(crate) fn live<'a>(
     })
 }
 
-/// The same with their ids, and without what their tasks hold.
+/// Returns the registered frameworks with their IDs, but without their allocated resources.
 pub(crate) fn unallocated<'a>(
     registry: &'a Registry,
     local: Option<&'a LocalView>,
@@ -59,13 +59,13 @@ pub(crate) fn unallocated<'a>(
     })
 }
 
-/// The frameworks that have ended.
+/// Returns the completed frameworks.
 pub(crate) fn completed<'a>(registry: &'a Registry, wanted: &'a Wanted) -> impl Iterator<Item = Framework> {
     let ended = registry.completed_frameworks.iter();
     ended.filter(|record| wanted.framework(record.id().as_str())).map(|record| framework(registry, record))
 }
 
-/// One framework without its resources, which take a walk over all agents.
+/// Builds the message for one framework without its resources, which would require a pass over all agents.
 pub(crate) fn framework(registry: &Registry, record: &FrameworkRecord) -> Framework {
     let connected = registry.framework_connected(record);
     Framework {
@@ -84,14 +84,14 @@ pub(crate) fn framework(registry: &Registry, record: &FrameworkRecord) -> Framew
     }
 }
 
-/// What offer constraints keep from each framework, and what it does not want at present.
+/// A framework's suppressed roles, and the agents that its offer constraints exclude.
 #[derive(Serialize)]
 pub(crate) struct Constraints {
     suppressed_roles: Vec<String>,
     excluded_by_attribute_constraints: BTreeMap<String, Vec<String>>,
 }
 
-/// The same for all frameworks, by their ids; agents that are given up are not looked at.
+/// Evaluates the offer constraints of all frameworks, by framework ID. Unreachable agents are skipped.
 pub(crate) fn constraints(registry: &Registry) -> BTreeMap<String, Constraints> {
     let there = registry.agents.values().filter(|record| record.unreachable_ms.is_none());
     let agents: Vec<&AgentInfo> = there.filter_map(|record| record.info.as_deref()).collect();
@@ -113,7 +113,8 @@ pub(crate) fn constraints(registry: &Registry) -> BTreeMap<String, Constraints> 
     registry.frameworks.iter().map(|(id, record)| (id.as_str().to_owned(), of(record))).collect()
 }
 
-/// What live tasks of each framework hold, and in which roles: found by one walk over all agents, and left where it is.
+/// Index of the resources that each framework's live tasks hold, with their roles. It is built in one pass over all
+/// agents and borrows from the registry.
 #[derive(Default)]
 pub(crate) struct Held<'a>(BTreeMap<&'a FrameworkId, Vec<(&'a str, &'a Resources)>>);
 
@@ -123,7 +124,8 @@ impl<'a> Held<'a> {
         let clients = registry.charges.values().flat_map(|charges| &charges.by_client);
         let mut before: Option<&Resources> = None;
         for ((framework, role), resources) in clients {
-            // Equal amounts are compared while they are at hand: whoever goes through those of one framework finds few different ones.
+            // Deduplicate equal amounts while they are in cache, so that iterating over one framework touches few
+            // distinct values.
             let resources =
                 before.filter(|before| *before == resources && are_numbers(before)).unwrap_or(resources);
             before = Some(resources);
@@ -132,13 +134,13 @@ impl<'a> Held<'a> {
         all
     }
 
-    /// The roles of a framework and what it holds in them.
+    /// Returns a framework's allocated resources with their roles.
     pub(crate) fn of(&self, id: &FrameworkId) -> impl Iterator<Item = (&'a str, &'a Resources)> {
         self.0.get(id).into_iter().flatten().copied()
     }
 }
 
-/// Outstanding offers by the framework that has them; empty where only the leading master knows.
+/// Returns the outstanding offers by framework ID. Empty on a standby, which knows no offers.
 pub(crate) fn offers_by_framework(local: Option<&LocalView>) -> BTreeMap<String, Vec<Offer>> {
     let mut all: BTreeMap<String, Vec<Offer>> = BTreeMap::new();
     for offer in local.into_iter().flat_map(|local| local.offers.values()) {
@@ -148,7 +150,7 @@ pub(crate) fn offers_by_framework(local: Option<&LocalView>) -> BTreeMap<String,
     all
 }
 
-/// The role that a resource is reserved for, `*` if for none.
+/// Returns the role that a resource is reserved for, or `*` if it is unreserved.
 pub(crate) fn reserved_role(resource: &Resource) -> &str {
     let refined = resource.reservations.last().and_then(|reservation| reservation.role.as_deref());
     refined.or(resource.role.as_deref()).unwrap_or("*")

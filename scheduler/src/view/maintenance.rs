@@ -1,4 +1,4 @@
-//! The maintenance schedule and where its machines stand, as the operator API shows them.
+//! Operator API view of the maintenance schedule and the status of its machines.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +7,13 @@ use tepui_proto::v1::maintenance::{ClusterStatus, Schedule, cluster_status::Drai
 use tepui_scheduler_core::registry::{MachineKey, machine_key};
 use tepui_scheduler_core::{LocalView, Registry};
 
-/// The schedule as it was given, without the machines that were brought up since.
+/// Returns the schedule as submitted, minus the machines that have since been brought up.
 pub(crate) fn schedule(registry: &Registry) -> Schedule {
     registry.maintenance.schedule.clone().unwrap_or_default()
 }
 
-/// Which scheduled machines are still in use, with what frameworks answered, and which are down. Only the leading master knows
-/// the answers.
+/// Returns the draining machines, with the frameworks' responses to inverse offers, and the machines that are down.
+/// Only the leader knows the responses.
 pub(crate) fn status(registry: &Registry, local: Option<&LocalView>) -> ClusterStatus {
     let mut answers = answers(registry, local);
     let windows = registry.maintenance.schedule.iter().flat_map(|schedule| &schedule.windows);

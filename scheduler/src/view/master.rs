@@ -1,22 +1,22 @@
-//! The master itself as the operator API shows it.
+//! Operator API view of the master itself: its versions and capabilities.
 
 use tepui_proto::origin::Origin;
 use tepui_proto::v1::VersionInfo;
 use tepui_proto::v1::master_info::capability;
 pub(crate) use tepui_scheduler_core::master::view::{CAPABILITIES, master_info};
 
-/// What clients of Mesos compare: three numbers of the protocol we speak, not of this product.
+/// The Mesos version whose protocol Tepui implements. Mesos clients compare it, so it is not Tepui's own version.
 pub(crate) const MESOS_VERSION: &str = "1.11.0";
 
-/// Our own version.
+/// Tepui's own version.
 pub(crate) const PRODUCT_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The names of what the masters can do.
+/// Returns the names of the master capabilities.
 pub(crate) fn capabilities() -> impl Iterator<Item = &'static str> {
     CAPABILITIES.iter().map(capability::Type::as_str_name)
 }
 
-/// GET_VERSION.
+/// Builds the version information of GET_VERSION.
 pub(crate) fn version_info(origin: Origin) -> VersionInfo {
     let mut info = VersionInfo {
         version: Some(MESOS_VERSION.to_owned()),

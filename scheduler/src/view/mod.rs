@@ -1,7 +1,7 @@
-//! The read model: turns a Registry, and on the leading master what only it knows, into the messages of the operator API.
+//! The read model: converts the registry, plus the leader-only state on the leader, to operator API messages.
 //!
-//! Pure functions of a [`ReadView`](crate::runtime::reads::ReadView)'s parts. They decide what is shown where (a recovered
-//! agent, an unreachable task), never what happens.
+//! These are pure functions of a [`ReadView`](crate::runtime::reads::ReadView)'s fields. They decide which list an
+//! object appears in (a recovered agent, an unreachable task), and never change state.
 
 pub(crate) mod agents;
 pub(crate) mod amounts;
@@ -19,7 +19,7 @@ pub(crate) mod wanted;
 use tepui_proto::v1::master::response;
 use tepui_scheduler_core::{LocalView, Registry};
 
-/// GET_STATE: everything, as of one moment.
+/// Builds GET_STATE: a consistent snapshot of the whole cluster.
 pub(crate) fn get_state(registry: &Registry, local: Option<&LocalView>) -> response::GetState {
     response::GetState {
         get_tasks: Some(tasks::get_tasks(registry)),
@@ -29,7 +29,7 @@ pub(crate) fn get_state(registry: &Registry, local: Option<&LocalView>) -> respo
     }
 }
 
-/// An instant as the wire has it; nothing for "never".
+/// Converts a wall-clock time to `TimeInfo`. Zero means "never" and gives `None`.
 fn instant(wall_ms: u64) -> Option<tepui_proto::v1::TimeInfo> {
     let nanoseconds = i64::try_from(wall_ms).unwrap_or(i64::MAX).saturating_mul(1_000_000);
     (wall_ms > 0).then_some(tepui_proto::v1::TimeInfo { nanoseconds: Some(nanoseconds) })

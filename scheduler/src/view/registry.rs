@@ -1,4 +1,4 @@
-//! What is kept in the log, in the shape of Mesos' Registry.
+//! The replicated state in the JSON format of the Mesos registry, for `/registrar(1)/registry`.
 
 use serde_json::{Value, json};
 use tepui_proto::v1::{MachineId, TimeInfo};
@@ -7,7 +7,8 @@ use tepui_scheduler_core::Registry;
 use crate::runtime::reads::ReadView;
 use crate::view::{instant, maintenance, master, settings};
 
-/// The parts that Mesos' Registry has; ours has more (frameworks, tasks, operations), which other endpoints show.
+/// Renders the parts that the Mesos registry has. Tepui's also holds frameworks, tasks and operations, which other
+/// endpoints serve.
 pub(crate) fn registry(view: &ReadView) -> Value {
     let registry = &view.registry;
     let slaves: Vec<Value> = registry
@@ -32,7 +33,7 @@ pub(crate) fn registry(view: &ReadView) -> Value {
         .gone_agents
         .iter()
         .map(|(id, cluster_ms)| {
-            // Only the cluster's own time is kept, which does not pass while nobody leads.
+            // Only cluster time is stored, and it stops while there is no leader, so this is approximate.
             let ago = registry.cluster_ms.saturating_sub(*cluster_ms);
             left(id.as_str(), instant(registry.wall_ms.saturating_sub(ago)))
         })

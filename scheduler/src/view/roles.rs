@@ -1,5 +1,7 @@
-//! Roles as operators see them: those that somebody subscribes to or holds something in, those that have a weight or a quota, those
-//! on the static list, and all roles above them.
+//! Operator API view of roles.
+//!
+//! A role is listed if a framework subscribes to it or holds resources in it, if it has a weight or a quota, if it is
+//! on the static role list, or if it is an ancestor of such a role.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,11 +16,11 @@ use crate::view::agents::in_role;
 use crate::view::amounts::are_numbers;
 use crate::view::frameworks::reserved_role;
 
-/// One role. What is held below it counts for it, too; a shared volume that it holds several times counts once.
+/// One role. Its resources include those of its descendants. A shared volume that is held several times counts once.
 #[derive(Debug, Default)]
 pub(crate) struct Role {
     pub(crate) weight: f64,
-    /// Those that subscribe to this very role or hold something in it.
+    /// Frameworks that subscribe to this exact role or hold resources in it.
     pub(crate) frameworks: Vec<FrameworkId>,
     pub(crate) allocated: Vec<Resource>,
     pub(crate) offered: Vec<Resource>,
@@ -26,14 +28,15 @@ pub(crate) struct Role {
 }
 
 impl Role {
-    /// What counts for the role's quota: everything reserved, used or not, and what is held or offered of the rest.
+    /// Returns the role's quota consumption: all reserved resources, used or not, plus the unreserved ones that are
+    /// allocated or offered.
     pub(crate) fn consumed(&self) -> impl Iterator<Item = &Resource> {
         let held = self.allocated.iter().chain(&self.offered);
         self.reserved.iter().chain(held.filter(|one| reserved_role(one) == "*"))
     }
 }
 
-/// All roles by name. Offers are known to the leading master only.
+/// Returns all roles by name. Only the leader knows the offers.
 pub(crate) fn roles(registry: &Registry, local: Option<&LocalView>) -> BTreeMap<String, Role> {
     let mut all: BTreeMap<String, Role> = BTreeMap::new();
     for (id, record) in &registry.frameworks {
@@ -53,7 +56,7 @@ pub(crate) fn roles(registry: &Registry, local: Option<&LocalView>) -> BTreeMap<
             all.entry(above.to_owned()).or_default().allocated.extend(new);
         }
     };
-    // Monitors ask every few seconds: nearly everything is added up before it is made into messages.
+    // Monitoring polls this every few seconds, so plain scalars are summed before conversion to messages.
     let mut numbers: BTreeMap<&Client, Resources> = BTreeMap::new();
     for (agent, charges) in &registry.charges {
         for (client, resources) in &charges.by_client {
@@ -101,7 +104,7 @@ pub(crate) fn roles(registry: &Registry, local: Option<&LocalView>) -> BTreeMap<
     all
 }
 
-/// GET_ROLES. Offered resources count as allocated there, as in Mesos.
+/// Builds GET_ROLES. As in Mesos, offered resources count as allocated.
 pub(crate) fn get_roles(registry: &Registry, local: Option<&LocalView>) -> GetRoles {
     let roles = roles(registry, local).into_iter().map(|(name, role)| v1::Role {
         name: Some(name),
@@ -112,12 +115,12 @@ pub(crate) fn get_roles(registry: &Registry, local: Option<&LocalView>) -> GetRo
     GetRoles { roles: roles.collect() }
 }
 
-/// The share of a role among its siblings.
+/// Returns a role's weight among its siblings.
 pub(crate) fn weight(registry: &Registry, role: &str) -> f64 {
     registry.weights.get(role).copied().unwrap_or(1.0)
 }
 
-/// A role and all above it, from the bottom up.
+/// Returns a role and its ancestors, from the bottom up.
 fn with_ancestors(name: &str) -> impl Iterator<Item = &str> {
     std::iter::successors(Some(name), |name| name.rsplit_once('/').map(|(above, _)| above))
 }
@@ -129,12 +132,12 @@ fn add_framework(all: &mut BTreeMap<String, Role>, name: &str, id: &FrameworkId)
     }
 }
 
-/// Shared volumes by role, agent and persistence id.
+/// The shared volumes already counted, by role, agent and persistence ID.
 #[derive(Default)]
 struct Seen(BTreeSet<(String, String, String)>);
 
 impl Seen {
-    /// All of these but the shared volumes that were seen before with this role and agent.
+    /// Returns `resources` without the shared volumes already counted for this role and agent.
     fn new_ones(&mut self, role: &str, agent: &str, resources: &[Resource]) -> Vec<Resource> {
         let new = resources.iter().filter(|resource| {
             let disk = resource.disk.as_ref().filter(|_| resource.shared.is_some());
@@ -147,7 +150,7 @@ impl Seen {
     }
 }
 
-/// Adds up what can be added; a list that cannot be read is shown as it is.
+/// Merges the resources that can be added. An invalid list is returned unmerged.
 fn summed<'a>(resources: impl Iterator<Item = &'a Resource>) -> Vec<Resource> {
     let mut plain: Vec<Resource> = resources.cloned().collect();
     for resource in &mut plain {
@@ -228,14 +231,14 @@ mod tests {
     }
 
     #[test]
-    fn listed_roles_are_shown_before_anybody_uses_them() {
+    fn statically_listed_roles_appear_even_when_unused() {
         let listed_roles = Arc::new(["a/b".to_owned()].into());
         let local = LocalView { listed_roles, ..Default::default() };
         assert!(roles(&Registry::default(), Some(&local)).keys().eq(["a", "a/b"]));
     }
 
     #[test]
-    fn ancestors_are_listed_with_what_is_held_below_them() {
+    fn ancestors_are_listed_with_the_resources_of_their_descendants() {
         let info = v1::FrameworkInfo { role: Some("a/b/c".into()), ..Default::default() };
         let mut registry = Registry::default();
         registry

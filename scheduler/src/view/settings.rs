@@ -1,4 +1,4 @@
-//! Weights and quotas of roles as the operator API and the plain endpoints show them.
+//! View of role weights and quotas, for the operator API and the legacy endpoints.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use tepui_proto::v1::quota::{QuotaConfig, QuotaInfo, QuotaStatus};
 use tepui_proto::v1::value::Scalar;
 use tepui_scheduler_core::Registry;
 
-/// GET_WEIGHTS: what operators set; all other roles weigh 1.
+/// Builds GET_WEIGHTS from the explicitly set weights. All other roles have weight 1.
 pub(crate) fn get_weights(registry: &Registry) -> GetWeights {
     let info = |(role, weight): (&std::sync::Arc<str>, &f64)| WeightInfo {
         weight: Some(*weight),
@@ -18,7 +18,7 @@ pub(crate) fn get_weights(registry: &Registry) -> GetWeights {
     GetWeights { weight_infos: registry.weights.iter().map(info).collect() }
 }
 
-/// GET_QUOTA: roles with a quota, in the present form and in the older one, which knows guarantees only.
+/// Builds the status of GET_QUOTA: each quota in the current format and in the legacy one, which has guarantees only.
 pub(crate) fn quota_status(registry: &Registry) -> QuotaStatus {
     let mut status = QuotaStatus::default();
     for quota in registry.quotas.values() {
@@ -37,7 +37,7 @@ pub(crate) fn quota_status(registry: &Registry) -> QuotaStatus {
     status
 }
 
-/// Amounts of a quota by the names of the resources.
+/// Converts a quota's amounts to floats, by resource name.
 pub(crate) fn numbers(amounts: &BTreeMap<String, u64>) -> BTreeMap<String, f64> {
     amounts.iter().map(|(name, milli)| (name.clone(), millis(*milli).to_f64())).collect()
 }

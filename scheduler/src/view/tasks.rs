@@ -1,4 +1,4 @@
-//! Tasks and executors as the operator API shows them.
+//! Operator API view of tasks and executors: builds GET_TASKS and GET_EXECUTORS.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use tepui_scheduler_core::registry::{TaskRow, without_data};
 
 use crate::view::wanted::Wanted;
 
-/// GET_TASKS.
+/// Builds GET_TASKS.
 pub(crate) fn get_tasks(registry: &Registry) -> GetTasks {
     let all = Wanted::default();
     GetTasks {
@@ -22,7 +22,7 @@ pub(crate) fn get_tasks(registry: &Registry) -> GetTasks {
     }
 }
 
-/// The live tasks on agents that are not given up.
+/// Returns the live tasks on agents that are not unreachable.
 pub(crate) fn there<'a>(
     registry: &'a Registry,
     wanted: &'a Wanted,
@@ -30,12 +30,12 @@ pub(crate) fn there<'a>(
     live(registry, wanted).filter(|record| record.unreachable_wall_ms.is_none())
 }
 
-/// The tasks on unreachable agents.
+/// Returns the tasks on unreachable agents.
 pub(crate) fn away<'a>(registry: &'a Registry, wanted: &'a Wanted) -> impl Iterator<Item = &'a Arc<TaskRow>> {
     live(registry, wanted).filter(|record| record.unreachable_wall_ms.is_some())
 }
 
-/// The tasks that have ended, as far as they are remembered.
+/// Returns the retained completed tasks.
 pub(crate) fn ended<'a>(
     registry: &'a Registry,
     wanted: &'a Wanted,
@@ -53,7 +53,7 @@ fn on_wanted(row: &TaskRow, wanted: &Wanted) -> bool {
     wanted.agents.is_empty() || wanted.agent(row.agent.as_str())
 }
 
-/// GET_EXECUTORS: each custom executor that has not ended, with or without tasks.
+/// Builds GET_EXECUTORS: every custom executor that has not terminated, with or without tasks.
 pub(crate) fn get_executors(registry: &Registry, wanted: &Wanted) -> GetExecutors {
     let known = registry.executors.iter().filter(|(key, _)| registry.frameworks.contains_key(&key.framework));
     let known =
@@ -65,12 +65,12 @@ pub(crate) fn get_executors(registry: &Registry, wanted: &Wanted) -> GetExecutor
     GetExecutors { executors: executors.collect(), orphan_executors: Vec::new() }
 }
 
-/// The tasks that are shown. Those of a framework that is gone are being killed and stand in no list.
+/// Returns the live tasks that are listed. Those of a removed framework are being killed and are omitted.
 pub(crate) fn visible(registry: &Registry) -> impl Iterator<Item = &Arc<TaskRow>> {
     registry.frameworks.keys().flat_map(|id| of_framework(registry, id))
 }
 
-/// The tasks of one framework, in the order of their ids.
+/// Returns the live tasks of one framework, ordered by ID.
 pub(crate) fn of_framework<'a>(
     registry: &'a Registry,
     id: &FrameworkId,
@@ -80,7 +80,8 @@ pub(crate) fn of_framework<'a>(
     registry.tasks.range(first..).take_while(move |(key, _)| key.framework == id).map(|(_, record)| record)
 }
 
-/// The newest record of a task, live or ended. An ended one is looked for among the latest of its framework only.
+/// Returns a task's latest record, live or completed. A completed task is found only while it is in its framework's
+/// history.
 pub(crate) fn find<'a>(registry: &'a Registry, key: &TaskKey) -> Option<&'a Arc<TaskRow>> {
     registry.tasks.get(key).or_else(|| {
         let ended = registry.history.get(&key.framework)?;
@@ -88,7 +89,7 @@ pub(crate) fn find<'a>(registry: &'a Registry, key: &TaskKey) -> Option<&'a Arc<
     })
 }
 
-/// One task, with its last status.
+/// Decodes a task, including its latest status.
 pub(crate) fn task(row: &TaskRow) -> Option<Task> {
     let record = row.read();
     let mut task = record.task?;
@@ -98,11 +99,12 @@ pub(crate) fn task(row: &TaskRow) -> Option<Task> {
     Some(task)
 }
 
-/// A task as it lies in its row. To show it from there takes a fraction of the time that reading it does.
+/// A task in its encoded form, borrowed from its row. Rendering from it takes a fraction of the time that decoding
+/// does.
 pub(crate) struct Lying<'a> {
-    /// The bytes of the task.
+    /// The encoded task.
     pub(crate) task: &'a [u8],
-    /// Those of its last status, if the task has none itself.
+    /// The encoded latest status, if the task itself contains no status.
     pub(crate) last: Option<&'a [u8]>,
 }
 

@@ -1,8 +1,8 @@
-//! What a reader of the state wants to see of it: some frameworks, some agents, or everything. Pure.
+//! Read filter: restricts a state read to given frameworks and agents.
 
 use tepui_proto::plain::pairs;
 
-/// Ids to keep; no ids mean all.
+/// The IDs to include. An empty list includes all.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Wanted {
     pub(crate) frameworks: Vec<String>,
@@ -10,7 +10,7 @@ pub(crate) struct Wanted {
 }
 
 impl Wanted {
-    /// Reads `framework_id` and `agent_id` (or `slave_id`) from a query. Each may be there several times.
+    /// Parses `framework_id` and `agent_id` (or `slave_id`) from a query. Each may be repeated.
     pub(crate) fn from_query(query: Option<&str>) -> Wanted {
         let mut wanted = Wanted::default();
         for (name, value) in pairs(query.unwrap_or_default()) {
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_names_everything_is_wanted() {
+    fn an_empty_filter_matches_everything() {
         for query in [None, Some(""), Some("jsonp=f&limit=3")] {
             let wanted = Wanted::from_query(query);
             assert!(wanted.framework("f") && wanted.agent("a"), "{query:?}");
@@ -45,7 +45,7 @@ mod tests {
     }
 
     #[test]
-    fn several_names_of_one_kind_are_alternatives() {
+    fn repeated_parameters_are_alternatives() {
         let wanted = Wanted::from_query(Some("framework_id=f%201&framework_id=g&slave_id=a&agent_id=b"));
         assert!(wanted.framework("f 1") && wanted.framework("g") && !wanted.framework("h"));
         assert!(wanted.agent("a") && wanted.agent("b") && !wanted.agent("c"));

@@ -1,5 +1,5 @@
-//! Three real masters compare their states: the one whose state goes astray stops and says so, whether it leads or not, and the others
-//! go on without it.
+//! Consistency check with three real masters: one whose state diverges exits with an error, whether it is the leader or
+//! not, and the others continue without it.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use tepui_scheduler::{Config, Server};
 use crate::support::{Client, LONG, serving};
 use crate::three::configs;
 
-/// A number of `/metrics`.
+/// Reads one metric from `/metrics`.
 async fn number(server: &Server, name: &str) -> u64 {
     let mut client = Client::new(server.addresses().api);
     let answer = client.send("GET", "/metrics", &[], "").await;
@@ -28,7 +28,7 @@ async fn until(server: &Server, name: &str, least: u64) {
     }
 }
 
-/// Three masters that agree, of which the one that `astray` chooses of leader and others is made to differ.
+/// Starts three masters, waits until they agree, then makes the leader (if `leads`) or a follower diverge.
 async fn one_goes_astray(leads: bool) {
     let dir = tempfile::tempdir().unwrap();
     let mut configs: Vec<Config> = configs(dir.path());
@@ -38,7 +38,7 @@ async fn one_goes_astray(leads: bool) {
         servers.push(Server::start(config.clone()).await.unwrap());
     }
     let leader = serving(&servers.iter().collect::<Vec<_>>()).await;
-    // A framework whose deadline is armed has the leader commit the time, so that there is something to compare.
+    // A framework with a failover deadline makes the leader commit the time, so there are entries to compare.
     let subscribe = r#"{"type":"SUBSCRIBE","subscribe":{"framework_info":{"user":"root","name":"test","failover_timeout":3600.0}}}"#;
     let mut framework = Client::new(servers[leader].addresses().api);
     framework.post("/api/v1/scheduler", &[], subscribe).await;
@@ -51,7 +51,7 @@ async fn one_goes_astray(leads: bool) {
     let odd_id = odd + 1;
     let stray = servers.remove(odd);
     let ended = tokio::time::timeout(LONG, stray.run_until(std::future::pending())).await;
-    let reason = ended.expect("it does not stay").unwrap_err().to_string();
+    let reason = ended.expect("the diverged master exits").unwrap_err().to_string();
     assert!(
         reason.contains(&format!("the state of master {odd_id} differs from that of the majority")),
         "{reason}"
@@ -69,11 +69,11 @@ async fn one_goes_astray(leads: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_whose_state_goes_astray_stops_and_the_others_go_on() {
+async fn a_diverged_follower_exits_and_the_others_continue() {
     one_goes_astray(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_state_goes_astray_is_the_one_that_stops() {
+async fn a_diverged_leader_exits_and_the_others_continue() {
     one_goes_astray(true).await;
 }

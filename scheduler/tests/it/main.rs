@@ -1,4 +1,5 @@
-//! Real masters in this process, spoken to over real connections. One binary, so that it is linked once.
+//! Integration tests with real in-process masters and real connections. They share one binary, so that it is linked
+//! only once.
 
 #[cfg(test)]
 mod audit;

@@ -1,4 +1,4 @@
-//! One real master in this process: a cluster of one voter, spoken to over real connections.
+//! Integration tests of a single in-process master (a one-voter cluster) over real connections.
 
 use crate::support::{Client, LONG, Records, serving};
 use http_body_util::Full;
@@ -23,7 +23,7 @@ fn config(dir: &std::path::Path) -> Config {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_framework_subscribes_and_comes_back_after_a_restart() {
+async fn a_framework_subscribes_and_resubscribes_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(config(dir.path())).await.unwrap();
     serving(&[&server]).await;
@@ -94,7 +94,7 @@ async fn a_framework_subscribes_and_comes_back_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_master_without_a_cluster_answers_and_waits() {
+async fn a_master_without_a_cluster_is_healthy_but_returns_503() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(Config { bootstrap: false, ..config(dir.path()) }).await.unwrap();
     let mut client = Client::new(server.addresses().api);
@@ -151,7 +151,7 @@ async fn one_record_is_one_chunk_of_ascii_and_one_port_speaks_both_versions_of_h
     server.run_until(std::future::ready(())).await.unwrap();
 }
 
-/// The chunks of a chunked answer that have arrived whole.
+/// Returns the complete chunks of a chunked response.
 fn chunks(answer: &[u8]) -> Vec<String> {
     let text = std::str::from_utf8(answer).unwrap();
     let Some((head, mut rest)) = text.split_once("\r\n\r\n") else { return Vec::new() };

@@ -1,4 +1,4 @@
-//! A small HTTP client for tests: what is tested is the server, so every request gets a connection of its own.
+//! Minimal HTTP client for tests. It opens a new connection for every request, because only the server is under test.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use tepui_scheduler::Server;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-/// Nothing here takes longer on any machine, unless it is broken.
+/// Test timeout, reached only on failure, even on a slow machine.
 pub(crate) const LONG: Duration = Duration::from_secs(30);
 
 /// Sends requests to one address.
@@ -37,7 +37,7 @@ impl Client {
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
         self.tasks.spawn(async move {
-            // An end in the middle of a stream is what some of these tests are about.
+            // Some tests close the connection mid-stream on purpose.
             let _ = connection.await;
         });
         let mut request = Request::builder().method(method).uri(path).header("host", &self.address);
@@ -77,7 +77,7 @@ impl Records {
         Records { body: answer.into_body(), decoder: Decoder::new(1 << 22) }
     }
 
-    /// The next event, `None` at the end of the stream.
+    /// Returns the next event, or `None` at the end of the stream.
     pub(crate) async fn next(&mut self) -> Option<Value> {
         loop {
             if let Some(record) = self.decoder.next_record().unwrap() {
@@ -98,14 +98,14 @@ impl Records {
     }
 }
 
-/// Waits until one of these masters answers for the cluster; returns which.
+/// Waits until one of the masters is serving, and returns its index.
 pub(crate) async fn serving(servers: &[&Server]) -> usize {
     let deadline = Instant::now() + LONG;
     loop {
         if let Some(leader) = servers.iter().position(|server| server.serving()) {
             return leader;
         }
-        assert!(Instant::now() < deadline, "no leadership");
+        assert!(Instant::now() < deadline, "no leader was elected");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

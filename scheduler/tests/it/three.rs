@@ -1,5 +1,5 @@
-//! Three real masters in this process: standbys send frameworks to the leader and show the cluster themselves; a leader that is
-//! told to stop hands over, and its frameworks find the next one.
+//! Integration tests of three in-process masters: standbys redirect frameworks to the leader and serve local reads, a
+//! leader that shuts down transfers leadership, and its frameworks fail over.
 
 use std::path::Path;
 
@@ -32,14 +32,14 @@ pub(crate) fn configs(dir: &Path) -> Vec<Config> {
     masters.iter().map(config).collect()
 }
 
-/// `{"fault_domain": …}` of a region.
+/// Returns a fault domain in `region`.
 fn domain(region: &str) -> Option<tepui_proto::v1::DomainInfo> {
     let text = format!(r#"{{"fault_domain":{{"region":{{"name":"{region}"}},"zone":{{"name":"z"}}}}}}"#);
     Some(serde_json::from_str(&text).unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standby_in_another_region_than_its_leader_ends_and_says_why() {
+async fn a_standby_in_a_different_region_exits_with_the_reason() {
     let dir = tempfile::tempdir().unwrap();
     let mut configs = configs(dir.path());
     let stranger = configs.pop().unwrap();
@@ -51,29 +51,29 @@ async fn a_standby_in_another_region_than_its_leader_ends_and_says_why() {
     serving(&servers.iter().collect::<Vec<_>>()).await;
     let stranger = Server::start(Config { domain: domain("south"), ..stranger }).await.unwrap();
     let ended = tokio::time::timeout(LONG, stranger.run_until(std::future::pending())).await;
-    let reason = ended.expect("it does not stay").unwrap_err().to_string();
+    let reason = ended.expect("the master in the other region exits").unwrap_err().to_string();
     assert!(reason.contains("'south'") && reason.contains("'north'"), "{reason}");
-    // Those of one region go on.
+    // The masters in the same region continue.
     serving(&servers.iter().collect::<Vec<_>>()).await;
     for server in servers {
         server.run_until(std::future::ready(())).await.unwrap();
     }
 }
 
-/// Reads an event stream until it holds all of `parts`.
+/// Reads an event stream until it contains all of `parts`.
 async fn read_until(body: &mut Incoming, parts: &[&str]) -> String {
     let mut seen = String::new();
     while !parts.iter().all(|part| seen.contains(part)) {
         let frame = tokio::time::timeout(LONG, body.frame()).await;
-        let frame = frame.unwrap_or_else(|_| panic!("{parts:?} did not come: {seen}"));
-        let frame = frame.expect("the stream goes on").unwrap();
+        let frame = frame.unwrap_or_else(|_| panic!("{parts:?} did not arrive: {seen}"));
+        let frame = frame.expect("the stream stays open").unwrap();
         seen.push_str(std::str::from_utf8(&frame.into_data().unwrap()).unwrap());
     }
     seen
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn standbys_redirect_and_show_the_cluster_and_a_leader_that_stops_hands_over() {
+async fn standbys_redirect_and_serve_reads_and_a_stopping_leader_transfers_leadership() {
     let dir = tempfile::tempdir().unwrap();
     let mut servers = Vec::new();
     for config in configs(dir.path()) {
@@ -84,7 +84,7 @@ async fn standbys_redirect_and_show_the_cluster_and_a_leader_that_stops_hands_ov
     let leader_address = leader.addresses().advertised.clone();
     let mut standby = Client::new(servers[0].addresses().api);
 
-    // A standby learns who leads a moment after the leader does.
+    // A standby learns of the election slightly after the leader does.
     let redirect = loop {
         let answer = standby.post("/api/v1/scheduler", &[], SUBSCRIBE).await;
         if answer.status() == 307 {

@@ -1,4 +1,4 @@
-//! Which plain endpoint renders what, and the redirect of standbys.
+//! Handlers of the legacy read endpoints: parse the query, redirect on standbys and dispatch to the renderers.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,10 +26,10 @@ use crate::runtime::reads::ReadView;
 use crate::view::master::{MESOS_VERSION, PRODUCT_VERSION};
 use crate::view::wanted::Wanted;
 
-/// Tasks on a page of `/tasks` if the client names no number.
+/// Default page size of `/tasks`.
 const PAGE: usize = 100;
 
-/// `/version`, from every master.
+/// Handles `/version`, which every master serves.
 pub(crate) fn version(app: &App, request: &Request) -> Response {
     let mut version = json!({
         "version": MESOS_VERSION,
@@ -44,12 +44,13 @@ pub(crate) fn version(app: &App, request: &Request) -> Response {
     plain::json(request.uri().query(), bytes(&version))
 }
 
-/// `/metrics/snapshot`, from every master: short, whatever the cluster's size, and there when too many long answers are on their way.
+/// Handles `/metrics/snapshot`, which every master serves. The response is small at any cluster size, and is not
+/// subject to the limit on large responses.
 pub(crate) async fn numbers(app: &Arc<App>, request: Request) -> Result<Response, Refusal> {
     let query = request.uri().query().map(str::to_owned);
     drop(request);
     if let Some(timeout) = parameter(query.as_deref(), "timeout") {
-        // All numbers are there at once, so that none can miss it; nonsense is refused all the same.
+        // All metrics are available immediately, so the timeout has no effect. It is still validated.
         duration::parse(&timeout)
             .map_err(|error| Refusal::bad_request(format!("failed to parse 'timeout': {error}")))?;
     }
@@ -61,7 +62,7 @@ pub(crate) async fn numbers(app: &Arc<App>, request: Request) -> Result<Response
     Ok(answer::stamp(plain::json(query.as_deref(), bytes), &view))
 }
 
-/// One of the endpoints that render the state.
+/// Handles an endpoint that renders the state.
 pub(crate) async fn handle(app: &Arc<App>, endpoint: Legacy, request: Request) -> Result<Response, Refusal> {
     let query = request.uri().query().map(str::to_owned);
     if let Err(elsewhere) = redirect::leading(&app.role.borrow())
@@ -78,7 +79,7 @@ pub(crate) async fn handle(app: &Arc<App>, endpoint: Legacy, request: Request) -
     apart::answer(app, &terms, form, move |app, view, sink| write(app, view, endpoint, &asked, sink)).await
 }
 
-/// What a query can ask for.
+/// Parsed query parameters.
 #[derive(Default)]
 struct Asked {
     wanted: Wanted,
@@ -154,7 +155,8 @@ struct Frameworks<Live, Ended> {
     unregistered_frameworks: [(); 0],
 }
 
-/// By their first status, the newest first unless asked otherwise; one without any is the oldest.
+/// Returns a page of tasks ordered by the time of their first status, newest first by default. A task without a status
+/// sorts as the oldest.
 fn tasks<'a>(view: &'a ReadView, asked: &Asked) -> Vec<&'a Arc<TaskRow>> {
     let live = crate::view::tasks::visible(&view.registry);
     let all = live.chain(view.registry.history.values().flatten());
@@ -177,7 +179,7 @@ fn tasks<'a>(view: &'a ReadView, asked: &Asked) -> Vec<&'a Arc<TaskRow>> {
     chosen.into_iter().skip(asked.offset).take(limit).map(|(_, row)| row).collect()
 }
 
-/// The flags as an object.
+/// Returns the flags as a JSON object.
 pub(super) fn flags(app: &App) -> Map<String, Value> {
     app.info.flags.iter().map(|(name, value)| (name.clone(), json!(value))).collect()
 }

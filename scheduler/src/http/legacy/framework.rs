@@ -1,4 +1,4 @@
-//! One framework in the plain endpoints' form.
+//! JSON model of a framework in the legacy endpoints.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,13 +19,13 @@ use crate::view::frameworks::Held;
 use crate::view::tasks;
 use crate::view::wanted::Wanted;
 
-/// What has to be looked up once for all frameworks.
+/// Lookup tables that are built once and shared by all frameworks of a response.
 pub(super) struct Shared<'a> {
     pub(super) held: Held<'a>,
     pub(super) offers: BTreeMap<String, Vec<Offer>>,
 }
 
-/// What a summary shows of a framework.
+/// The fields of a framework that `/state-summary` includes.
 #[derive(Serialize)]
 pub(super) struct Head<'a> {
     pub(super) id: &'a str,
@@ -40,7 +40,7 @@ pub(super) struct Head<'a> {
     recovered: bool,
 }
 
-/// The tasks of one framework that are in one of its lists, made while they are written.
+/// One of a framework's task lists, serialized lazily.
 struct Tasks<'a> {
     registry: &'a Registry,
     framework: FrameworkId,
@@ -77,7 +77,7 @@ impl Serialize for Tasks<'_> {
     }
 }
 
-/// One framework.
+/// A framework with all its fields.
 #[derive(Serialize)]
 pub(super) struct Framework<'a> {
     #[serde(flatten)]
@@ -131,7 +131,7 @@ struct Executor<'a> {
     slave_id: String,
 }
 
-/// A command as old readers know it.
+/// A command in the legacy JSON format.
 #[derive(Default, Serialize)]
 struct Command<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -204,7 +204,7 @@ impl<'a> Framework<'a> {
         })
     }
 
-    /// The part that a summary shows.
+    /// Builds the fields that `/state-summary` includes.
     pub(super) fn head(
         registry: &'a Registry,
         record: &'a FrameworkRecord,
@@ -278,7 +278,7 @@ fn capabilities(record: &FrameworkRecord) -> Vec<&'static str> {
     declared.filter_map(|one| Type::try_from(one.r#type?).ok()).map(|kind| kind.as_str_name()).collect()
 }
 
-/// Milliseconds as seconds; zero stands for "never", as in Mesos.
+/// Converts milliseconds to seconds. Zero means "never", as in Mesos.
 pub(super) fn seconds(wall_ms: u64) -> f64 {
     wall_ms as f64 / 1000.0
 }

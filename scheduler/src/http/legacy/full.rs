@@ -1,4 +1,5 @@
-//! Resources of an agent as whole messages, beside the sums: which are reserved, unreserved, in use, on offer.
+//! The `*_resources_full` fields of an agent: its reserved, unreserved, used and offered resources as complete
+//! messages.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use tepui_proto::v1::Resource;
 
 use crate::view::frameworks::reserved_role;
 
-/// What `/slaves` shows in addition to `/state`.
+/// The fields that `/slaves` has in addition to those of `/state`.
 #[derive(Serialize)]
 pub(super) struct Full {
     reserved_resources_full: BTreeMap<String, Vec<Resource>>,

@@ -1,5 +1,6 @@
-//! The plain endpoints that monitoring tools and user interfaces still read: `/version`, `/state` and its parts. Their field
-//! names are Mesos' and do not follow the v1 messages.
+//! Legacy (pre-v1) endpoints that monitoring tools and UIs still read: `/version`, `/state` and its parts.
+//!
+//! Their field names are those of Mesos and differ from the v1 messages.
 
 mod endpoint;
 mod framework;

@@ -1,4 +1,4 @@
-//! Tasks, statuses and resources in the plain endpoints' form.
+//! JSON model of tasks, statuses and resources in the legacy endpoints.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -16,19 +16,19 @@ use tepui_scheduler_core::registry::TaskRow;
 use crate::view::amounts;
 use crate::view::tasks::Lying;
 
-/// In the order of the alphabet, as all names of a list are kept.
+/// Resource names that are always present. Sorted, because `Amounts` keeps its names sorted.
 const ALWAYS: [&str; 4] = ["cpus", "disk", "gpus", "mem"];
 
-/// Resources by name: numbers for scalars, text for ranges and sets. The four that every tool reads are always there.
+/// Resources by name: numbers for scalars, text for ranges and sets. The four standard names are always present.
 ///
-/// There is one for each of many tasks, so that names which everybody uses are not copied.
+/// One is built per task, so the standard names are borrowed rather than copied.
 #[derive(Clone)]
 pub(super) struct Amounts(Vec<(Cow<'static, str>, Amount)>);
 
 #[derive(Clone, Default)]
 struct Amount {
     number: f64,
-    /// What a number cannot say; shown instead of it.
+    /// The ranges or set items of a non-scalar resource; serialized instead of `number`.
     parts: Option<Vec<String>>,
 }
 
@@ -49,7 +49,8 @@ impl Amounts {
         Amounts::default().and(resources)
     }
 
-    /// Of what live tasks hold. Nearly all of that is numbers, which are added up without being made into messages; and often it is the same again.
+    /// Sums the resources that live tasks hold. Nearly all are scalars, which are added without conversion to messages.
+    /// Runs of equal resources are common and are multiplied.
     pub(super) fn held<'a>(all: impl IntoIterator<Item = &'a Resources>) -> Amounts {
         let (mut sums, mut all) = (Amounts::default(), all.into_iter().peekable());
         while let Some(held) = all.next() {
@@ -65,7 +66,7 @@ impl Amounts {
         sums
     }
 
-    /// These and more.
+    /// Adds `resources` to the sums.
     pub(super) fn and<'a>(self, resources: impl IntoIterator<Item = &'a Resource>) -> Amounts {
         let mut sums = self;
         for resource in resources {
@@ -109,7 +110,8 @@ impl Serialize for Amounts {
     }
 }
 
-/// A list of tasks, made while it is written. There may be hundreds of thousands: each is shown from its bytes.
+/// A lazily serialized task list. It may hold hundreds of thousands of tasks, so each is rendered directly from its
+/// encoded bytes.
 pub(super) struct Tasks<F>(pub(super) F);
 
 impl<'a, F, I> Serialize for Tasks<F>
@@ -132,7 +134,7 @@ where
     }
 }
 
-/// The resources and the role of the task before, as text: those of the next one are often the same.
+/// Cache of the previous task's resources and role as JSON. Consecutive tasks often have the same ones.
 #[derive(Default)]
 struct Before<'a> {
     resources: Vec<&'a [u8]>,
@@ -149,13 +151,13 @@ impl<'a> Before<'a> {
         self.shown.clear();
         member("resources", &Amounts::of(&task.resources), &mut self.shown)
             .and_then(|()| member("role", &role.unwrap_or("*"), &mut self.shown))
-            .expect("names are text, and memory takes all");
+            .expect("keys are strings and a Vec accepts all writes");
         self.resources = resources.to_vec();
     }
 }
 
-/// The fields of one task, by their numbers in `mesos.v1.Task`. Written by hand: serde looks at each name for what has to be escaped, which was a
-/// quarter of the time for the whole state.
+/// The fields of one task, indexed by their field numbers in `mesos.v1.Task`. Serialized by hand because serde scans
+/// every key for characters to escape, which costs a quarter of the time to render the whole state.
 #[derive(Default)]
 struct Parts<'a> {
     single: [Option<&'a [u8]>; 16],
@@ -183,7 +185,7 @@ impl<'a> Parts<'a> {
     }
 
     fn write(&self, state: TaskState, resources: &[u8], out: &mut Vec<u8>) -> Result<(), Error> {
-        // The text of an id is its only field.
+        // An ID message has a single field, its string value.
         let id = |number: usize| self.single[number].and_then(|id| Some(fields(id).next()?.1.bytes));
         for (key, text) in [
             (r#"{"id":"#, id(2)),
@@ -214,7 +216,7 @@ impl<'a> Parts<'a> {
     }
 }
 
-/// Writes a member behind others. Its name needs no escapes.
+/// Appends a JSON member, with a leading comma. `name` must not need escaping.
 fn member(name: &str, value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), Error> {
     for part in [",\"", name, "\":"] {
         out.extend_from_slice(part.as_bytes());
@@ -230,7 +232,7 @@ fn labels(message: &[u8]) -> Vec<Packed<'_, v1::Label>> {
     fields(message).map(|(_, label)| Packed::new(label.bytes)).collect()
 }
 
-/// A limit as a number; JSON has none for "as much as there is", which Mesos writes as a word.
+/// Decodes a resource limit. JSON has no number for infinity, so Mesos writes the string "Infinity".
 fn limit(entry: &[u8]) -> (&str, Value) {
     let (mut name, mut limit) = ("", 0.0);
     for (number, value) in fields(entry) {
@@ -244,7 +246,7 @@ fn limit(entry: &[u8]) -> (&str, Value) {
 
 fn status(message: &[u8], out: &mut Vec<u8>) -> Result<(), Error> {
     let (mut state, mut timestamp, mut healthy, mut labelled, mut container) = (None, None, None, None, None);
-    // The numbers are those of `mesos.v1.TaskStatus`.
+    // Field numbers of `mesos.v1.TaskStatus`.
     for (number, value) in fields(message) {
         match number {
             2 => state = TaskState::try_from(value.int()).ok(),
@@ -268,7 +270,7 @@ fn status(message: &[u8], out: &mut Vec<u8>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Absent text is empty text.
+/// Returns the text, or an empty string if it is absent.
 pub(super) fn text(text: Option<&str>) -> &str {
     text.unwrap_or_default()
 }
@@ -299,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_has_all_its_members() {
+    fn a_task_is_rendered_with_all_its_fields() {
         let label = |key: &str, value| v1::Label { key: some(key), value };
         let labels = v1::Labels { labels: vec![label("a", some("ü")), label("b", None)] };
         let discovery =
@@ -355,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_the_same_as_before_is_only_what_is_the_same() {
+    fn cached_resources_are_reused_only_when_equal() {
         let task = |resources| TaskRecord {
             task: Some(v1::Task { resources, ..Default::default() }),
             last_status: Some(v1::TaskStatus { timestamp: Some(1.0), ..Default::default() }),
@@ -375,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_held_adds_up_as_its_messages_do() {
+    fn held_resources_sum_to_the_same_as_their_messages() {
         let held = ["cpus:0.1;mem:32", "cpus:0.1;mem:32", "cpus:0.2;ports:[1-2,5-5]", "cpus:0.6;ports:[7-7]"];
         let held = held.map(|text| Resources::parse(text).unwrap());
         let messages: Vec<Resource> = held.iter().flat_map(Resources::to_proto).collect();

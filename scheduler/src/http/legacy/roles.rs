@@ -1,4 +1,4 @@
-//! `/roles` in the form that pages read.
+//! JSON model of the legacy `/roles` endpoint.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ struct Role {
     name: String,
     weight: f64,
     frameworks: Vec<String>,
-    /// What is allocated and what is offered.
+    /// Allocated plus offered resources.
     resources: Amounts,
     allocated: Amounts,
     offered: Amounts,
@@ -26,7 +26,7 @@ struct Role {
     quota: Quota,
 }
 
-/// Empty amounts where no quota is set, so that pages need not ask for it.
+/// A role's quota. It is present with empty amounts if no quota is set, so that UIs need no presence check.
 #[derive(Serialize)]
 struct Quota {
     role: String,
@@ -35,7 +35,7 @@ struct Quota {
     consumed: Amounts,
 }
 
-/// All roles, those above known ones included.
+/// Returns all roles, including the ancestors of known roles.
 pub(super) fn roles(view: &ReadView) -> Roles {
     let roles = view::roles::roles(&view.registry, view.local.as_deref());
     let shown = roles.into_iter().map(|(name, role)| Role {

@@ -1,5 +1,4 @@
-//! `/weights` and `/quota`: what operators set for roles, in the plain form that scripts know. Reads are answered from a read
-//! view, changes go to the core.
+//! Legacy `/weights` and `/quota` endpoints. Reads are served from a read view; changes go to the core.
 
 use std::sync::Arc;
 
@@ -19,7 +18,7 @@ use crate::http::terms::Terms;
 use crate::http::{App, admission, answer, plain, redirect};
 use crate::view::settings;
 
-/// Answers one request.
+/// Handles one request.
 pub(crate) async fn handle(
     app: &Arc<App>,
     setting: Setting,
@@ -62,12 +61,12 @@ fn read_json<T: DeserializeOwned>(body: &Bytes) -> Result<T, Refusal> {
         .map_err(|error| Refusal::bad_request(format!("failed to parse the body as JSON: {error}")))
 }
 
-/// The role at the end of `/quota/<role>`.
+/// Extracts the role from `/quota/<role>`.
 fn role_of(path: &str) -> Result<String, Refusal> {
     let found = path.split_once("/quota/").map(|(_, role)| role.trim_end_matches('/'));
     match found.filter(|role| !role.is_empty()) {
         Some(role) => Ok(tepui_proto::plain::decoded(role).into_owned()),
-        None => Err(Refusal::bad_request("expecting the role behind '/quota/'")),
+        None => Err(Refusal::bad_request("expecting a role after '/quota/'")),
     }
 }
 

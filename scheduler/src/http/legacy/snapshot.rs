@@ -1,6 +1,6 @@
-//! The numbers of `/metrics/snapshot` and GET_METRICS under the names that dashboards for Mesos know.
+//! Mesos-compatible metrics for `/metrics/snapshot` and GET_METRICS, under the names that Mesos dashboards use.
 //!
-//! What grows is counted in `stats/`; what is, is counted here, in the Registry, when it is asked for.
+//! Counters are kept in `stats/`. Gauges are computed here from the registry on each request.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::view::counts::{self, Counts};
 use crate::view::roles::Role;
 use crate::view::{roles, settings, tasks};
 
-/// Names and numbers.
+/// Returns all metrics as name-value pairs.
 pub(crate) fn metrics_snapshot(app: &App, view: &ReadView) -> Vec<(String, f64)> {
     let counts = counts::count(&view.registry);
     let mut all = Vec::new();
@@ -78,7 +78,7 @@ fn master(app: &App, view: &ReadView, counts: &Counts, put: &mut impl FnMut(&str
             put(&format!("master/{name}_{kind}percent"), if total > 0.0 { used / total } else { 0.0 });
         }
     }
-    // Only what is still going on: the ended ones are counted as they end.
+    // Non-terminal states only; terminal ones are counted when tasks reach them.
     for state in ["staging", "starting", "running", "killing", "unreachable"] {
         let name = format!("TASK_{}", state.to_uppercase());
         let number = counts.tasks.get(name.as_str()).copied().unwrap_or_default();
@@ -86,7 +86,7 @@ fn master(app: &App, view: &ReadView, counts: &Counts, put: &mut impl FnMut(&str
     }
 }
 
-/// Raft under the names of Mesos' registrar and its replicated log.
+/// Reports Raft metrics under the names of the Mesos registrar and replicated log.
 fn registrar(app: &App, view: &ReadView, put: &mut impl FnMut(&str, f64)) {
     let status = app.replica.status();
     put("registrar/log/recovered", if status.applied_index.is_some() { 1.0 } else { 0.0 });
@@ -112,7 +112,7 @@ fn allocator(
     }
     let offers = view.local.iter().flat_map(|local| local.offers.values());
     let offered = scalars(offers.flat_map(|offer| &offer.resources));
-    // Offers and shares are of all there is, revocable or not.
+    // Offers and shares are relative to all resources, including revocable ones.
     let total = |pick: Pick| pick(&counts.total) + pick(&counts.revocable_total);
     for (name, pick) in SCALARS {
         put(&format!("allocator/mesos/resources/{name}/total"), total(pick));
@@ -131,7 +131,7 @@ fn allocator(
     }
 }
 
-/// Roles with a quota: what it is, what counts for it, and what the role holds or is offered.
+/// Reports, for each role with a quota, the quota, its consumption, and the offered or allocated resources.
 fn quotas(view: &ReadView, roles: &BTreeMap<String, Role>, put: &mut impl FnMut(&str, f64)) {
     let nothing = Role::default();
     for (name, quota) in &view.registry.quotas {
@@ -151,7 +151,7 @@ fn quotas(view: &ReadView, roles: &BTreeMap<String, Role>, put: &mut impl FnMut(
     }
 }
 
-/// What becomes of reservations and volumes. They end when they are committed, so that nothing of them is ever lost with an agent.
+/// Reports reservation and volume operations by state. They complete on commit, so none is ever lost with an agent.
 fn operations(view: &ReadView, put: &mut impl FnMut(&str, f64)) {
     let known = view.local.as_ref().map(|local| local.numbers.operations.clone()).unwrap_or_default();
     let mut all = OperationNumbers::default();
@@ -184,7 +184,7 @@ fn states(prefix: &str, numbers: &OperationNumbers, put: &mut impl FnMut(&str, f
     }
 }
 
-/// What a framework has now; what it said and was told is counted as it happens.
+/// Reports a framework's gauges. Its calls and events are counted as they happen.
 fn framework(registry: &Registry, record: &FrameworkRecord, put: &mut impl FnMut(&str, f64)) {
     let prefix = stats::prefix(record);
     let connected = record.internal || registry.framework_connected(record);
@@ -201,14 +201,14 @@ fn framework(registry: &Registry, record: &FrameworkRecord, put: &mut impl FnMut
     }
 }
 
-/// How a number is taken from a sum.
+/// Selects one resource from a sum of scalars.
 type Pick = fn(&Scalars) -> f64;
 
-/// The resources that Mesos counts.
+/// The resources for which Mesos has metrics.
 const SCALARS: [(&str, Pick); 4] =
     [("cpus", |all| all.cpus), ("mem", |all| all.mem), ("disk", |all| all.disk), ("gpus", |all| all.gpus)];
 
-/// The operations on resources that there are.
+/// All types of resource operation.
 const OPERATIONS: [Operation; 8] = [
     Operation::Reserve,
     Operation::Unreserve,

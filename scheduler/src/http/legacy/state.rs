@@ -1,4 +1,4 @@
-//! `/state`: the whole cluster in the form that Mesos' pages, service discovery and exporters read.
+//! JSON model of `/state`: the whole cluster in the format that the Mesos UI, service discovery and exporters read.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use crate::view::frameworks::{self, Held, reserved_role};
 use crate::view::master::{self, MESOS_VERSION, PRODUCT_VERSION, master_info};
 use crate::view::wanted::Wanted;
 
-/// Everything.
+/// The response of `/state`.
 #[derive(Serialize)]
 struct State<'a, Agents, Awaited, Live, Ended> {
     version: &'static str,
@@ -60,7 +60,7 @@ struct State<'a, Agents, Awaited, Live, Ended> {
     unregistered_frameworks: [(); 0],
 }
 
-/// One agent.
+/// An agent in the legacy format.
 #[derive(Serialize)]
 pub(super) struct Agent<'a> {
     pub(super) id: &'a str,
@@ -90,7 +90,7 @@ pub(super) struct Agent<'a> {
     full: Option<Full>,
 }
 
-/// The whole state, which is rendered while it is written.
+/// Returns the whole state, which is rendered lazily during serialization.
 pub(super) fn state<'a>(app: &'a App, view: &'a ReadView, wanted: &'a Wanted) -> impl Serialize + 'a {
     let registry = &view.registry;
     let leader = registry.leader.as_deref();
@@ -136,21 +136,21 @@ pub(super) fn state<'a>(app: &'a App, view: &'a ReadView, wanted: &'a Wanted) ->
     }
 }
 
-/// The agents that are there or may come back by themselves.
+/// Returns the agents that are registered or may still re-register on their own.
 pub(super) fn agents<'a>(view: &'a ReadView, wanted: &'a Wanted) -> impl Iterator<Item = Agent<'a>> {
     agents_that(view, false, wanted, |standing| {
         matches!(standing, Standing::Registered | Standing::Disconnected)
     })
 }
 
-/// The same with their resources as whole messages.
+/// Like `agents`, but includes their resources as complete messages.
 pub(super) fn full_agents<'a>(view: &'a ReadView, wanted: &'a Wanted) -> impl Iterator<Item = Agent<'a>> {
     agents_that(view, true, wanted, |standing| {
         matches!(standing, Standing::Registered | Standing::Disconnected)
     })
 }
 
-/// The agents that are known from before the last change of leader and are not back yet.
+/// Returns the recovered agents: those known from before the last leader change that have not yet re-registered.
 pub(super) fn awaited<'a>(
     view: &'a ReadView,
     full: bool,
@@ -159,14 +159,14 @@ pub(super) fn awaited<'a>(
     agents_that(view, full, wanted, |standing| standing == Standing::Recovered)
 }
 
-/// The frameworks that are there.
+/// Returns the registered frameworks.
 pub(super) fn frameworks<'a>(view: &'a ReadView, wanted: &'a Wanted) -> impl Iterator<Item = Framework<'a>> {
     let shared = shared(view);
     let records = view.registry.frameworks.iter().filter(|(id, _)| wanted.framework(id.as_str()));
     records.filter_map(move |(_, record)| Framework::of(&view.registry, record, &shared, wanted))
 }
 
-/// The frameworks that have ended.
+/// Returns the completed frameworks.
 pub(super) fn completed_frameworks<'a>(
     view: &'a ReadView,
     wanted: &'a Wanted,

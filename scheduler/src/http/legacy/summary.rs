@@ -1,4 +1,5 @@
-//! `/state-summary`: agents and frameworks with the number of their tasks in each state instead of the tasks, for tools that poll.
+//! JSON model of `/state-summary`: agents and frameworks with task counts by state instead of tasks, for tools that
+//! poll.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +14,7 @@ use crate::runtime::reads::ReadView;
 use crate::view::tasks;
 use crate::view::wanted::Wanted;
 
-/// The states that are counted, in their order.
+/// The task states that are counted.
 const STATES: [TaskState; 14] = [
     TaskState::TaskStaging,
     TaskState::TaskStarting,
@@ -58,7 +59,7 @@ struct ShortFramework<'a> {
     slave_ids: BTreeSet<&'a str>,
 }
 
-/// What is counted for one agent or one framework.
+/// Task counts of one agent or one framework.
 #[derive(Default)]
 struct Tally<'a> {
     counts: BTreeMap<&'static str, usize>,
@@ -71,14 +72,14 @@ impl<'a> Tally<'a> {
         self.others.insert(other);
     }
 
-    /// Every state is there, with zero if no task is in it.
+    /// Returns a count for every state, including zeros.
     fn counts(&self) -> BTreeMap<&'static str, usize> {
         let number = |name| self.counts.get(name).copied().unwrap_or_default();
         STATES.iter().map(|state| state.as_str_name()).map(|name| (name, number(name))).collect()
     }
 }
 
-/// The cluster at a glance.
+/// Builds the state summary.
 pub(super) fn summary<'a>(app: &'a App, view: &'a ReadView, wanted: &'a Wanted) -> Summary<'a> {
     let registry = &view.registry;
     let mut by_agent: BTreeMap<&str, Tally> = BTreeMap::new();

@@ -1,4 +1,5 @@
-//! The admission order: the first row that fails decides, whatever else is wrong with the request.
+//! Tests of the admission order: the first check that fails determines the response, whatever else is wrong with the
+//! request.
 
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
@@ -21,7 +22,7 @@ const SUBSCRIBE: &str = r#"{"type":"SUBSCRIBE","subscribe":{"framework_info":{"u
 const TEARDOWN: &str = r#"{"type":"TEARDOWN","framework_id":{"value":"f"}}"#;
 
 #[tokio::test]
-async fn a_standby_redirects_before_it_looks_at_anything() {
+async fn a_standby_redirects_before_validating_the_request() {
     let standby = Fixture::standby(Some("b:5050"));
     for (method, path) in [
         (Method::POST, "/api/v1/scheduler?x=%2F"),
@@ -44,7 +45,7 @@ async fn a_standby_redirects_before_it_looks_at_anything() {
 }
 
 #[tokio::test]
-async fn a_leader_that_recovers_or_drains_answers_503() {
+async fn a_recovering_or_draining_leader_returns_503() {
     for role in [Role::Recovering, Role::Draining] {
         let fixture = Fixture::new(role, None);
         assert_eq!(fixture.get(SCHEDULER).await.status(), StatusCode::SERVICE_UNAVAILABLE);
@@ -52,7 +53,7 @@ async fn a_leader_that_recovers_or_drains_answers_503() {
 }
 
 #[tokio::test]
-async fn the_outer_form_is_checked_row_by_row() {
+async fn method_content_type_size_and_syntax_are_checked_in_order() {
     let leader = Fixture::leading();
     let long = "x".repeat(BODY_LIMIT + 1);
     let text_plain = ("content-type", "text/plain");
@@ -79,7 +80,7 @@ async fn the_outer_form_is_checked_row_by_row() {
 }
 
 #[tokio::test]
-async fn a_call_is_checked_for_itself_before_accept_and_stream_id() {
+async fn a_call_is_validated_before_accept_and_stream_id() {
     let leader = Fixture::leading();
     let stream = ("mesos-stream-id", "s");
     let foo = ("accept", "foo/bar");
@@ -103,7 +104,7 @@ async fn a_call_is_checked_for_itself_before_accept_and_stream_id() {
 }
 
 #[tokio::test]
-async fn subscribe_is_answered_at_once_with_a_stream_in_the_accepted_encoding() {
+async fn subscribe_immediately_returns_a_stream_in_the_accepted_encoding() {
     for (accept, chosen) in [
         (None, "application/json"),
         (Some("*/*"), "application/json"),
@@ -136,7 +137,7 @@ async fn subscribe_is_answered_at_once_with_a_stream_in_the_accepted_encoding() 
 }
 
 #[tokio::test]
-async fn replies_of_the_core_become_answers_without_a_content_type_unless_they_carry_something() {
+async fn core_replies_have_a_content_type_only_if_they_have_a_body() {
     let rejected = |status| Reply::Rejected { status, reason: "why".into() };
     for (reply, status, content_type) in [
         (Reply::Accepted, 202, None),
@@ -161,7 +162,7 @@ async fn replies_of_the_core_become_answers_without_a_content_type_unless_they_c
 }
 
 #[tokio::test]
-async fn a_leadership_that_ends_meanwhile_is_503() {
+async fn losing_leadership_during_a_call_returns_503() {
     let mut leader = Fixture::leading();
     let mut messages = std::mem::replace(&mut leader.messages, crate::runtime::handle::Handle::new(1).1);
     let (answer, _) =
@@ -171,9 +172,9 @@ async fn a_leadership_that_ends_meanwhile_is_503() {
     assert_eq!(leader.post_json(SCHEDULER, SUBSCRIBE).await.status(), StatusCode::SERVICE_UNAVAILABLE);
 }
 
-/// Clients give a call up after ten seconds and longer; then nobody knows what became of it.
+/// Clients time out after ten seconds or more, and then do not know the outcome of the call.
 #[tokio::test(start_paused = true)]
-async fn a_core_that_stays_silent_is_503_before_clients_lose_patience() {
+async fn an_unresponsive_core_returns_503_before_clients_time_out() {
     let leader = Fixture::leading();
     for call in [TEARDOWN, SUBSCRIBE] {
         let begun = tokio::time::Instant::now();
@@ -210,7 +211,7 @@ async fn agents_need_the_secret_the_format_and_protobuf() {
 }
 
 #[tokio::test]
-async fn operator_calls_need_their_member_and_an_acceptable_encoding() {
+async fn operator_calls_need_their_field_and_an_acceptable_encoding() {
     let leader = Fixture::leading();
     let foo = ("accept", "foo/bar");
     let cases: [(Headers, &str, u16); 6] = [
@@ -245,7 +246,7 @@ async fn teardown_reaches_the_core() {
 }
 
 #[tokio::test]
-async fn protobuf_and_json_are_judged_alike() {
+async fn protobuf_and_json_are_validated_identically() {
     let leader = Fixture::leading();
     let call = scheduler::Call { r#type: Some(scheduler::call::Type::Teardown as i32), ..Default::default() };
     let answer = leader.send(Method::POST, SCHEDULER, &[PROTOBUF], call.encode_to_vec()).await;

@@ -1,4 +1,4 @@
-//! Who is let in where, and what becomes of the principal; forms, and compressed answers.
+//! Tests of authentication realms and principal propagation, and of form endpoints and response compression.
 
 use std::io::Read;
 
@@ -52,7 +52,7 @@ async fn each_realm_challenges_under_its_own_name_before_anything_else() {
 }
 
 #[tokio::test]
-async fn whoever_is_known_comes_as_far_as_without_authentication() {
+async fn an_authenticated_request_is_handled_as_on_an_open_master() {
     let right = authorization("alice", "secret");
     let shown = ("authorization", right.as_str());
     let leader = guarded(serving());
@@ -63,7 +63,7 @@ async fn whoever_is_known_comes_as_far_as_without_authentication() {
 }
 
 #[tokio::test]
-async fn the_principal_goes_with_the_call_and_must_be_the_frameworks() {
+async fn the_principal_is_passed_with_the_call_and_must_match_the_framework() {
     let mut leader = guarded(serving());
     let mut messages = std::mem::replace(&mut leader.messages, crate::runtime::handle::Handle::new(1).1);
     let right = authorization("alice", "secret");
@@ -119,7 +119,7 @@ async fn teardown_takes_a_form() {
 }
 
 #[tokio::test]
-async fn long_answers_are_compressed_for_those_who_ask() {
+async fn large_responses_are_compressed_on_request() {
     let leader = Fixture::leading();
     leader.publish(Registry::default());
     let gzip = [("accept-encoding", "gzip, deflate")];

@@ -1,5 +1,5 @@
-//! The answer to each kind of call of the scheduler API, good and bad, in both encodings: one line for each kind. The order in which checks
-//! come is the business of `admission`.
+//! Contract tests of the scheduler API: the response to each kind of valid and invalid call, in both encodings.
+//! `admission` tests the order of the checks.
 
 use http_body_util::BodyExt;
 use hyper::Method;
@@ -18,7 +18,7 @@ use crate::config::Authentication;
 const PATH: &str = "/api/v1/scheduler";
 
 #[tokio::test]
-async fn every_call_has_exactly_its_answer() {
+async fn every_call_gets_the_expected_response() {
     let world = World::new(Fixture::leading());
     let stream = world.live.stream_id.clone();
     let mut wrong = Vec::new();
@@ -46,7 +46,7 @@ async fn every_call_has_exactly_its_answer() {
 }
 
 #[tokio::test]
-async fn every_subscription_has_exactly_its_answer() {
+async fn every_subscription_gets_the_expected_response() {
     let world = World::new(Fixture::leading());
     let mut wrong = Vec::new();
     for (what, call, status, words) in SUBSCRIPTIONS {
@@ -58,7 +58,7 @@ async fn every_subscription_has_exactly_its_answer() {
                 200 => {
                     assert_eq!(answer.headers()["content-type"], media.as_str(), "{what}");
                     assert!(answer.headers().contains_key("mesos-stream-id"), "{what}");
-                    // Only one record comes, and then the end.
+                    // The stream ends after a single record.
                     let bytes = answer.into_body().collect().await.unwrap().to_bytes();
                     let events = events(media, &bytes);
                     assert_eq!(events.len(), 1, "{what}: {events:?}");
@@ -143,7 +143,7 @@ async fn the_stream_id_must_be_that_of_the_live_stream() {
 }
 
 #[tokio::test]
-async fn a_framework_acts_as_the_principal_that_it_has_proven() {
+async fn a_framework_acts_as_its_authenticated_principal() {
     let credentials = Credentials::parse("alice secret\nbob other").unwrap();
     let authentication = Authentication { frameworks: true, credentials, ..Default::default() };
     let world = World::new(Fixture::guarded(serving(), authentication));
@@ -173,10 +173,10 @@ async fn a_framework_acts_as_the_principal_that_it_has_proven() {
 }
 
 #[tokio::test]
-async fn damaged_protobuf_is_a_400_however_deep() {
+async fn corrupt_or_deeply_nested_bodies_return_400() {
     let world = World::new(Fixture::leading());
     let whole = wire::encode(MediaType::Protobuf, &serde_json::from_str::<Call>(SUBSCRIPTIONS[7].1).unwrap());
-    // A message in a message in a message: as the parent of a container's id, and as a group that nobody knows.
+    // Deeply nested messages: as the parent of a container ID, and as an unknown group.
     let nested = |tag: u8, levels: usize| {
         let mut inner: Vec<u8> = Vec::new();
         for _ in 0..levels {

@@ -1,5 +1,7 @@
-//! What no text can say: protobuf that is damaged or from another time, text that is not UTF-8; subscriptions that are odd and right; and the
-//! operator API's calls without what they need.
+//! Contract tests for inputs that the JSON tables cannot express: corrupt protobuf, protobuf from other versions and
+//! invalid UTF-8.
+//!
+//! Also covers unusual but valid subscriptions, and operator calls that lack required fields.
 
 use hyper::Method;
 use tepui_proto::MediaType;
@@ -13,7 +15,7 @@ use super::world::{World, encodings};
 
 const PATH: &str = "/api/v1/scheduler";
 
-/// A field of bytes: its tag, its length, itself.
+/// Encodes a length-delimited field: tag, length, bytes.
 fn field(tag: u8, bytes: &[u8]) -> Vec<u8> {
     let mut out = vec![tag];
     prost::encoding::encode_varint(bytes.len() as u64, &mut out);
@@ -22,16 +24,16 @@ fn field(tag: u8, bytes: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn protobuf_that_no_text_can_say_has_its_answer() {
+async fn raw_protobuf_gets_the_expected_response() {
     const REVIVE: &[u8] = &[0x10, 5];
     let world = World::new(Fixture::leading());
     let live = field(0x0a, &field(0x0a, world.live.id.as_str().as_bytes()));
     let with = |parts: &[&[u8]]| [live.as_slice()].iter().chain(parts).copied().collect::<Vec<_>>().concat();
     let table: Vec<(&str, Vec<u8>, u16, &[&str])> = vec![
-        ("a type from another time", with(&[&[0x10, 99]]), 400, &["'type'"]),
-        ("the type that is none", with(&[&[0x10, 0]]), 501, &["not implemented"]),
+        ("a type from a newer version", with(&[&[0x10, 99]]), 400, &["'type'"]),
+        ("the type UNKNOWN", with(&[&[0x10, 0]]), 501, &["not implemented"]),
         (
-            "a text for the type",
+            "a string for the type",
             with(&[&field(0x12, b"REVIVE")]),
             400,
             &["mesos.v1.scheduler.Call", "protobuf"],
@@ -43,14 +45,14 @@ async fn protobuf_that_no_text_can_say_has_its_answer() {
             &["protobuf"],
         ),
         ("a length beyond the end", with(&[REVIVE, &[0x7a, 9, 1]]), 400, &["protobuf"]),
-        ("a number without end", with(&[&[0x10], &[0xff; 11]]), 400, &["protobuf"]),
+        ("an unterminated varint", with(&[&[0x10], &[0xff; 11]]), 400, &["protobuf"]),
         ("a field of number zero", with(&[REVIVE, &[0x02, 0]]), 400, &["protobuf"]),
-        ("a group that does not end", with(&[REVIVE, &[0x0b]]), 400, &["protobuf"]),
+        ("an unterminated group", with(&[REVIVE, &[0x0b]]), 400, &["protobuf"]),
         // KILL without a task.
-        ("a message without what it needs", with(&[&[0x10, 6], &field(0x32, &[])]), 400, &["'kill.task_id'"]),
-        ("a field from another time", with(&[REVIVE, &[0xa0, 0x06, 1]]), 202, &[]),
+        ("a missing required field", with(&[&[0x10, 6], &field(0x32, &[])]), 400, &["'kill.task_id'"]),
+        ("an unknown field", with(&[REVIVE, &[0xa0, 0x06, 1]]), 202, &[]),
         (
-            "one within a message",
+            "an unknown nested field",
             [
                 field(0x0a, &[field(0x0a, world.live.id.as_str().as_bytes()), vec![0x50, 1]].concat()),
                 REVIVE.to_vec(),
@@ -59,7 +61,7 @@ async fn protobuf_that_no_text_can_say_has_its_answer() {
             202,
             &[],
         ),
-        ("the type twice: the last counts", with(&[&[0x10, 6], REVIVE]), 202, &[]),
+        ("the type twice: the last wins", with(&[&[0x10, 6], REVIVE]), 202, &[]),
     ];
     let headers =
         [("content-type", "application/x-protobuf"), ("mesos-stream-id", world.live.stream_id.as_str())];
@@ -85,7 +87,7 @@ async fn json_that_is_not_utf_8_is_a_400() {
 }
 
 #[tokio::test]
-async fn odd_subscriptions_are_taken() {
+async fn unusual_but_valid_subscriptions_are_accepted() {
     let world = World::new(Fixture::leading());
     for (what, call) in [
         (
@@ -101,7 +103,7 @@ async fn odd_subscriptions_are_taken() {
             r#"{"type":"SUBSCRIBE","framework_id":{"value":"singularity"},"subscribe":{"framework_info":{"user":"u","name":"n","id":{"value":"singularity"}}}}"#,
         ),
         (
-            "a capability from another time",
+            "an unknown capability",
             r#"{"type":"SUBSCRIBE","subscribe":{"framework_info":{"user":"u","name":"n","capabilities":[{"type":"TIME_TRAVEL"},{}]}}}"#,
         ),
         (
@@ -109,11 +111,11 @@ async fn odd_subscriptions_are_taken() {
             r#"{"type":"SUBSCRIBE","subscribe":{"framework_info":{"user":"","name":""}}}"#,
         ),
         (
-            "what MH sends",
+            "as mesoshttp sends it",
             r#"{"type":"SUBSCRIBE","subscribe":{"credentials":{"principal":"p"},"framework_info":{"user":"u","name":"n","hostname":"","webui_url":"","role":"*"}}}"#,
         ),
         (
-            "what NF sends",
+            "as mesos-framework (npm) sends it",
             r#"{"type":"SUBSCRIBE","framework_id":null,"accept":null,"subscribe":{"suppressed_roles":null,"framework_info":{"user":"u","name":"n","id":null,"roles":null,"labels":null,"principal":null,"capabilities":null,"failover_timeout":null}}}"#,
         ),
         (
@@ -142,7 +144,7 @@ async fn odd_subscriptions_are_taken() {
     }
 }
 
-/// The first record of a stream that goes on.
+/// Returns the first event of a stream that stays open.
 async fn first_event(media: MediaType, answer: axum::response::Response) -> Event {
     let mut body = answer.into_body();
     let mut decoder = Decoder::new(1 << 20);
@@ -155,7 +157,7 @@ async fn first_event(media: MediaType, answer: axum::response::Response) -> Even
     }
 }
 
-/// Calls of the operator API with a member, and a field that the member must have.
+/// Operator calls that have a payload message, each with a field that the message requires.
 const MEMBERS: &[(&str, Option<&str>)] = &[
     ("GET_METRICS", None),
     ("SET_LOGGING_LEVEL", Some("level")),
@@ -182,7 +184,7 @@ const MEMBERS: &[(&str, Option<&str>)] = &[
 ];
 
 #[tokio::test]
-async fn operator_calls_without_what_they_need_are_refused_by_name() {
+async fn invalid_operator_calls_are_rejected_naming_the_field() {
     let leader = Fixture::leading();
     let mut table = Vec::new();
     for (kind, needs) in MEMBERS {
@@ -271,7 +273,7 @@ async fn operator_calls_without_what_they_need_are_refused_by_name() {
 }
 
 #[tokio::test]
-async fn a_type_that_is_not_known_is_named() {
+async fn the_error_for_an_unknown_type_names_it() {
     let leader = Fixture::leading();
     for path in ["/api/v1", "/api/v1/scheduler", "/tepui/v1/operator"] {
         let answer = leader.post_json(path, r#"{"type":"FOO"}"#).await;
@@ -296,6 +298,6 @@ async fn unknown_paths_are_a_404_in_plain_text_on_every_master() {
     let version = version["version"].as_str().unwrap();
     assert!(
         version.split('.').all(|part| part.parse::<u32>().is_ok()),
-        "{version} is not numbers and points"
+        "{version} is not a dotted version number"
     );
 }

@@ -1,5 +1,6 @@
-//! The admission order in full: every combination of what may be wrong with a SUBSCRIBE, in both encodings. The first row that fails decides
-//! the answer, down to its header and the words of its reason.
+//! Exhaustive test of the admission order: every combination of defects in a SUBSCRIBE, in both encodings.
+//!
+//! The first check that fails determines the response, including its header and the wording of its reason.
 
 use hyper::{HeaderMap, Method};
 use tepui_proto::MediaType;
@@ -43,7 +44,7 @@ impl Master {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Proof {
     NotAsked,
-    /// Credentials where nobody asks for any are not looked at.
+    /// Credentials are ignored when authentication is not required.
     NotAskedButWrong,
     Right,
     Missing,
@@ -78,7 +79,7 @@ impl Proof {
     }
 }
 
-/// Another way of writing the type than the exact one, which is right as well.
+/// Suffixes for valid spellings of the content type.
 const RIGHT: [&str; 2] = ["", "; charset=utf-8"];
 const WRONG: [&str; 5] = ["text/plain", "application/jsonx", "application/recordio", "json", ""];
 
@@ -132,10 +133,10 @@ struct Wrongs {
     stream_id: bool,
 }
 
-/// Status, a header that must be there, words of the reason.
+/// The status, a required header, and words that the reason must contain.
 type Answer = (u16, Option<(&'static str, &'static str)>, &'static [&'static str]);
 
-/// The rows of the admission order, one after the other.
+/// Returns the expected response by applying the admission checks in order.
 fn expected(request: &Wrongs, media: MediaType) -> Answer {
     const TYPES: &[&str] = &["'Content-Type'", "application/json", "application/x-protobuf"];
     if !matches!(request.proof, Proof::NotAsked | Proof::NotAskedButWrong | Proof::Right) {
@@ -150,7 +151,7 @@ fn expected(request: &Wrongs, media: MediaType) -> Answer {
         }
         Master::KnowsNobody => return (503, Some(("retry-after", "1")), &["no leading master"]),
         Master::Recovers => return (503, Some(("retry-after", "1")), &["recovering"]),
-        Master::HandsOver => return (503, Some(("retry-after", "1")), &["handing over"]),
+        Master::HandsOver => return (503, Some(("retry-after", "1")), &["transferring leadership"]),
     }
     if request.method != Method::POST {
         return (405, Some(("allow", "POST")), &["POST"]);
@@ -186,7 +187,7 @@ fn expected(request: &Wrongs, media: MediaType) -> Answer {
 }
 
 #[tokio::test]
-async fn the_first_row_that_fails_decides_whatever_else_is_wrong() {
+async fn the_first_failing_check_determines_the_response() {
     let (mut wrong, mut asked, mut taken) = (Vec::new(), 0, 0);
     for proof in Proof::ALL {
         for master in Master::ALL {
@@ -217,7 +218,7 @@ async fn the_first_row_that_fails_decides_whatever_else_is_wrong() {
         }
     }
     assert!(wrong.is_empty(), "{} of {asked}:\n{}", wrong.len(), wrong[..wrong.len().min(20)].join("\n"));
-    assert!(asked > 20_000 && taken > 20, "{taken} of {asked} were taken");
+    assert!(asked > 20_000 && taken > 20, "{taken} of {asked} were accepted");
 }
 
 fn requests(proof: Proof, master: Master) -> Vec<Wrongs> {
@@ -256,7 +257,7 @@ async fn ask(world: &World, request: &Wrongs, media: MediaType) -> axum::respons
     world.fixture.send(request.method.clone(), PATH, &headers, request.payload.bytes(media)).await
 }
 
-/// What holds for every answer of its kind.
+/// Checks the properties that every response with this status must have.
 fn formed(status: u16, headers: &HeaderMap, reason: &str) -> bool {
     let kind = headers.get("content-type").map(|kind| kind.to_str().unwrap());
     match status {

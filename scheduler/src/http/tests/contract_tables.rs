@@ -1,15 +1,15 @@
-//! What the scheduler API is asked, and what it answers: one line for each kind of input that the contract names.
+//! Contract test cases for the scheduler API: each kind of input with its expected response.
 
-/// What is wrong (or right) with it, the call, the status, what the reason must name.
+/// A test case: its description, the call, the expected status, and words that the reason must contain.
 pub(super) type Line = (&'static str, &'static str, u16, &'static [&'static str]);
 
-/// Calls other than SUBSCRIBE, on the stream of the live framework.
+/// Calls other than SUBSCRIBE, sent with the stream ID of the live framework.
 pub(super) const CALLS: &[Line] = &[
-    // §1.1.1 row 8 and §2.1: what is no call at all.
+    // Bodies that do not decode to a call.
     ("an empty body", "", 400, &[]),
     ("no JSON", "{", 400, &[]),
     ("a list", "[]", 400, &["an object"]),
-    ("a text", "\"REVIVE\"", 400, &[]),
+    ("a string", "\"REVIVE\"", 400, &[]),
     ("null", "null", 400, &["null"]),
     ("two values", "{} {}", 400, &[]),
     ("a number for an enum", r#"{"type":10,"framework_id":{"value":"$LIVE"}}"#, 400, &["type"]),
@@ -24,12 +24,12 @@ pub(super) const CALLS: &[Line] = &[
     ),
     ("a list for a message", r#"{"type":"KILL","kill":[]}"#, 400, &["kill", "an array"]),
     (
-        "a number for a text",
+        "a number for a string",
         r#"{"type":"KILL","kill":{"task_id":{"value":7}}}"#,
         400,
         &["kill.task_id.value", "a string"],
     ),
-    ("a text for a message", r#"{"type":"KILL","kill":"t"}"#, 400, &["kill", "an object"]),
+    ("a string for a message", r#"{"type":"KILL","kill":"t"}"#, 400, &["kill", "an object"]),
     (
         "a word for a number",
         r#"{"type":"DECLINE","decline":{"filters":{"refuse_seconds":"soon"}}}"#,
@@ -37,7 +37,7 @@ pub(super) const CALLS: &[Line] = &[
         &["refuse_seconds", "a number"],
     ),
     (
-        "a bad place in a list",
+        "an invalid list element",
         r#"{"type":"DECLINE","decline":{"offer_ids":[{"value":"a"},{"value":{}}]}}"#,
         400,
         &["decline.offer_ids[1].value"],
@@ -55,7 +55,7 @@ pub(super) const CALLS: &[Line] = &[
         400,
         &["framework_id"],
     ),
-    // Row 9: what the type of call needs.
+    // Fields that the call type requires.
     ("no framework_id", r#"{"type":"REVIVE"}"#, 400, &["'framework_id'"]),
     ("an empty framework_id", r#"{"type":"REVIVE","framework_id":{"value":""}}"#, 400, &["'framework_id'"]),
     (
@@ -64,57 +64,52 @@ pub(super) const CALLS: &[Line] = &[
         400,
         &["'framework_id'"],
     ),
+    ("ACCEPT without its field", r#"{"type":"ACCEPT","framework_id":{"value":"$LIVE"}}"#, 400, &["'accept'"]),
     (
-        "ACCEPT without its member",
-        r#"{"type":"ACCEPT","framework_id":{"value":"$LIVE"}}"#,
-        400,
-        &["'accept'"],
-    ),
-    (
-        "DECLINE without its member",
+        "DECLINE without its field",
         r#"{"type":"DECLINE","framework_id":{"value":"$LIVE"}}"#,
         400,
         &["'decline'"],
     ),
-    ("KILL without its member", r#"{"type":"KILL","framework_id":{"value":"$LIVE"}}"#, 400, &["'kill'"]),
+    ("KILL without its field", r#"{"type":"KILL","framework_id":{"value":"$LIVE"}}"#, 400, &["'kill'"]),
     (
-        "SHUTDOWN without its member",
+        "SHUTDOWN without its field",
         r#"{"type":"SHUTDOWN","framework_id":{"value":"$LIVE"}}"#,
         400,
         &["'shutdown'"],
     ),
     (
-        "ACKNOWLEDGE without its member",
+        "ACKNOWLEDGE without its field",
         r#"{"type":"ACKNOWLEDGE","framework_id":{"value":"$LIVE"}}"#,
         400,
         &["'acknowledge'"],
     ),
     (
-        "its operation sister",
+        "its counterpart for operations",
         r#"{"type":"ACKNOWLEDGE_OPERATION_STATUS","framework_id":{"value":"$LIVE"}}"#,
         400,
         &["'acknowledge_operation_status'"],
     ),
     (
-        "RECONCILE without its member",
+        "RECONCILE without its field",
         r#"{"type":"RECONCILE","framework_id":{"value":"$LIVE"}}"#,
         400,
         &["'reconcile'"],
     ),
     (
-        "its operation sister",
+        "its counterpart for operations",
         r#"{"type":"RECONCILE_OPERATIONS","framework_id":{"value":"$LIVE"}}"#,
         400,
         &["'reconcile_operations'"],
     ),
     (
-        "MESSAGE without its member",
+        "MESSAGE without its field",
         r#"{"type":"MESSAGE","framework_id":{"value":"$LIVE"}}"#,
         400,
         &["'message'"],
     ),
     (
-        "REQUEST without its member",
+        "REQUEST without its field",
         r#"{"type":"REQUEST","framework_id":{"value":"$LIVE"},"requests":[]}"#,
         400,
         &["'request'"],
@@ -138,7 +133,7 @@ pub(super) const CALLS: &[Line] = &[
         &["'update_framework'"],
     ),
     (
-        "another member than the type's",
+        "the field of another call type",
         r#"{"type":"KILL","framework_id":{"value":"$LIVE"},"revive":{}}"#,
         400,
         &["'kill'"],
@@ -179,25 +174,20 @@ pub(super) const CALLS: &[Line] = &[
         400,
         &["acknowledge_operation_status.uuid"],
     ),
-    // Rows 13 to 15: who may call.
+    // The caller must be a subscribed framework.
     ("an unknown framework", r#"{"type":"REVIVE","framework_id":{"value":"nobody"}}"#, 400, &["nobody"]),
+    ("a completed framework", r#"{"type":"REVIVE","framework_id":{"value":"$ENDED"}}"#, 400, &["$ENDED"]),
     (
-        "a framework that has ended",
-        r#"{"type":"REVIVE","framework_id":{"value":"$ENDED"}}"#,
-        400,
-        &["$ENDED"],
-    ),
-    (
-        "a framework that is away",
+        "a disconnected framework",
         r#"{"type":"REVIVE","framework_id":{"value":"$AWAY"}}"#,
         403,
         &["not subscribed"],
     ),
-    // Row 18: taken.
+    // Accepted calls.
     ("bare REVIVE", r#"{"type":"REVIVE","framework_id":{"value":"$LIVE"}}"#, 202, &[]),
     ("bare SUPPRESS", r#"{"type":"SUPPRESS","framework_id":{"value":"$LIVE"}}"#, 202, &[]),
     (
-        "everything null, as NF sends it",
+        "everything null, as mesos-framework (npm) sends it",
         r#"{"type":"REVIVE","framework_id":{"value":"$LIVE"},"accept":null,"revive":{"roles":null},"kill":null}"#,
         202,
         &[],
@@ -209,7 +199,7 @@ pub(super) const CALLS: &[Line] = &[
         &[],
     ),
     (
-        "one for a list",
+        "a single value for a list",
         r#"{"type":"RECONCILE","framework_id":{"value":"$LIVE"},"reconcile":{"tasks":{"task_id":{"value":"t"}}}}"#,
         202,
         &[],
@@ -245,13 +235,13 @@ pub(super) const CALLS: &[Line] = &[
         &[],
     ),
     (
-        "MESSAGE to nobody",
+        "MESSAGE to an unknown agent",
         r#"{"type":"MESSAGE","framework_id":{"value":"$LIVE"},"message":{"agent_id":{"value":"a"},"executor_id":{"value":"e"},"data":"YQ=="}}"#,
         202,
         &["message.agent_id"],
     ),
     (
-        "SHUTDOWN of nobody",
+        "SHUTDOWN on an unknown agent",
         r#"{"type":"SHUTDOWN","framework_id":{"value":"$LIVE"},"shutdown":{"agent_id":{"value":"a"},"executor_id":{"value":"e"}}}"#,
         202,
         &["shutdown.agent_id"],
@@ -263,7 +253,7 @@ pub(super) const CALLS: &[Line] = &[
         &["request"],
     ),
     (
-        "a role of somebody else",
+        "a role the framework is not in",
         r#"{"type":"SUPPRESS","framework_id":{"value":"$LIVE"},"suppress":{"roles":["other"]}}"#,
         202,
         &["other"],
@@ -292,7 +282,7 @@ pub(super) const CALLS: &[Line] = &[
         202,
         &[],
     ),
-    // UPDATE_FRAMEWORK answers for itself.
+    // UPDATE_FRAMEWORK reports its result in the response.
     (
         "the same again",
         r#"{"type":"UPDATE_FRAMEWORK","framework_id":{"value":"$LIVE"},"update_framework":{"framework_info":{"id":{"value":"$LIVE"},"user":"nobody","name":"live","failover_timeout":3600.0,"checkpoint":true,"principal":"alice"}}}"#,
@@ -330,7 +320,7 @@ pub(super) const CALLS: &[Line] = &[
         &["role"],
     ),
     (
-        "a suppressed role of somebody else",
+        "a suppressed role the framework is not in",
         r#"{"type":"UPDATE_FRAMEWORK","framework_id":{"value":"$LIVE"},"update_framework":{"suppressed_roles":["x"],"framework_info":{"id":{"value":"$LIVE"},"user":"nobody","name":"live","checkpoint":true,"principal":"alice"}}}"#,
         400,
         &["suppressed_roles", "'x'"],
@@ -343,9 +333,9 @@ pub(super) const CALLS: &[Line] = &[
     ),
 ];
 
-/// SUBSCRIBE: refused before it is looked at (a status), or in its stream (200 and an ERROR that names the field).
+/// Invalid SUBSCRIBE calls: rejected with an HTTP status, or in the stream (200 and an ERROR that names the field).
 pub(super) const SUBSCRIPTIONS: &[Line] = &[
-    ("no member", r#"{"type":"SUBSCRIBE"}"#, 400, &["'subscribe'"]),
+    ("no subscribe field", r#"{"type":"SUBSCRIBE"}"#, 400, &["'subscribe'"]),
     ("no framework", r#"{"type":"SUBSCRIBE","subscribe":{}}"#, 400, &["subscribe.framework_info"]),
     (
         "no user",
@@ -378,7 +368,7 @@ pub(super) const SUBSCRIPTIONS: &[Line] = &[
         &["framework_info.id"],
     ),
     (
-        "an id that has ended",
+        "the id of a completed framework",
         r#"{"type":"SUBSCRIBE","framework_id":{"value":"$ENDED"},"subscribe":{"framework_info":{"user":"u","name":"n","id":{"value":"$ENDED"}}}}"#,
         200,
         &["has been removed"],
@@ -444,7 +434,7 @@ pub(super) const SUBSCRIPTIONS: &[Line] = &[
         &["framework_info.role"],
     ),
     (
-        "a suppressed role of somebody else",
+        "a suppressed role the framework is not in",
         r#"{"type":"SUBSCRIBE","subscribe":{"suppressed_roles":["x"],"framework_info":{"user":"u","name":"n"}}}"#,
         200,
         &["suppressed_roles", "'x'"],
@@ -468,7 +458,7 @@ pub(super) const SUBSCRIPTIONS: &[Line] = &[
         &["offer_constraints", "'*'"],
     ),
     (
-        "a timeout beyond all time",
+        "an out-of-range timeout",
         r#"{"type":"SUBSCRIBE","subscribe":{"framework_info":{"user":"u","name":"n","failover_timeout":1e300}}}"#,
         200,
         &["failover_timeout"],
@@ -492,7 +482,7 @@ pub(super) const SUBSCRIPTIONS: &[Line] = &[
         &["offer_filters"],
     ),
     (
-        "an id of the masters",
+        "an id reserved for the masters",
         r#"{"type":"SUBSCRIBE","framework_id":{"value":"tepui-drivers"},"subscribe":{"framework_info":{"user":"u","name":"n","id":{"value":"tepui-drivers"}}}}"#,
         200,
         &["tepui-drivers"],

@@ -1,20 +1,20 @@
-//! More of what the scheduler API is asked: the mapping between JSON and messages, value by value, and what each call needs in it.
+//! Contract test cases for the scheduler API's JSON mapping: each kind of value, and the required fields of each call.
 
 use super::contract_tables::Line;
 
-/// Calls on the stream of the live framework, as in `CALLS`.
+/// Calls sent with the stream ID of the live framework, as in `CALLS`.
 pub(super) const VALUES: &[Line] = &[
-    // §2.1, one line for each kind of value.
+    // JSON mapping: one case for each kind of value.
     ("a number for a call", "7", 400, &["an object", "a number"]),
-    ("a truth for a call", "true", 400, &["an object", "a boolean"]),
+    ("a boolean for a call", "true", 400, &["an object", "a boolean"]),
     (
-        "a word for a truth",
+        "a word for a boolean",
         r#"{"type":"UPDATE_FRAMEWORK","update_framework":{"framework_info":{"user":"u","name":"n","checkpoint":"yes"}}}"#,
         400,
         &["update_framework.framework_info.checkpoint", "a boolean"],
     ),
     (
-        "a number for a truth",
+        "a number for a boolean",
         r#"{"type":"UPDATE_FRAMEWORK","update_framework":{"framework_info":{"user":"u","name":"n","checkpoint":1}}}"#,
         400,
         &["update_framework.framework_info.checkpoint", "a boolean"],
@@ -32,7 +32,7 @@ pub(super) const VALUES: &[Line] = &[
         &["kill.kill_policy.grace_period.nanoseconds", "a 64-bit integer"],
     ),
     (
-        "a negative number without sign",
+        "a negative number for an unsigned one",
         r#"{"type":"ACCEPT","accept":{"operations":[{"type":"LAUNCH","launch":{"task_infos":[{"name":"t","task_id":{"value":"t"},"agent_id":{"value":"a"},"health_check":{"consecutive_failures":-1}}]}}]}}"#,
         400,
         &["accept.operations[0].launch.task_infos[0].health_check.consecutive_failures", "unsigned"],
@@ -62,7 +62,7 @@ pub(super) const VALUES: &[Line] = &[
         &["decline.filters.refuse_seconds", "an object"],
     ),
     (
-        "a list for a text",
+        "a list for a string",
         r#"{"type":"KILL","kill":{"task_id":{"value":["t"]}}}"#,
         400,
         &["kill.task_id.value", "an array"],
@@ -80,13 +80,13 @@ pub(super) const VALUES: &[Line] = &[
         &["framework_id", "an object", "a number"],
     ),
     (
-        "a text for a message",
+        "a string for a message",
         r#"{"type":"REVIVE","framework_id":"$LIVE"}"#,
         400,
         &["framework_id", "an object"],
     ),
     (
-        "a number in a list of texts",
+        "a number in a list of strings",
         r#"{"type":"REVIVE","framework_id":{"value":"$LIVE"},"revive":{"roles":["*",7]}}"#,
         400,
         &["revive.roles[1]", "a string"],
@@ -104,13 +104,13 @@ pub(super) const VALUES: &[Line] = &[
         &["update_framework.offer_constraints.role_constraints.r", "an object"],
     ),
     (
-        "an unknown name for an enum that must be there",
+        "an unknown name for a required enum",
         r#"{"type":"ACCEPT","accept":{"operations":[{"type":"LAUNCH","launch":{"task_infos":[{"name":"t","task_id":{"value":"t"},"agent_id":{"value":"a"},"resources":[{"name":"cpus","type":"HEAP","scalar":{"value":1}}]}]}}]}}"#,
         400,
         &["accept.operations[0].launch.task_infos[0].resources[0].type"],
     ),
     (
-        "nothing for it",
+        "null for a required enum",
         r#"{"type":"ACCEPT","accept":{"operations":[{"type":"LAUNCH","launch":{"task_infos":[{"name":"t","task_id":{"value":"t"},"agent_id":{"value":"a"},"resources":[{"name":"cpus","type":null,"scalar":{"value":1}}]}]}}]}}"#,
         400,
         &["accept.operations[0].launch.task_infos[0].resources[0].type"],
@@ -122,7 +122,7 @@ pub(super) const VALUES: &[Line] = &[
         &["accept.operations[0].reserve.resources[0].scalar.value"],
     ),
     (
-        "bytes in the alphabet for addresses",
+        "bytes in URL-safe base64",
         r#"{"type":"MESSAGE","message":{"data":"_-8="}}"#,
         400,
         &["message.data", "base64"],
@@ -134,7 +134,7 @@ pub(super) const VALUES: &[Line] = &[
         &["message.data"],
     ),
     (
-        "a control character in a text",
+        "a control character in a string",
         "{\"type\":\"KILL\",\"kill\":{\"task_id\":{\"value\":\"a\nb\"}}}",
         400,
         &["kill"],
@@ -155,20 +155,20 @@ pub(super) const VALUES: &[Line] = &[
         &["kill.task_id"],
     ),
     (
-        "null for what must be there",
+        "null for a required field",
         r#"{"type":"KILL","framework_id":{"value":"$LIVE"},"kill":{"task_id":null}}"#,
         400,
         &["kill.task_id"],
     ),
     (
-        "null for the member",
+        "null for the call's field",
         r#"{"type":"KILL","framework_id":{"value":"$LIVE"},"kill":null}"#,
         400,
         &["'kill'"],
     ),
     ("null for the framework", r#"{"type":"REVIVE","framework_id":null}"#, 400, &["'framework_id'"]),
     ("a framework without its value", r#"{"type":"REVIVE","framework_id":{}}"#, 400, &["framework_id.value"]),
-    // §1.1.1 row 9 and §1.1.2: what each call needs in its member.
+    // Required fields of each call.
     (
         "ACCEPT of an offer without id",
         r#"{"type":"ACCEPT","framework_id":{"value":"$LIVE"},"accept":{"offer_ids":[{}]}}"#,
@@ -242,13 +242,13 @@ pub(super) const VALUES: &[Line] = &[
         &["acknowledge.uuid", "base64"],
     ),
     (
-        "an end of an operation without uuid",
+        "an operation acknowledgment without uuid",
         r#"{"type":"ACKNOWLEDGE_OPERATION_STATUS","framework_id":{"value":"$LIVE"},"acknowledge_operation_status":{"operation_id":{"value":"o"}}}"#,
         400,
         &["acknowledge_operation_status.uuid"],
     ),
     (
-        "an end of no operation",
+        "an operation acknowledgment without operation_id",
         r#"{"type":"ACKNOWLEDGE_OPERATION_STATUS","framework_id":{"value":"$LIVE"},"acknowledge_operation_status":{"uuid":"AAAAAAAAAAAAAAAAAAAAAA=="}}"#,
         400,
         &["acknowledge_operation_status.operation_id"],
@@ -278,19 +278,19 @@ pub(super) const VALUES: &[Line] = &[
         &["message.executor_id"],
     ),
     (
-        "UPDATE_FRAMEWORK without a description",
+        "UPDATE_FRAMEWORK without framework_info",
         r#"{"type":"UPDATE_FRAMEWORK","framework_id":{"value":"$LIVE"},"update_framework":{}}"#,
         400,
         &["update_framework.framework_info"],
     ),
     (
-        "UPDATE_FRAMEWORK of a description without id",
+        "UPDATE_FRAMEWORK without framework_info.id",
         r#"{"type":"UPDATE_FRAMEWORK","framework_id":{"value":"$LIVE"},"update_framework":{"framework_info":{"user":"nobody","name":"live"}}}"#,
         400,
         &["update_framework.framework_info.id"],
     ),
     (
-        "UPDATE_FRAMEWORK with a timeout beyond all time",
+        "UPDATE_FRAMEWORK with an infinite timeout",
         r#"{"type":"UPDATE_FRAMEWORK","framework_id":{"value":"$LIVE"},"update_framework":{"framework_info":{"id":{"value":"$LIVE"},"user":"nobody","name":"live","checkpoint":true,"principal":"alice","failover_timeout":"Infinity"}}}"#,
         400,
         &["failover_timeout"],
@@ -301,7 +301,7 @@ pub(super) const VALUES: &[Line] = &[
         400,
         &["offer_constraints", "'*'"],
     ),
-    // What is odd and right.
+    // Unusual but valid input.
     (
         "a name of an enum that is not known, in a list",
         r#"{"type":"UPDATE_FRAMEWORK","framework_id":{"value":"$LIVE"},"update_framework":{"framework_info":{"id":{"value":"$LIVE"},"user":"nobody","name":"live","failover_timeout":3600.0,"checkpoint":true,"principal":"alice","capabilities":[{"type":"TIME_TRAVEL"}]}}}"#,
@@ -309,7 +309,7 @@ pub(super) const VALUES: &[Line] = &[
         &[],
     ),
     (
-        "a truth as text",
+        "a boolean as text",
         r#"{"type":"UPDATE_FRAMEWORK","framework_id":{"value":"$LIVE"},"update_framework":{"framework_info":{"id":{"value":"$LIVE"},"user":"nobody","name":"live","failover_timeout":"3600","checkpoint":"true","principal":"alice"}}}"#,
         200,
         &[],
@@ -321,13 +321,13 @@ pub(super) const VALUES: &[Line] = &[
         &[],
     ),
     (
-        "a negative refusal",
+        "a negative refuse_seconds",
         r#"{"type":"DECLINE","framework_id":{"value":"$LIVE"},"decline":{"filters":{"refuse_seconds":-1}}}"#,
         202,
         &[],
     ),
     (
-        "members of other calls beside the right one",
+        "fields of other calls next to the right one",
         r#"{"type":"REVIVE","framework_id":{"value":"$LIVE"},"revive":{"roles":["*"]},"decline":{"offer_ids":[{"value":"old"}]},"suppress":{"roles":["other"]}}"#,
         202,
         &[],

@@ -1,4 +1,4 @@
-//! A router without a master behind it.
+//! Test fixture: the HTTP router with a fake replica and no event loop.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -36,13 +36,13 @@ use crate::runtime::verbosity::Verbosity;
 use crate::secret::Secret;
 use crate::stats::Stats;
 
-/// Bodies beyond this are refused in these tests.
+/// Body size limit in these tests.
 pub(super) const BODY_LIMIT: usize = 4096;
 
-/// A store of which only the membership counts.
+/// A fake replica with a fixed membership.
 struct Members {
     leadership: watch::Sender<Leadership>,
-    /// Whether it can prove that it is.
+    /// Whether consistent reads succeed.
     current: watch::Receiver<bool>,
 }
 
@@ -83,7 +83,7 @@ impl Replica for Members {
     }
 }
 
-/// The API and what a test needs to play the rest of the master.
+/// The router, with the handles that a test needs to play the rest of the master.
 pub(super) struct Fixture {
     router: Router,
     pub(super) role: watch::Sender<Role>,
@@ -94,18 +94,18 @@ pub(super) struct Fixture {
     pub(super) stats: Arc<Stats>,
     pub(super) backups: Arc<Semaphore>,
     pub(super) stop: CancellationToken,
-    /// Whether the store can prove that what it has is current.
+    /// Controls whether consistent reads succeed.
     pub(super) current: watch::Sender<bool>,
     _operator_events: OperatorEvents,
 }
 
 impl Fixture {
-    /// A leading master.
+    /// Creates a leader.
     pub(super) fn leading() -> Fixture {
         Fixture::new(serving(), None)
     }
 
-    /// A master that sends everyone elsewhere.
+    /// Creates a standby that redirects to `leader`.
     pub(super) fn standby(leader: Option<&str>) -> Fixture {
         Fixture::new(Role::Following { leader: leader.map(str::to_owned) }, None)
     }
@@ -114,17 +114,17 @@ impl Fixture {
         Fixture::with(role, secret, Authentication::default())
     }
 
-    /// A master that asks who is there.
+    /// Creates a master that requires authentication.
     pub(super) fn guarded(role: Role, authentication: Authentication) -> Fixture {
         Fixture::with(role, None, authentication)
     }
 
-    /// A leading master that writes its log to this file.
+    /// Creates a leader that logs to `file`.
     pub(super) fn logging(file: PathBuf) -> Fixture {
         Fixture::build(serving(), None, Authentication::default(), Some(file), &RateLimits::default())
     }
 
-    /// A leading master that takes only so many calls.
+    /// Creates a leader with rate limits.
     pub(super) fn limited(authentication: Authentication, limits: &RateLimits) -> Fixture {
         Fixture::build(serving(), None, authentication, None, limits)
     }
@@ -215,13 +215,13 @@ impl Fixture {
         }
     }
 
-    /// Shows a Registry to readers.
+    /// Publishes a registry to readers.
     pub(super) fn publish(&self, registry: Registry) {
         let published = Published { registry, applied_index: 42 };
         self.board.publish(published, Vec::new(), &[]);
     }
 
-    /// Sends one request; an empty name of a header leaves it out.
+    /// Sends one request.
     pub(super) async fn send(
         &self,
         method: Method,
@@ -237,34 +237,34 @@ impl Fixture {
         self.router.clone().oneshot(request).await.unwrap()
     }
 
-    /// POST with JSON.
+    /// Sends a POST with a JSON body.
     pub(super) async fn post_json(&self, path: &str, body: &str) -> Response {
         self.send(Method::POST, path, &[("content-type", "application/json")], body.to_owned()).await
     }
 
-    /// GET without anything.
+    /// Sends a GET with no headers.
     pub(super) async fn get(&self, path: &str) -> Response {
         self.send(Method::GET, path, &[], "").await
     }
 }
 
-/// The part of a master that serves.
+/// Returns the role of a serving leader.
 pub(super) fn serving() -> Role {
     Role::Serving { lead: Lead { term: 1, node_id: 1, serial: 1 } }
 }
 
-/// The whole body of an answer that ends.
+/// Reads the whole body of a finite response.
 pub(super) async fn text(response: Response) -> String {
     let bytes = response.into_body().collect().await.unwrap().to_bytes();
     String::from_utf8(bytes.to_vec()).unwrap()
 }
 
-/// The body as JSON.
+/// Reads the body as JSON.
 pub(super) async fn json(response: Response) -> serde_json::Value {
     serde_json::from_str(&text(response).await).unwrap()
 }
 
-/// A log that takes every level.
+/// Returns a verbosity control that accepts any level.
 fn verbosity() -> Arc<Verbosity> {
     Verbosity::new(Some(Arc::new(|_| {})))
 }

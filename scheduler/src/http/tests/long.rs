@@ -1,4 +1,4 @@
-//! Answers as long as a cluster is big: written while they are sent, whole in either encoding, filtered, tagged, and proven to be current.
+//! Tests of large responses: streaming, completeness in both encodings, filters, ETags and consistent reads.
 
 use std::io::Read;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::view;
 
 const AGENTS: usize = 40;
 const FRAMEWORKS: usize = 6;
-/// Per framework; enough for an answer that is not written on the spot.
+/// Tasks per framework; enough that the response is streamed rather than rendered inline.
 const TASKS: usize = 400;
 
 fn id<T: Into<String>>(value: T) -> Option<String> {
@@ -47,7 +47,7 @@ fn task(framework: &str, number: usize, state: TaskState) -> Arc<TaskRow> {
         agent_id: Some(v1::AgentId { value: id(agent) }),
         state: Some(state as i32),
         resources: vec![scalar("cpus", 0.1), scalar("mem", 32.0)],
-        // Of the others, only the record has it.
+        // The other tasks have their status only in the record.
         statuses: if number.is_multiple_of(2) { vec![status.clone()] } else { Vec::new() },
         ..Default::default()
     };
@@ -66,7 +66,7 @@ fn big() -> Registry {
             hostname: id("h"),
             ..Default::default()
         };
-        // One in four has not come back yet.
+        // One in four agents has not re-registered yet.
         let connected_epoch = if number % 4 == 0 { 2 } else { 3 };
         let record = AgentRecord { info: Some(info.into()), connected_epoch, ..Default::default() };
         let mut charges = AgentCharges::default();
@@ -109,7 +109,7 @@ fn count(value: &Value) -> usize {
 }
 
 #[tokio::test]
-async fn the_whole_state_arrives_packed_or_not() {
+async fn the_whole_state_arrives_with_and_without_gzip() {
     let leading = leading();
     let answer = leading.get("/state").await;
     assert!(
@@ -141,7 +141,7 @@ async fn the_whole_state_arrives_packed_or_not() {
 }
 
 #[tokio::test]
-async fn a_filter_leaves_out_what_is_not_asked_for() {
+async fn filters_select_frameworks_and_agents() {
     let leading = leading();
     let state = json(leading.get("/state?framework_id=f-1&slave_id=a-5&slave_id=a-8").await).await;
     assert_eq!((count(&state["slaves"]), count(&state["recovered_slaves"])), (1, 1));
@@ -158,7 +158,7 @@ async fn a_filter_leaves_out_what_is_not_asked_for() {
         TASKS / AGENTS
     );
     let none = json(leading.post_json("/api/v1?framework_id=nobody", tasks).await).await;
-    assert_eq!(none["get_tasks"], serde_json::json!({}), "lists with nothing in them are left out");
+    assert_eq!(none["get_tasks"], serde_json::json!({}), "empty lists are omitted");
     let agents = json(leading.post_json("/api/v1?agent_id=a-4", r#"{"type":"GET_AGENTS"}"#).await).await;
     assert_eq!(
         (count(&agents["get_agents"]["agents"]), count(&agents["get_agents"]["recovered_agents"])),
@@ -167,7 +167,7 @@ async fn a_filter_leaves_out_what_is_not_asked_for() {
 }
 
 #[tokio::test]
-async fn both_encodings_of_a_long_read_are_the_message_that_a_short_one_would_be() {
+async fn a_streamed_read_equals_the_whole_message_in_both_encodings() {
     let leading = leading();
     let registry = big();
     let whole = |kind: master::response::Type| {
@@ -198,7 +198,7 @@ async fn both_encodings_of_a_long_read_are_the_message_that_a_short_one_would_be
 }
 
 #[tokio::test]
-async fn whoever_has_it_is_not_sent_it_again() {
+async fn a_matching_etag_returns_304() {
     let leading = leading();
     let first = leading.get("/state").await;
     let tag = first.headers()["etag"].to_str().unwrap().to_owned();
@@ -221,14 +221,14 @@ async fn whoever_has_it_is_not_sent_it_again() {
     drop(text(changed).await);
     leading.board.publish_local(Some(local));
     let same = leading.send(Method::GET, "/state", &[("if-none-match", &tag)], "").await;
-    assert_eq!(same.status(), StatusCode::NOT_MODIFIED, "the event loop published what was there before");
+    assert_eq!(same.status(), StatusCode::NOT_MODIFIED, "the event loop published an unchanged view");
     let numbers = leading.send(Method::GET, "/metrics/snapshot", &[("if-none-match", "*")], "").await;
     assert_eq!(numbers.status(), StatusCode::OK);
     assert!(!numbers.headers().contains_key("etag"));
 }
 
 #[tokio::test]
-async fn a_proof_is_given_by_any_master_or_the_read_is_refused() {
+async fn any_master_serves_a_consistent_read_or_returns_503() {
     let standby = Fixture::standby(Some("b:2"));
     let get = r#"{"type":"STATE_GET","state_get":{"scope":"job","key":"stream"}}"#;
     let reads = [
@@ -250,20 +250,20 @@ async fn a_proof_is_given_by_any_master_or_the_read_is_refused() {
             };
             assert_eq!(answer.status(), status, "{path} {body:?}");
         }
-        assert_eq!(standby.get("/state?tepui_read=local").await.status(), StatusCode::OK, "needs no proof");
+        assert_eq!(standby.get("/state?tepui_read=local").await.status(), StatusCode::OK, "no read barrier");
         assert_eq!(standby.get("/state?consistent=false").await.status(), StatusCode::TEMPORARY_REDIRECT);
     }
 }
 
 #[tokio::test]
-async fn too_many_long_answers_at_once_are_refused() {
+async fn large_responses_over_the_limit_are_rejected() {
     let leading = leading();
     let (_first, second) = (leading.get("/state").await, leading.get("/state").await);
     let third = leading.get("/state").await;
     assert_eq!(third.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(third.headers()["retry-after"], "1");
     let numbers = leading.get("/metrics/snapshot").await;
-    assert_eq!(numbers.status(), StatusCode::OK, "numbers come all the same");
+    assert_eq!(numbers.status(), StatusCode::OK, "metrics are still served");
     drop(second);
     while leading.get("/state").await.status() != StatusCode::OK {
         tokio::task::yield_now().await;

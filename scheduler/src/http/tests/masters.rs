@@ -1,4 +1,4 @@
-//! `/tepui/v1/masters`, and the header with the list of masters.
+//! Tests of the `/tepui/v1/masters` stream and the `Tepui-Masters` header.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +31,7 @@ fn tell(fixture: &Fixture, news: News) {
 }
 
 #[tokio::test]
-async fn what_is_known_comes_at_once_and_changes_follow_in_either_encoding() {
+async fn the_stream_sends_the_current_state_then_changes_in_either_encoding() {
     for media in [MediaType::Json, MediaType::Protobuf] {
         let fixture = Fixture::standby(None);
         let response = fixture.send(Method::GET, PATH, &[("accept", media.as_str())], "").await;
@@ -47,12 +47,12 @@ async fn what_is_known_comes_at_once_and_changes_follow_in_either_encoding() {
             tell(&fixture, leading(expected.epoch.map_or(3, |epoch| epoch + 1)));
         }
         fixture.stop.cancel();
-        assert!(body.next().await.is_none(), "a master that stops ends the stream");
+        assert!(body.next().await.is_none(), "shutdown ends the stream");
     }
 }
 
 #[tokio::test]
-async fn those_who_listen_are_counted_and_others_are_told_how_to_ask() {
+async fn subscribers_are_limited_and_must_use_get() {
     let fixture = Fixture::standby(None);
     let one = fixture.get(PATH).await;
     let other = fixture.get(PATH).await;

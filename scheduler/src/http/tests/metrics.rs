@@ -1,4 +1,4 @@
-//! Every name of Mesos' metrics that the contract lists, one by one: it is there, and it tells the truth about a small cluster.
+//! Tests that every supported Mesos metric is present and has the correct value on a small cluster.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,11 +15,11 @@ use tepui_scheduler_testing::{
 
 use super::fixture::{Fixture, json, text};
 
-/// Whatever it says, it is there.
+/// Expected value that only requires the metric to be present.
 const ANY: f64 = f64::NAN;
 
-/// Agents of 4 and 2 processors; the framework `f` of role `web` runs a task of one on the first, has reserved one, refused the rest, and was
-/// refused an operation; the role has a quota.
+/// Builds a cluster with agents of 4 and 2 CPUs. Framework `f`, in role `web`, runs a 1-CPU task on the first agent,
+/// has reserved one CPU and declined the rest, and had one operation rejected. The role has a quota.
 fn cluster() -> Harness {
     let mut harness = Harness::new();
     let mut agent = harness.agent("cpus:4;mem:1024;disk:100");
@@ -49,7 +49,7 @@ fn cluster() -> Harness {
 }
 
 #[tokio::test]
-async fn every_name_of_the_contract_is_there_and_tells_the_truth() {
+async fn every_mesos_metric_is_present_and_correct() {
     let harness = cluster();
     let fixture = Fixture::leading();
     let local = harness.master.local_view();
@@ -293,7 +293,8 @@ async fn every_name_of_the_contract_is_there_and_tells_the_truth() {
             if name == "cpus" { 1.0 + offered } else { ANY },
         );
     }
-    // By its weight of two. All that is not offered or held is the rest of the first agent, which was refused: all of its disk is.
+    // The share is divided by the role's weight, 2. Only the declined remainder of the first agent, which includes all
+    // of its disk, is neither offered nor allocated.
     let dominant = ["cpus", "mem", "disk"].map(|kind| {
         let view = harness.master.local_view();
         let offers = view.offers.values().flat_map(|offer| &offer.resources);
@@ -313,7 +314,7 @@ async fn every_name_of_the_contract_is_there_and_tells_the_truth() {
     expect(&format!("{quota}/cpus/guarantee"), 2.0);
     expect(&format!("{quota}/cpus/limit"), 5.0);
     expect(&format!("{quota}/cpus/offered_or_allocated"), 1.0 + offered);
-    // What is reserved counts once, held or not.
+    // Reserved resources count once, whether or not they are allocated.
     expect(&format!("{quota}/cpus/consumed"), 2.0 + unreserved_on_offer(&harness));
     for (name, number) in &expected {
         let Some(told) = numbers.get(name) else { panic!("{name} is missing") };
@@ -329,7 +330,7 @@ fn unreserved_on_offer(harness: &Harness) -> f64 {
 }
 
 #[tokio::test]
-async fn prometheus_is_told_the_same() {
+async fn the_prometheus_endpoint_exports_the_same_metrics() {
     let harness = cluster();
     let fixture = Fixture::leading();
     fixture.publish(harness.registry.clone());
@@ -337,7 +338,7 @@ async fn prometheus_is_told_the_same() {
     let numbers = json(fixture.get("/metrics/snapshot").await).await;
     let rendered = text(fixture.get("/metrics").await).await;
     let samples = rendered.lines().filter(|line| line.starts_with("mesos_"));
-    assert_eq!(samples.count(), numbers.as_object().unwrap().len(), "one sample for each number");
+    assert_eq!(samples.count(), numbers.as_object().unwrap().len(), "one sample for each metric");
     for line in [
         "mesos_master_cpus_total 6",
         "mesos_master_operations_by_type_finished{type=\"reserve\"} 1",
@@ -346,7 +347,10 @@ async fn prometheus_is_told_the_same() {
     ] {
         assert!(rendered.lines().any(|known| known == line), "{line}");
     }
-    assert!(rendered.contains("tepui_master_leader") && rendered.ends_with("# EOF\n"), "our own stay");
+    assert!(
+        rendered.contains("tepui_master_leader") && rendered.ends_with("# EOF\n"),
+        "Tepui's own metrics are still present"
+    );
     let mut families = std::collections::BTreeSet::new();
     for line in rendered.lines().filter(|line| line.starts_with("# TYPE")) {
         assert!(families.insert(line.split(' ').nth(2)), "twice: {line}");

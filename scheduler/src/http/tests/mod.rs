@@ -1,4 +1,4 @@
-//! Router-level tests: the whole API as one service, in front of an event loop that is a queue in the test's hands.
+//! Router-level tests: the whole API as one service, with the test reading the event loop's queue.
 
 mod admission;
 mod authentication;

@@ -1,4 +1,4 @@
-//! The plain endpoints and what concerns the process alone: files, the log's level, metrics.
+//! Tests of the legacy endpoints and of the per-process ones: files, log level and metrics.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use tepui_scheduler_core::registry::{AgentRecord, FrameworkRecord, TaskRecord};
 
 use super::fixture::{Fixture, json, text};
 
-/// One framework in a nested role with one running task on one agent.
+/// Builds a registry with one agent, and one framework in a nested role with one running task.
 pub(super) fn registry() -> Registry {
     let id = |value: &str| Some(v1::FrameworkId { value: Some(value.into()) });
     let agent_id = Some(v1::AgentId { value: Some("a-1".into()) });
@@ -84,7 +84,7 @@ async fn a_summary_counts_tasks_instead_of_listing_them() {
 }
 
 #[tokio::test]
-async fn roles_are_shown_with_all_above_them() {
+async fn roles_are_listed_with_their_ancestors() {
     let leader = Fixture::leading();
     leader.publish(registry());
     let roles = json(leader.get("/roles").await).await;
@@ -101,7 +101,7 @@ async fn roles_are_shown_with_all_above_them() {
 }
 
 #[tokio::test]
-async fn agents_are_shown_with_whole_resources_and_chosen_by_id() {
+async fn agents_are_listed_with_full_resources_and_filtered_by_id() {
     let leader = Fixture::leading();
     leader.publish(registry());
     let agents = json(leader.get("/slaves?slave_id=a-1").await).await;
@@ -117,11 +117,11 @@ async fn agents_are_shown_with_whole_resources_and_chosen_by_id() {
     for told in [&state, &version, &asked["get_version"]["version_info"]] {
         assert_eq!((&told["git_sha"], told.get("git_tag")), (&"c0ffee".into(), None), "{told}");
     }
-    assert!(state["slaves"][0].get("unreserved_resources_full").is_none(), "/state is long enough");
+    assert!(state["slaves"][0].get("unreserved_resources_full").is_none(), "/state omits full resources");
 }
 
 #[tokio::test]
-async fn the_log_and_nothing_else_can_be_read() {
+async fn only_the_log_file_can_be_read() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("master.log");
     std::fs::write(&file, "0123456789").unwrap();
@@ -166,7 +166,7 @@ async fn the_log_and_nothing_else_can_be_read() {
 }
 
 #[tokio::test]
-async fn the_level_of_the_log_can_be_raised() {
+async fn the_log_level_can_be_raised() {
     let leader = Fixture::leading();
     let level = async || {
         operator(&leader, r#"{"type":"GET_LOGGING_LEVEL"}"#).await["get_logging_level"]["level"].clone()
@@ -219,7 +219,7 @@ async fn metrics_have_the_names_that_dashboards_ask_for() {
     let listed = asked["get_metrics"]["metrics"].as_array().unwrap();
     assert_eq!(listed.len(), numbers.as_object().unwrap().len());
     let bare = leader.post_json("/api/v1", r#"{"type":"GET_METRICS"}"#).await;
-    assert_eq!(bare.status().as_u16(), 400, "the member must be there, though nothing in it must");
+    assert_eq!(bare.status().as_u16(), 400, "get_metrics is required, although all its fields are optional");
 }
 
 #[tokio::test]
@@ -246,7 +246,7 @@ async fn calls_are_counted() {
 }
 
 #[tokio::test]
-async fn tasks_come_by_their_first_status_and_one_without_any_is_the_oldest() {
+async fn tasks_are_sorted_by_first_status_and_one_without_any_is_oldest() {
     let mut registry = Registry { epoch: 1, ..Registry::default() };
     let framework = FrameworkRecord {
         info: Some(v1::FrameworkInfo {
@@ -293,9 +293,9 @@ async fn tasks_come_by_their_first_status_and_one_without_any_is_the_oldest() {
     }
 }
 
-/// Reads of Mesos take any method, all but one; changes name what they take.
+/// As in Mesos, all read endpoints but one accept any method. The others list their methods in `Allow`.
 #[tokio::test]
-async fn methods_are_refused_with_those_that_are_allowed() {
+async fn wrong_methods_are_rejected_with_an_allow_header() {
     let leader = Fixture::leading();
     leader.publish(Registry::default());
     let reads = [
@@ -343,7 +343,7 @@ async fn methods_are_refused_with_those_that_are_allowed() {
     }
 }
 
-/// Both a framework that knows several roles and one that does not: operators see the whole offer.
+/// Operators see the whole offer, including `allocation_info`, even for a framework that lacks MULTI_ROLE.
 #[tokio::test]
 async fn frameworks_are_shown_with_offers_inverse_offers_executors_and_constraints() {
     use tepui_scheduler_core::{FleetCall, OperatorCall};
@@ -354,7 +354,7 @@ async fn frameworks_are_shown_with_offers_inverse_offers_executors_and_constrain
     info.role = Some("web".to_owned());
     let peer = harness.framework_with(info);
     let offer = harness.offer(&peer);
-    assert!(offer.allocation_info.is_none(), "it does not know of several roles");
+    assert!(offer.allocation_info.is_none(), "the framework lacks MULTI_ROLE");
     harness.accept(&peer, &[&offer], vec![executor_task("t", "cpus:1;mem:64", "e", "cpus:1;mem:32")]);
     harness.take_launch(&mut agent);
     harness.advance(100);
@@ -400,5 +400,5 @@ async fn frameworks_are_shown_with_offers_inverse_offers_executors_and_constrain
     assert!(executor["command"]["argv"].is_array() && executor["resources"]["cpus"] == 1.0, "{executor}");
     let roles = json(leader.get("/roles").await).await;
     let web = roles["roles"].as_array().unwrap().iter().find(|one| one["name"] == "web").unwrap().clone();
-    assert!(web["offered"]["cpus"].as_f64() > Some(0.0), "what is offered to it counts for its role: {web}");
+    assert!(web["offered"]["cpus"].as_f64() > Some(0.0), "offers count toward the framework's role: {web}");
 }

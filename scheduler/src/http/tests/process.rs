@@ -1,4 +1,4 @@
-//! The endpoints about the process itself: names, shapes and answers to mistakes.
+//! Tests of the diagnostic endpoints: field names, response shapes and errors.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use super::fixture::{Fixture, json, text};
 use super::plain::registry;
 
 #[tokio::test]
-async fn the_host_is_told_under_the_old_names() {
+async fn host_statistics_use_the_legacy_names() {
     for master in [Fixture::leading(), Fixture::standby(Some("b:1"))] {
         let host = json(master.get("/system/stats.json").await).await;
         for name in ["cpus_total", "avg_load_1min", "avg_load_5min", "avg_load_15min", "mem_total_bytes"] {
@@ -41,7 +41,7 @@ async fn the_log_is_toggled_as_in_mesos() {
         assert_eq!(refused.status(), StatusCode::BAD_REQUEST, "{query}");
         assert!(text(refused).await.contains(word), "{query}");
     }
-    assert_eq!(level().await, "2\n", "a mistake changes nothing");
+    assert_eq!(level().await, "2\n", "an invalid request changes nothing");
 }
 
 #[tokio::test]
@@ -78,7 +78,7 @@ async fn the_registry_has_the_shape_of_mesos() {
 }
 
 #[tokio::test]
-async fn offer_constraints_are_told_for_each_framework_and_role() {
+async fn offer_constraints_are_reported_for_each_framework_and_role() {
     let master = Fixture::leading();
     let registry = registry();
     master.publish(registry.clone());
@@ -99,7 +99,7 @@ async fn offer_constraints_are_told_for_each_framework_and_role() {
 }
 
 #[tokio::test]
-async fn help_is_there_for_everybody() {
+async fn help_is_served_without_a_leader() {
     let master = Fixture::standby(None);
     let all = text(master.get("/help").await).await;
     for path in ["/master/state", "/files/read", "/logging/toggle", "/registrar(1)/registry"] {

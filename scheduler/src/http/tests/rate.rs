@@ -1,4 +1,4 @@
-//! Rate limits at the door: who is counted, what passes, and how the rest is turned away.
+//! Tests of rate limiting: which calls are counted, which pass, and how the rest are rejected.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,7 @@ fn registry(principals: &[(&str, Option<&str>)]) -> Registry {
     registry
 }
 
-/// A leading master with these limits and frameworks, whose core accepts everything.
+/// Creates a leader with these limits and frameworks, whose core accepts every call.
 fn limited(limits: &str, frameworks: &[(&str, Option<&str>)]) -> Fixture {
     let limits = parse_rate_limits(limits).unwrap();
     let mut fixture = Fixture::limited(Authentication::default(), &limits);
@@ -51,7 +51,7 @@ async fn locally(test: impl Future<Output = ()>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn too_many_calls_are_429_until_the_time_that_is_named() {
+async fn excess_calls_get_429_until_retry_after_has_passed() {
     locally(async {
         let limits = r#"{"limits":[{"principal":"foo","qps":0.5,"capacity":2}]}"#;
         let master = limited(limits, &[("f", Some("foo")), ("g", Some("foo")), ("free", Some("bar"))]);
@@ -76,13 +76,13 @@ async fn too_many_calls_are_429_until_the_time_that_is_named() {
         assert_eq!(numbers["frameworks/foo/messages_received"], 6.0);
         assert_eq!(numbers["frameworks/foo/messages_processed"], 3.0);
         assert_eq!(numbers["frameworks/bar/messages_processed"], 100.0);
-        assert_eq!(numbers["master/messages_revive_offers"], 103.0, "what was turned away is no REVIVE");
+        assert_eq!(numbers["master/messages_revive_offers"], 103.0, "rate-limited calls are not counted");
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_has_no_entry_shares_and_strangers_use_nothing_up() {
+async fn unlisted_principals_share_the_default_limit_and_unknown_frameworks_are_not_counted() {
     locally(async {
         let limits = r#"{"aggregate_default_qps":1,"aggregate_default_capacity":2}"#;
         let master = limited(limits, &[("f", Some("foo")), ("g", None)]);
@@ -101,7 +101,7 @@ async fn who_has_no_entry_shares_and_strangers_use_nothing_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_wrong_with_a_call_is_said_first_and_subscribe_is_never_counted() {
+async fn validation_precedes_rate_limiting_and_subscribe_is_never_counted() {
     locally(async {
         let master = limited(r#"{"aggregate_default_qps":1,"aggregate_default_capacity":1}"#, &[("f", None)]);
         assert_eq!(revive(&master, "f").await.status(), StatusCode::ACCEPTED);
@@ -112,7 +112,7 @@ async fn what_is_wrong_with_a_call_is_said_first_and_subscribe_is_never_counted(
         let headers = [("content-type", "application/json"), ("accept", "foo/bar")];
         let answer = master.send(hyper::Method::POST, SCHEDULER, &headers, body).await;
         assert_eq!(answer.status(), StatusCode::NOT_ACCEPTABLE);
-        // The fixture's core opens no stream: this is its answer, not the gate's.
+        // The fixture's core opens no stream, so the 503 comes from it and not from the rate limiter.
         let again = r#"{"type":"SUBSCRIBE","framework_id":{"value":"f"},"subscribe":{"framework_info":{"user":"u","name":"n","id":{"value":"f"}}}}"#;
         assert_eq!(master.post_json(SCHEDULER, again).await.status(), StatusCode::SERVICE_UNAVAILABLE);
         assert_eq!(revive(&master, "f").await.status(), StatusCode::TOO_MANY_REQUESTS);

@@ -1,4 +1,4 @@
-//! What is answered from the Registry: by whom, in which form, and how it says how old it is.
+//! Tests of reads from the registry: which masters serve them, in which encoding, and how they report staleness.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::runtime::board::Published;
 
 const LONG: Duration = Duration::from_secs(10);
 
-/// One framework with a name that is not ASCII, and one register that holds JSON.
+/// Builds a registry with one framework that has a non-ASCII name, and one register that holds JSON.
 fn registry() -> Registry {
     let info = v1::FrameworkInfo {
         user: Some("u".into()),
@@ -49,7 +49,7 @@ fn registry() -> Registry {
 }
 
 #[tokio::test]
-async fn what_concerns_the_process_alone_is_answered_by_everyone() {
+async fn every_master_serves_the_per_process_endpoints() {
     for fixture in [Fixture::leading(), Fixture::standby(Some("b:2")), Fixture::standby(None)] {
         let health = fixture.get("/health").await;
         assert_eq!(health.status(), StatusCode::OK);
@@ -66,7 +66,7 @@ async fn what_concerns_the_process_alone_is_answered_by_everyone() {
 }
 
 #[tokio::test]
-async fn the_dashboard_is_whole_and_loads_nothing_from_elsewhere() {
+async fn the_dashboard_is_complete_and_loads_nothing_external() {
     let standby = Fixture::standby(None);
     let page = standby.get("/").await;
     assert_eq!(page.headers()["content-type"], "text/html; charset=utf-8");
@@ -84,7 +84,7 @@ async fn the_dashboard_is_whole_and_loads_nothing_from_elsewhere() {
 }
 
 #[tokio::test]
-async fn a_standby_answers_reads_that_ask_for_its_own_state() {
+async fn a_standby_serves_local_reads() {
     let standby = Fixture::standby(Some("b:2"));
     standby.publish(registry());
     assert_eq!(standby.get("/state").await.status(), StatusCode::TEMPORARY_REDIRECT);
@@ -130,7 +130,7 @@ async fn operator_reads_come_in_both_encodings() {
 }
 
 #[tokio::test]
-async fn registers_are_read_from_the_leader_and_drivers_from_anyone() {
+async fn registers_are_read_from_the_leader_and_drivers_from_any_master() {
     let get = r#"{"type":"STATE_GET","state_get":{"scope":"job","key":"stream"}}"#;
     let leader = Fixture::leading();
     leader.publish(registry());
@@ -161,9 +161,10 @@ async fn registers_are_read_from_the_leader_and_drivers_from_anyone() {
     assert_eq!(raft["get_raft"]["members"][0]["api_addr"], "a:1");
 }
 
-/// Below it the log goes on until the process has ended, and says of entries that they are applied which are not in the state.
+/// After a fatal error the log keeps advancing until the process exits, and reports entries as applied that are not in
+/// the state.
 #[tokio::test]
-async fn a_master_whose_state_gave_up_proves_nothing() {
+async fn a_failed_state_machine_rejects_consistent_reads() {
     let get = r#"{"type":"STATE_GET","state_get":{"scope":"job","key":"stream"}}"#;
     let leader = Fixture::leading();
     leader.publish(registry());
@@ -175,13 +176,13 @@ async fn a_master_whose_state_gave_up_proves_nothing() {
     for refused in proven {
         assert_eq!(refused.status(), StatusCode::SERVICE_UNAVAILABLE);
         let words = text(refused).await;
-        assert!(words.contains("cannot be proven to be current: log entry 43"), "{words}");
+        assert!(words.contains("failed to confirm that the read is current: log entry 43"), "{words}");
     }
     assert_eq!(leader.get("/state").await.status(), StatusCode::OK);
 }
 
 #[tokio::test]
-async fn a_driver_is_submitted_with_its_spec_or_not_at_all() {
+async fn submit_driver_requires_a_spec() {
     let leader = Fixture::leading();
     for body in [r#"{"type":"SUBMIT_DRIVER"}"#, r#"{"type":"SUBMIT_DRIVER","submit_driver":{}}"#, "{}"] {
         let answer = leader.post_json("/tepui/v1/operator", body).await;
@@ -194,7 +195,7 @@ async fn a_driver_is_submitted_with_its_spec_or_not_at_all() {
 }
 
 #[tokio::test]
-async fn the_event_stream_is_a_snapshot_and_then_what_changes() {
+async fn the_event_stream_sends_a_snapshot_and_then_changes() {
     let standby = Fixture::standby(Some("b:2"));
     standby.publish(registry());
     let (hub, stop, tracker) = (standby.hub.clone(), standby.stop.clone(), TaskTracker::new());
@@ -241,7 +242,7 @@ async fn the_event_stream_is_a_snapshot_and_then_what_changes() {
 }
 
 #[tokio::test]
-async fn the_event_stream_has_bounds_and_no_strangers() {
+async fn the_event_stream_limits_subscribers_and_allows_no_foreign_origin() {
     let standby = Fixture::standby(None);
     let stranger = standby.send(Method::GET, "/tepui/v1/events", &[("origin", "http://evil:1")], "").await;
     assert!(!stranger.headers().contains_key("access-control-allow-origin"));
@@ -254,7 +255,7 @@ async fn the_event_stream_has_bounds_and_no_strangers() {
 }
 
 #[tokio::test]
-async fn the_role_is_read_anew_for_each_request() {
+async fn the_role_is_checked_on_each_request() {
     let fixture = Fixture::standby(None);
     assert_eq!(fixture.get("/state").await.status(), StatusCode::SERVICE_UNAVAILABLE);
     fixture.role.send_replace(serving());

@@ -1,11 +1,12 @@
-//! What is answered to who wants a file of a task, before an agent is asked. The rest needs agents: `tests/it/logs.rs`.
+//! Tests of the sandbox proxy's checks before it contacts an agent. `tests/it/logs.rs` covers the rest, with real
+//! agents.
 
 use hyper::{Method, StatusCode};
 
 use super::fixture::{Fixture, text};
 
 #[tokio::test]
-async fn every_master_looks_for_the_agent_that_is_named() {
+async fn every_master_looks_up_the_requested_agent() {
     for fixture in [Fixture::leading(), Fixture::standby(Some("b:1"))] {
         let answer = fixture.send(Method::POST, "/tepui/v1/sandbox", &[], "").await;
         assert_eq!(answer.status(), StatusCode::METHOD_NOT_ALLOWED);

@@ -1,4 +1,4 @@
-//! What the plain endpoints show of masters, agents and frameworks beyond the everyday: fault domains, and frameworks that are over.
+//! Tests of how the read endpoints report fault domains and completed frameworks.
 
 use tepui_proto::v1;
 use tepui_proto::v1::scheduler::call;
@@ -35,7 +35,7 @@ async fn the_domains_of_masters_and_agents_are_shown() {
 }
 
 #[tokio::test]
-async fn a_framework_that_is_over_is_shown_as_such_everywhere() {
+async fn a_removed_framework_is_reported_as_completed_by_both_apis() {
     let mut harness = Harness::new();
     let peer = harness.framework("f");
     harness.bare(&peer, call::Type::Teardown);

@@ -1,4 +1,4 @@
-//! Several calls of a framework in one request: each has the answer that it would have had alone.
+//! Tests of batched scheduler calls: each call gets the same result as if it had been sent alone.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,13 +46,13 @@ async fn outcomes(media: MediaType, answer: axum::response::Response) -> Vec<Out
 }
 
 #[tokio::test]
-async fn every_call_is_answered_as_if_it_had_come_alone() {
+async fn every_batched_call_gets_the_same_result_as_when_sent_alone() {
     for media in [MediaType::Json, MediaType::Protobuf] {
         let world = World::new(Fixture::leading());
         let in_this = |line: &'static Line| {
             let mut bodies = encodings::<Call>(&world.named(line.1)).into_iter();
             let (_, body) = bodies.find(|(of, body)| *of == media && !body.is_empty())?;
-            // It has an answer of its own.
+            // UPDATE_FRAMEWORK needs its own response, so it cannot be batched.
             (!line.1.contains("UPDATE_FRAMEWORK")).then_some((line, body))
         };
         let lines: Vec<_> = CALLS.iter().chain(VALUES).filter_map(in_this).collect();
@@ -64,7 +64,10 @@ async fn every_call_is_answered_as_if_it_had_come_alone() {
             for (index, ((what, _, status, words), _)) in (0..).zip(some) {
                 let outcome = outcomes.iter().find(|outcome| outcome.index() == index);
                 let Some(outcome) = outcome else {
-                    assert!(*status == 202 && words.is_empty(), "{what} in {media} was just taken");
+                    assert!(
+                        *status == 202 && words.is_empty(),
+                        "{what} in {media} was accepted without an outcome"
+                    );
                     continue;
                 };
                 assert_eq!(outcome.status(), u32::from(*status), "{what} in {media}: {outcome:?}");
@@ -76,7 +79,7 @@ async fn every_call_is_answered_as_if_it_had_come_alone() {
 }
 
 #[tokio::test]
-async fn what_is_wrong_with_the_whole_request_is_said_of_the_whole() {
+async fn a_malformed_batch_is_rejected_as_a_whole() {
     let world = World::new(Fixture::leading());
     let revive = world.named(REVIVE).into_bytes();
     let headers = [("content-type", "application/json")];
@@ -90,10 +93,10 @@ async fn what_is_wrong_with_the_whole_request_is_said_of_the_whole() {
         let answer = world.fixture.send(Method::POST, PATH, &headers, body).await;
         assert_eq!(answer.status(), StatusCode::BAD_REQUEST);
         let reason = text(answer).await;
-        assert!(reason.contains(word), "{reason:?} does not say {word}");
+        assert!(reason.contains(word), "{reason:?} does not contain {word}");
     }
     let most = CALLS_TOGETHER as usize;
-    // Short enough for this master, and refused one by one.
+    // The batch fits the body limit, and each call is rejected individually.
     let calls = vec![b"{}".to_vec(); most];
     assert_eq!(outcomes(MediaType::Json, post(&world, MediaType::Json, &calls).await).await.len(), most);
     let answer = post(&world, MediaType::Json, &vec![b"{}".to_vec(); most + 1]).await;
@@ -111,7 +114,7 @@ async fn what_is_wrong_with_the_whole_request_is_said_of_the_whole() {
 }
 
 #[tokio::test]
-async fn calls_with_an_answer_of_their_own_are_refused_and_the_others_are_not() {
+async fn only_calls_that_need_their_own_response_are_rejected_in_a_batch() {
     let world = World::new(Fixture::leading());
     let update = r#"{"type":"UPDATE_FRAMEWORK","framework_id":{"value":"$LIVE"},"update_framework":{"framework_info":{"id":{"value":"$LIVE"},"user":"nobody","name":"live"}}}"#;
     let subscribe = r#"{"type":"SUBSCRIBE","subscribe":{"framework_info":{"user":"u","name":"n"}}}"#;
@@ -126,7 +129,7 @@ async fn calls_with_an_answer_of_their_own_are_refused_and_the_others_are_not() 
 }
 
 #[tokio::test]
-async fn credentials_are_asked_for_as_on_the_other_path() {
+async fn batches_require_the_same_credentials_as_single_calls() {
     let authentication = Authentication { frameworks: true, ..Authentication::default() };
     let guarded = Fixture::guarded(serving(), authentication);
     let answer = guarded.post_json(PATH, "").await;
@@ -135,7 +138,7 @@ async fn credentials_are_asked_for_as_on_the_other_path() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_overtakes_a_call_that_comes_too_early() {
+async fn no_call_overtakes_a_rate_limited_one() {
     let limits = r#"{"limits":[{"principal":"alice","qps":0.5,"capacity":2}]}"#;
     let world = World::new(Fixture::limited(Authentication::default(), &parse_rate_limits(limits).unwrap()));
     let info = FrameworkInfo { principal: Some("alice".to_owned()), ..Default::default() };
@@ -156,5 +159,8 @@ async fn nothing_overtakes_a_call_that_comes_too_early() {
     assert_eq!(answer.status(), StatusCode::ACCEPTED);
     let numbers = json(world.fixture.get("/metrics/snapshot").await).await;
     assert_eq!(numbers["frameworks/alice/messages_processed"], 4.0);
-    assert_eq!(numbers["frameworks/alice/messages_received"], 5.0, "what waited behind it was not looked at");
+    assert_eq!(
+        numbers["frameworks/alice/messages_received"], 5.0,
+        "calls after the first 429 are not counted"
+    );
 }

@@ -1,4 +1,5 @@
-//! The whole scheduler API without sockets: the router in front of a real core, whose log commits at once.
+//! Test fixture for the whole scheduler API without sockets: the router in front of a real core whose log commits
+//! immediately.
 
 use tepui_proto::MediaType;
 use tepui_proto::wire;
@@ -14,9 +15,9 @@ pub(super) struct World {
     pub(super) fixture: Fixture,
     /// A framework with a live stream.
     pub(super) live: FrameworkPeer,
-    /// One whose stream has ended, and which may come back.
+    /// A disconnected framework, which may still re-subscribe.
     pub(super) away: FrameworkPeer,
-    /// One that has been torn down.
+    /// A framework that has been torn down.
     pub(super) ended: FrameworkPeer,
     _core: JoinSet<()>,
 }
@@ -38,7 +39,7 @@ impl World {
         World { fixture, live, away, ended, _core: core }
     }
 
-    /// Puts the ids of this world into a text that names them `$LIVE`, `$AWAY` and `$ENDED`.
+    /// Replaces `$LIVE`, `$AWAY` and `$ENDED` in `text` with the IDs of those frameworks.
     pub(super) fn named(&self, text: &str) -> String {
         let ids = [("$LIVE", &self.live), ("$AWAY", &self.away), ("$ENDED", &self.ended)];
         ids.iter().fold(text.to_owned(), |text, (name, peer)| text.replace(name, peer.id.as_str()))
@@ -96,7 +97,8 @@ async fn serve(mut messages: tokio::sync::mpsc::Receiver<Message>, mut harness: 
     }
 }
 
-/// Both encodings of a message that is written as JSON; the second only if the text is such a message at all, required fields aside.
+/// Returns a JSON message in both encodings. Protobuf is included only if the text parses as an `M`, ignoring required
+/// fields.
 pub(super) fn encodings<M: wire::WireMessage>(text: &str) -> Vec<(MediaType, Vec<u8>)> {
     let mut bodies = vec![(MediaType::Json, text.as_bytes().to_vec())];
     if let Ok(message) = serde_json::from_str::<M>(text) {

@@ -1,4 +1,4 @@
-//! The hub: renders each change once and hands it to all subscribers.
+//! Broadcast hub of the dashboard's event stream: renders each change once and sends it to all subscribers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,22 +20,22 @@ use crate::runtime::replica::Replica;
 use crate::runtime::role::Role;
 use crate::view;
 
-/// Chunks that wait for one subscriber; beyond that it is disconnected.
+/// Maximum number of chunks queued for a subscriber before it is disconnected.
 const BACKLOG: usize = 256;
-/// Keys that are rendered in one round; whatever is left comes with the next.
+/// Maximum number of keys rendered in one round; the rest follow in the next.
 const KEYS_PER_ROUND: usize = 5000;
-/// Objects in one chunk of a snapshot.
+/// Number of objects per chunk of a snapshot.
 const OBJECTS_PER_CHUNK: usize = 200;
-/// Ended tasks of one framework in a snapshot.
+/// Maximum number of terminal tasks per framework in a snapshot.
 const ENDED_PER_FRAMEWORK: usize = 20;
-/// How often masters, leadership and counts are looked at.
+/// Poll interval for masters, leadership and cluster totals.
 const POLL: Duration = Duration::from_secs(1);
 
-/// From this many tasks on, they are counted less often.
+/// Above this many tasks, the cluster totals are recomputed less often.
 const LARGE: usize = 20_000;
 const REST_WHEN_LARGE: Duration = Duration::from_secs(5);
 
-/// What the hub is made of.
+/// Dependencies and settings of the hub.
 pub(crate) struct Parts {
     pub(crate) node_id: NodeId,
     pub(crate) cluster_name: Option<String>,
@@ -49,7 +49,7 @@ pub(crate) struct Parts {
     pub(crate) tasks: usize,
 }
 
-/// The hub of one master.
+/// Broadcasts one master's events to its subscribers.
 pub(crate) struct Hub {
     parts: Parts,
     chunks: broadcast::Sender<Chunk>,
@@ -58,7 +58,7 @@ pub(crate) struct Hub {
 #[derive(Clone)]
 enum Chunk {
     Events(Bytes),
-    /// Everything changed: subscribers are to come back for a snapshot.
+    /// The whole state was replaced; subscribers must reconnect for a new snapshot.
     End,
 }
 
@@ -68,27 +68,27 @@ impl Hub {
         Hub { parts, chunks }
     }
 
-    /// How many subscribers there are.
+    /// Returns the number of subscribers.
     pub(crate) fn subscribers(&self) -> usize {
         self.chunks.receiver_count()
     }
 
-    /// A snapshot and everything after it; `None` if there are too many subscribers already.
+    /// Returns a stream of a snapshot followed by live changes, or `None` if there are too many subscribers.
     pub(crate) fn subscribe(&self) -> Option<impl Stream<Item = Bytes> + Send + use<>> {
         if self.subscribers() >= self.parts.subscribers {
             return None;
         }
-        // Before the snapshot is taken: what changes in between is told twice rather than never.
+        // Subscribe before taking the snapshot, so that a concurrent change is sent twice rather than lost.
         let live = BroadcastStream::new(self.chunks.subscribe());
         let live = tokio_stream::StreamExt::map_while(live, |chunk| match chunk {
             Ok(Chunk::Events(bytes)) => Some(bytes),
-            // A subscriber that lags has lost events and must begin anew.
+            // A lagging subscriber has lost events and must reconnect.
             Ok(Chunk::End) | Err(_) => None,
         });
         Some(stream::iter(self.snapshot()).chain(live))
     }
 
-    /// Runs until it is stopped.
+    /// Runs until `stop` is cancelled.
     pub(crate) async fn run(&self, stop: CancellationToken) {
         let mut role = self.parts.role.clone();
         let mut poll = tokio::time::interval(POLL);
@@ -116,7 +116,7 @@ impl Hub {
         self.parts.feed.ready().await;
     }
 
-    /// Sends what changed since the last round; says whether the numbers of the cluster may have changed with it.
+    /// Sends the changes since the last round. Returns whether the cluster totals may have changed.
     fn round(&self) -> bool {
         let changes = self.parts.feed.take(KEYS_PER_ROUND);
         if changes.reset {
@@ -131,12 +131,13 @@ impl Hub {
         let mut keys: BTreeSet<Change> = changes.keys.into_iter().collect();
         let mut touched = Vec::new();
         if keys.contains(&Change::Leadership) {
-            // Nobody is connected to a new leader until he comes back, and for those who do not there is no change of their own.
+            // A leader change disconnects every agent and framework, and those that never reconnect get no change of
+            // their own.
             touched.extend(view.registry.agents.keys().cloned().map(Change::Agent));
             touched.extend(view.registry.frameworks.keys().cloned().map(Change::Framework));
         }
         for key in &keys {
-            // The numbers of an agent and a framework change with their tasks.
+            // The totals of an agent and of a framework change with their tasks.
             let Change::Task(task) = key else { continue };
             touched.push(Change::Framework(task.framework.clone()));
             if let Some(record) = view::tasks::find(&view.registry, task) {
@@ -157,7 +158,7 @@ impl Hub {
         keys.iter().any(|key| matches!(key, Change::Agent(_) | Change::Framework(_) | Change::Task(_)))
     }
 
-    /// Sends masters, leadership and counts, as far as they changed since the last time.
+    /// Sends masters, leadership and cluster totals if they changed since the last poll.
     fn poll(&self, polled: &mut Polled) {
         if self.subscribers() == 0 {
             *polled = Polled::default();
@@ -250,7 +251,7 @@ impl Hub {
         render::object("cluster", "cluster", Some(cluster))
     }
 
-    /// Everything that there is, in chunks.
+    /// Renders the current state, in chunks.
     fn snapshot(&self) -> Vec<Bytes> {
         let view = ReadView::of(&self.parts.board);
         let mut chunks = Chunks::default();
@@ -268,7 +269,7 @@ impl Hub {
         chunks.finish()
     }
 
-    /// The objects of a snapshot: everything but what is too much of tasks.
+    /// Returns the keys of a snapshot: all objects, except that the number of tasks is capped.
     fn keys(&self, view: &ReadView) -> Vec<Change> {
         let registry = &view.registry;
         let mut keys: Vec<Change> = registry.agents.keys().cloned().map(Change::Agent).collect();
@@ -288,7 +289,7 @@ impl Hub {
     }
 }
 
-/// What was sent at the last look at masters, leadership and counts.
+/// The masters, leadership and cluster totals as of the last poll.
 #[derive(Default)]
 struct Polled {
     last: BTreeMap<String, Bytes>,
@@ -297,7 +298,7 @@ struct Polled {
 }
 
 impl Polled {
-    /// The counts, anew if they may have changed. A large cluster is not counted every second.
+    /// Returns the cluster totals, recomputing them if they may have changed. For a large cluster that is throttled.
     fn cluster(&mut self, view: &ReadView, count: impl FnOnce() -> Bytes) -> Bytes {
         let rest = if view.registry.tasks.len() > LARGE { REST_WHEN_LARGE } else { Duration::ZERO };
         let due = self.counted_at.is_none_or(|at| self.counts_old && at.elapsed() >= rest);

@@ -1,7 +1,8 @@
-//! The live event stream of every master, standbys included: a snapshot of all objects, then whatever changes.
+//! The dashboard's event stream, served by every master including standbys: a snapshot of all objects, followed by live
+//! changes.
 //!
-//! Owns pacing (one object at most five times a second), bounds (subscribers, backlog, tasks in a snapshot) and the order
-//! snapshot → live. A subscriber that cannot keep up is disconnected; it comes back and gets a snapshot.
+//! Updates are coalesced (by default at most five per second for each object). Subscribers, their backlog and the tasks
+//! in a snapshot are bounded. A subscriber that cannot keep up is disconnected; it reconnects and gets a new snapshot.
 //!
 //! ```text
 //!   Board ─▶ ChangeFeed ─▶ Hub::run ─▶ render once ─▶ broadcast ─▶ each subscriber

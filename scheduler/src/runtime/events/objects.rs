@@ -1,4 +1,4 @@
-//! The objects on the event stream, field by field. Their names are a contract with the dashboard and the command line.
+//! JSON schema of the objects on the dashboard's event stream. The dashboard and the CLI depend on the field names.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::view::amounts::Scalars;
 
-/// One event: an object as it is now, or `null` when it is no more.
+/// One event: the current state of an object, or `null` if it was removed.
 #[derive(Serialize)]
 pub(super) struct Event<'a, T> {
     pub(super) kind: &'static str,
@@ -21,13 +21,13 @@ pub(super) struct Master {
     /// `host:port` of its public API.
     pub(super) api: String,
     pub(super) leader: bool,
-    /// Whether it is the one that sends this stream.
+    /// Whether this is the master that serves the stream.
     #[serde(rename = "self")]
     pub(super) this: bool,
     pub(super) voter: bool,
-    /// How far its log is known to agree; only the leader knows.
+    /// Raft match index; known only on the leader.
     pub(super) matched_index: Option<u64>,
-    /// Only known of the one that sends this stream.
+    /// Known only for the master that serves the stream.
     pub(super) applied_index: Option<u64>,
 }
 
@@ -36,12 +36,12 @@ pub(super) struct Leadership {
     pub(super) leader: Option<u64>,
     pub(super) leader_api: Option<String>,
     pub(super) epoch: u64,
-    /// Whether this stream comes from a master that does not lead.
+    /// Whether the stream is served by a standby.
     pub(super) standby: bool,
     pub(super) applied_index: u64,
     pub(super) cluster_id: String,
     pub(super) master_id: Option<String>,
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     pub(super) elected_ms: Option<u64>,
 }
 
@@ -53,7 +53,7 @@ pub(super) struct Cluster {
     pub(super) agents: usize,
     pub(super) frameworks: usize,
     pub(super) tasks: std::collections::BTreeMap<&'static str, usize>,
-    /// Live tasks; the snapshot may hold fewer.
+    /// Number of live tasks; the snapshot may contain fewer.
     pub(super) live_tasks: usize,
     pub(super) total: Scalars,
     pub(super) allocated: Scalars,
@@ -70,7 +70,7 @@ pub(super) struct Agent<'a> {
     pub(super) allocated: Scalars,
     pub(super) tasks: usize,
     pub(super) version: &'a str,
-    /// Volumes that it holds and the cluster does not know.
+    /// Volumes that exist on the agent but are unknown to the cluster.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) orphaned_volumes: Vec<Volume>,
 }
@@ -87,7 +87,7 @@ pub(super) struct Framework<'a> {
     pub(super) name: &'a str,
     pub(super) roles: Vec<String>,
     pub(super) connected: bool,
-    /// A part of the masters themselves.
+    /// Whether the framework is built into the masters.
     pub(super) internal: bool,
     pub(super) tasks: usize,
     pub(super) user: &'a str,
@@ -100,12 +100,12 @@ pub(super) struct Task<'a> {
     pub(super) name: &'a str,
     pub(super) agent_id: &'a str,
     pub(super) state: &'static str,
-    /// Whether its end is not yet acknowledged.
+    /// True until the task's terminal update has been acknowledged.
     pub(super) live: bool,
     pub(super) cpus: f64,
     pub(super) mem: f64,
     pub(super) message: Option<&'a str>,
-    /// Seconds since 1970 of the last status.
+    /// Time of the latest status, in seconds since the Unix epoch.
     pub(super) timestamp: Option<f64>,
 }
 
@@ -115,7 +115,7 @@ pub(super) struct Driver<'a> {
     pub(super) state: &'static str,
     pub(super) generation: u64,
     pub(super) restarts: u32,
-    /// Of the last launches those that followed another one, by how that had ended.
+    /// Restarts among the recent launches, by how the previous launch terminated.
     pub(super) restarts_by_cause: BTreeMap<String, u64>,
     pub(super) agent_id: &'a str,
     pub(super) task_id: &'a str,
@@ -142,9 +142,9 @@ pub(super) struct Register<'a> {
     pub(super) version: u64,
     pub(super) generation: u64,
     pub(super) bytes: usize,
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     pub(super) written_ms: u64,
-    /// The value as it is, if it is JSON.
+    /// The register's value, if it is valid JSON.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) value: Option<Value>,
 }

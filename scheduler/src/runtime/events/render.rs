@@ -1,4 +1,4 @@
-//! Turns keys of the Registry into events. Pure: a view in, bytes out.
+//! Rendering of changed registry keys as server-sent events for the dashboard. All functions are pure.
 
 use std::fmt::Display;
 
@@ -19,25 +19,25 @@ use crate::view;
 use crate::view::agents::{Standing, standing};
 use crate::view::amounts::{scalars, split};
 
-/// Attempts of a driver that are shown.
+/// Number of a driver's most recent attempts that are included.
 const ATTEMPTS: usize = 10;
 
-/// One server-sent event.
+/// Formats one server-sent event.
 pub(super) fn event(name: &str, data: &impl Display) -> String {
     format!("event: {name}\ndata: {data}\n\n")
 }
 
-/// One object, or its end.
+/// Renders an object, or its removal if `object` is `None`.
 pub(super) fn object<T: Serialize>(kind: &'static str, id: &str, object: Option<T>) -> Bytes {
     let data = serde_json::to_string(&objects::Event { kind, id, object }).unwrap_or_else(|error| {
-        // Can only be a key that is not text, and there is none; the stream must not end because of one object.
+        // Only a non-string map key can fail, and there is none. One object must not end the stream.
         tracing::warn!(kind, id, %error, "failed to render an event");
         "{}".to_owned()
     });
     event("object", &data).into()
 }
 
-/// The object that a key names, as it is in `registry`. Leadership and cluster are rendered by the hub itself.
+/// Renders the object that `change` refers to. Returns `None` for leadership and cluster, which the hub renders itself.
 pub(super) fn change(registry: &Registry, change: &Change) -> Option<Bytes> {
     Some(match change {
         Change::Agent(id) => object(

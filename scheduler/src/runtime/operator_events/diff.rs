@@ -1,4 +1,4 @@
-//! What to tell subscribers of the operator stream about one key: the difference between two Registries. Pure.
+//! Derives operator API events for a changed key by comparing two registries. All functions are pure.
 
 use tepui_proto::ids::{AgentId, FrameworkId};
 use tepui_proto::v1::TaskStatus;
@@ -14,7 +14,7 @@ use tepui_scheduler_core::{Change, Registry};
 use super::task::of;
 use crate::view;
 
-/// The events that lead from `before` to `after` as far as `key` goes.
+/// Returns the events for `key` that lead from `before` to `after`.
 pub(super) fn events(before: &Registry, after: &Registry, key: &Change) -> Vec<Event> {
     match key {
         Change::Agent(id) => agent(before, after, id).into_iter().collect(),
@@ -66,7 +66,8 @@ fn framework(before: &Registry, after: &Registry, id: &FrameworkId) -> Option<Ev
     }
 }
 
-/// That a framework is away is not told, as in Mesos: its return is, and its end.
+/// Returns whether a change causes FRAMEWORK_UPDATED. As in Mesos, a disconnect is not reported; a reconnect or removal
+/// is.
 fn is_news(old: &FrameworkRecord, new: &FrameworkRecord) -> bool {
     let mut before = shown(old);
     if new.connected_epoch == 0 {
@@ -75,8 +76,8 @@ fn is_news(old: &FrameworkRecord, new: &FrameworkRecord) -> bool {
     before != shown(new)
 }
 
-/// What of a framework its subscribers are told of. That it is revived or suppressed, and by when it has to be back, is not
-/// in `GetFrameworks.Framework` and so no news to them; offer constraints are in it.
+/// Clears the fields that subscribers do not see. Suppressed roles and the failover deadline are not in
+/// `GetFrameworks.Framework`, so changing them causes no event. Offer constraints are in it.
 fn shown(record: &FrameworkRecord) -> FrameworkRecord {
     FrameworkRecord {
         suppressed_roles: Vec::new(),
@@ -110,14 +111,14 @@ fn task(before: &Registry, after: &Registry, key: &TaskKey) -> Vec<Event> {
     events
 }
 
-/// The statuses that came since, each in its turn, although they may have been committed together.
+/// Returns the statuses added since `old`, in order, even if they were committed together.
 fn told_since<'a>(old: Option<&TaskRecord>, new: &'a TaskRecord) -> Vec<&'a TaskStatus> {
     let (before, mut now) = (old.map(statuses).unwrap_or_default(), statuses(new));
     let Some(told) = before.last() else { return now };
     if let Some(place) = now.iter().rposition(|status| status == told) {
         return now.split_off(place + 1);
     }
-    // A status takes the place of an earlier one of the same state; behind too many, the oldest go.
+    // A status replaces an earlier one with the same state, and the oldest are dropped when there are too many.
     let place = match now.get(before.len() - 1) {
         Some(same) if same.state == told.state => before.len() - 1,
         _ => now.len().saturating_sub(1),
@@ -129,7 +130,7 @@ fn told_since<'a>(old: Option<&TaskRecord>, new: &'a TaskRecord) -> Vec<&'a Task
     news
 }
 
-/// What was told of a task, in order, as far as it is kept: each state once.
+/// Returns a task's retained statuses in order, each state once.
 fn statuses(record: &TaskRecord) -> Vec<&TaskStatus> {
     let mut all: Vec<&TaskStatus> = record.task.iter().flat_map(|task| &task.statuses).collect();
     if let Some(last) = &record.last_status {
@@ -141,7 +142,7 @@ fn statuses(record: &TaskRecord) -> Vec<&TaskStatus> {
     all
 }
 
-/// A repeated state is not announced, a change of health is.
+/// Returns whether a status is reported: a repeated state is not, but a change of health or check status is.
 fn differs(told: &TaskStatus, status: &TaskStatus) -> bool {
     told.state != status.state || told.healthy != status.healthy || told.check_status != status.check_status
 }
@@ -170,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_is_added_once_and_updated_when_its_told_state_changes() {
+    fn a_task_is_added_once_and_updated_when_its_status_changes() {
         use v1::TaskState::{TaskRunning, TaskStarting};
         let key = Change::Task(TaskKey::new("f", "t"));
         let (none, staging) = (Registry::default(), task(None, None));
@@ -191,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn states_that_are_committed_together_are_told_one_by_one() {
+    fn states_that_are_committed_together_are_reported_one_by_one() {
         use v1::TaskState::{TaskFinished, TaskKilling, TaskRunning, TaskStarting};
         let with = |states: &[(v1::TaskState, f64)]| {
             let status = |(state, time): &(v1::TaskState, f64)| v1::TaskStatus {
@@ -226,10 +227,10 @@ mod tests {
         assert_eq!(told(&with(&[]), &all), each(&[TaskStarting, TaskRunning, TaskFinished]));
         assert_eq!(told(&with(&[starting]), &all), each(&[TaskRunning, TaskFinished]));
         assert_eq!(told(&all, &all), []);
-        // A later status of the same state took the place of the one that was told.
+        // A later status with the same state replaced the one that was reported.
         let again = with(&[starting, (TaskRunning, 2.5), finished]);
         assert_eq!(told(&with(&[starting, running]), &again), each(&[TaskFinished]));
-        // Nothing of what was told is kept any more: the newest counts.
+        // None of the reported statuses is retained, so only the latest is reported.
         let later = with(&[(TaskKilling, 8.0), finished]);
         assert_eq!(told(&with(&[starting, running, (TaskRunning, 7.0)]), &later), each(&[TaskFinished]));
     }
@@ -264,13 +265,13 @@ mod tests {
         assert_eq!(kinds(&none, &one, &key), [Type::FrameworkAdded]);
         assert_eq!(kinds(&one, &two, &key), [Type::FrameworkUpdated]);
         assert_eq!(kinds(&two, &two, &key), []);
-        assert_eq!(kinds(&two, &with(0), &key), [], "it went away");
-        assert_eq!(kinds(&with(0), &two, &key), [Type::FrameworkUpdated], "and came back");
+        assert_eq!(kinds(&two, &with(0), &key), [], "disconnected");
+        assert_eq!(kinds(&with(0), &two, &key), [Type::FrameworkUpdated], "reconnected");
         assert_eq!(kinds(&two, &none, &key), [Type::FrameworkRemoved]);
     }
 
     #[test]
-    fn an_update_is_told_only_of_what_a_framework_shows() {
+    fn a_framework_update_is_sent_only_for_visible_fields() {
         let with = |record: FrameworkRecord| {
             let mut registry = Registry::default();
             registry.frameworks.insert("f".into(), Arc::new(record));

@@ -1,7 +1,8 @@
-//! The operator API's event stream, on the leading master: a snapshot, then every change of agents, frameworks and tasks.
+//! The operator API's event stream (SUBSCRIBE), served by the leader: a snapshot, followed by every change to agents,
+//! frameworks and tasks.
 //!
-//! Owns its subscribers and the Registry that they were last told about; what happened is the difference to the newest one.
-//! Two changes of one task within one applied batch are told as one.
+//! Events are derived by comparing the registry that subscribers last saw with the latest one, so two changes to a task
+//! within one applied batch are coalesced, except that each retained status is still reported.
 
 mod diff;
 mod task;

@@ -1,4 +1,4 @@
-//! The task that owns the subscribers of the operator event stream.
+//! Background task that manages the subscribers of the operator event stream and sends them events.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -23,10 +23,10 @@ use crate::runtime::role::Role;
 use crate::runtime::streams::{ConnectionId, Inlet, Streams};
 use crate::view;
 
-/// Subscriptions that wait to be served.
+/// Capacity of the queue of subscription requests.
 const WAITING: usize = 64;
 
-/// Opens subscriptions.
+/// Handle for subscribing to operator events.
 #[derive(Clone)]
 pub(crate) struct Handle {
     requests: mpsc::Sender<Request>,
@@ -46,13 +46,13 @@ impl Handle {
         inlet.await.map_err(|_| Unavailable)
     }
 
-    /// How many subscribers there are.
+    /// Returns the number of subscribers.
     pub(crate) fn subscribers(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }
 }
 
-/// What the task is made of.
+/// Dependencies and settings of the task.
 pub(crate) struct Parts {
     pub(crate) board: Arc<Board>,
     pub(crate) feed: Arc<ChangeFeed>,
@@ -63,7 +63,7 @@ pub(crate) struct Parts {
     pub(crate) subscribers: usize,
 }
 
-/// The subscribers, and what they know.
+/// The subscribers, and the registry that they last saw.
 pub(crate) struct OperatorEvents {
     parts: Parts,
     requests: mpsc::Receiver<Request>,
@@ -86,7 +86,7 @@ impl OperatorEvents {
         (Handle { requests, count }, task)
     }
 
-    /// Runs until it is stopped.
+    /// Runs until `stop` is cancelled.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let mut heartbeat = tokio::time::interval(self.parts.heartbeat_interval);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -103,7 +103,8 @@ impl OperatorEvents {
         }
     }
 
-    /// Only the leading master knows everything; its subscribers have to look for the new one.
+    /// Disconnects all subscribers when leadership is lost: only the leader has the full state, so they must find the
+    /// new one.
     fn on_role(&mut self) {
         if !self.parts.role.borrow_and_update().is_leader() {
             self.parts.streams.close_all();
@@ -130,7 +131,7 @@ impl OperatorEvents {
         if !matches!(*self.parts.role.borrow(), Role::Serving { .. }) {
             return;
         }
-        // Whatever is new but not yet told belongs into the snapshot and to the others.
+        // Flush pending changes, so that they reach the existing subscribers and are part of the new one's snapshot.
         self.on_changes();
         if self.subscribers.len() >= self.parts.subscribers
             && let Some((oldest, _)) = self.subscribers.first().copied()
@@ -156,8 +157,8 @@ impl OperatorEvents {
             };
             encode_record(request.media, &snapshot)
         };
-        // All of a large cluster takes seconds to write: not on a thread that others need. What happens meanwhile is told behind it, to those
-        // who subscribed before as well.
+        // Encoding a large cluster takes seconds, so use a blocking thread. Changes in the meantime are sent
+        // afterwards, to the existing subscribers too.
         let Ok(snapshot) = tokio::task::spawn_blocking(write).await else { return };
         self.push(id, snapshot);
         self.send(id, request.media, &of(Type::Heartbeat));
@@ -168,7 +169,7 @@ impl OperatorEvents {
             return;
         }
         for event in events {
-            // Encoded once for all, so that many slow readers hold no more than one does.
+            // Encode once per media type, so that many slow subscribers use no more memory than one.
             let records = [MediaType::Json, MediaType::Protobuf].map(|media| (media, OnceCell::new()));
             for (id, media) in self.subscribers.clone() {
                 let Some((_, record)) = records.iter().find(|(known, _)| *known == media) else { continue };
@@ -184,7 +185,7 @@ impl OperatorEvents {
 
     fn push(&mut self, id: ConnectionId, record: Bytes) {
         if self.parts.streams.push(id, record).is_err() {
-            tracing::warn!(subscriber = id, "disconnected a subscriber that does not read its stream");
+            tracing::warn!(subscriber = id, "disconnected a slow subscriber: its stream queue is full");
             self.forget(id);
         }
     }
@@ -195,7 +196,7 @@ impl OperatorEvents {
     }
 }
 
-/// An event without a member.
+/// Returns an event with only its type set.
 pub(super) fn of(kind: Type) -> Event {
     Event { r#type: Some(kind as i32), ..Default::default() }
 }
