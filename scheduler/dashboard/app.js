@@ -46,7 +46,7 @@ class Live {
         try {
           act(JSON.parse(event.data));
         } catch (error) {
-          console.warn("unreadable event", name, error);
+          console.warn("failed to handle an event", name, error);
         }
       });
     on("snapshot-begin", () => { this.fresh = new Map(); });
@@ -255,18 +255,18 @@ const stateBadge = (state) => [stateName(state) || "unknown", TONES[stateName(st
 const tables = {
   masters: new Table("masters", [
     { name: "Master", value: (m) => `${m.node_id}` },
-    { name: "Part", value: (m) => [m.leader ? "leader" : m.voter ? "standby" : "learner", m.leader ? "good" : ""], build: badge },
+    { name: "Role", value: (m) => [m.leader ? "leader" : m.voter ? "standby" : "learner", m.leader ? "good" : ""], build: badge },
     {
       name: "API",
       value: (m) => [m.api, m.self],
       build: (cell, [api, self]) =>
         cell.replaceChildren(
           isAddress(api) ? el("a", { href: `${location.protocol}//${api}/` }, api) : `${api}`,
-          self ? " (this one)" : "",
+          self ? " (this master)" : "",
         ),
     },
-    { name: "Log agrees up to", kind: "number", value: (m) => number(m.matched_index ?? m.applied_index) },
-  ], "No master is known."),
+    { name: "Match index", kind: "number", value: (m) => number(m.matched_index ?? m.applied_index) },
+  ], "No known masters."),
   drivers: new Table("drivers", [
     { name: "Driver", kind: "id", value: (d) => d.name },
     { name: "State", value: (d) => stateBadge(d.state), build: badge },
@@ -274,11 +274,11 @@ const tables = {
     { name: "Restarts", kind: "number", value: (d) => number(d.restarts) },
     { name: "Agent", value: (d) => agentName(d.agent_id) },
     {
-      name: "Now",
+      name: "Status",
       value: (d) => (finite(d.next_launch_in_ms) !== undefined ? `next launch in ${span(d.next_launch_in_ms)}` : d.message ?? ""),
     },
-    { name: "Last attempts", value: (d) => (d.attempts ?? []).map(attemptLine).reverse(), build: attempts },
-  ], "No driver was submitted."),
+    { name: "Recent attempts", value: (d) => (d.attempts ?? []).map(attemptLine).reverse(), build: attempts },
+  ], "No drivers have been submitted."),
   agents: new Table("agents", [
     { name: "Agent", kind: "id", value: (a) => short(a.agent_id) },
     { name: "Host", value: (a) => `${a.hostname}:${a.port}` },
@@ -287,15 +287,15 @@ const tables = {
     { name: "Memory", value: (a) => share(a, "mem", "MB"), build: bar },
     { name: "Disk", value: (a) => share(a, "disk", "MB"), build: bar },
     { name: "Tasks", kind: "number", value: (a) => number(a.tasks) },
-  ], "No agent is registered."),
+  ], "No agents are registered."),
   frameworks: new Table("frameworks", [
     { name: "Framework", kind: "id", value: (f) => short(f.framework_id) },
     { name: "Name", value: (f) => f.name },
-    { name: "State", value: (f) => (f.internal ? ["part of the masters", ""] : f.connected ? ["connected", "good"] : ["away", "warn"]), build: badge },
+    { name: "State", value: (f) => (f.internal ? ["built-in", ""] : f.connected ? ["connected", "good"] : ["disconnected", "warn"]), build: badge },
     { name: "Roles", value: (f) => (f.roles ?? []).join(", ") },
     { name: "User", value: (f) => f.user },
     { name: "Tasks", kind: "number", value: (f) => number(f.tasks) },
-  ], "No framework is subscribed."),
+  ], "No frameworks are subscribed."),
   tasks: new Table("tasks", [
     { name: "Task", kind: "id", value: (t) => t.task_id },
     { name: "Name", value: (t) => t.name },
@@ -304,9 +304,9 @@ const tables = {
     { name: "State", value: (t) => stateBadge(t.state), build: badge },
     { name: "CPUs", kind: "number", value: (t) => number(t.cpus, 2) },
     { name: "Memory", kind: "number", value: (t) => amount(t.mem, "MB") },
-    { name: "Since", kind: "number", value: (t) => clockTime((t.timestamp ?? 0) * 1000) },
+    { name: "Updated", kind: "number", value: (t) => clockTime((t.timestamp ?? 0) * 1000) },
     { name: "Message", value: (t) => t.message ?? "" },
-  ], "No task."),
+  ], "No tasks."),
 };
 
 function agentName(id) {
@@ -366,12 +366,12 @@ function renderBanner(leadership) {
   let bad = false;
   if (!live.connected) {
     bad = true;
-    parts = [`The connection is lost. What you see may be old; trying ${live.from} …`];
+    parts = [`Connection lost. The data may be stale; trying ${live.from} …`];
   } else if (leadership.leader === null || leadership.leader === undefined) {
     bad = true;
-    parts = ["No master leads right now. Tasks go on; nothing new is decided."];
+    parts = ["There is no leading master. Running tasks continue, but nothing new is scheduled."];
   } else if (leadership.standby) {
-    parts = [`This is a standby: it shows what it has applied, offers excepted. Master ${leadership.leader} leads`];
+    parts = [`This master is a standby: it shows its own applied state, without offers. The leader is master ${leadership.leader}`];
     if (isAddress(leadership.leader_api)) {
       parts.push(" at ", el("a", { href: `${location.protocol}//${leadership.leader_api}/` }, leadership.leader_api));
     }
@@ -498,21 +498,21 @@ function renderStream(card, register) {
     ["Records committed", number(value.totals?.records ?? committed.records)],
     ["Records/s", value.finished ? "–" : number(recentRate(stats))],
     ["Batch", number(committed.batch)],
-    ["Last batch", last ? span(last.ms) : "–"],
-    ["Commit took", timed ? span(timed.commit_ms) : "–"],
-    ["Began late", last ? span(finite(last.delay_ms) ?? 0) : "–"],
-    ["Committed", finite(register.written_ms) ? `${span(live.now() - register.written_ms)} ago` : "–"],
+    ["Batch duration", last ? span(last.ms) : "–"],
+    ["Commit duration", timed ? span(timed.commit_ms) : "–"],
+    ["Scheduling delay", last ? span(finite(last.delay_ms) ?? 0) : "–"],
+    ["Last commit", finite(register.written_ms) ? `${span(live.now() - register.written_ms)} ago` : "–"],
     ["Position", position(committed.position, value)],
-    ["Unread at the last commit", ahead(value, committed.position)],
+    ["Backlog at last commit", ahead(value, committed.position)],
     ["Watermark", watermark(committed.watermark_ms)],
-    ["State", committed.state ? `${number(stateBytes(committed.state) / 1024)} KiB` : "–"],
-    ["Launched again after", causes(driver.restarts_by_cause)],
+    ["State size", committed.state ? `${number(stateBytes(committed.state) / 1024)} KiB` : "–"],
+    ["Restarts by cause", causes(driver.restarts_by_cause)],
     ["Guarantee", value.guarantee ?? "–"],
-    ["Waits for", waitsFor ?? "–"],
-    ["Stopped by", value.trouble ?? "–"],
-    ["To be mended", value.warning ?? "–"],
+    ["Waiting for", waitsFor ?? "–"],
+    ["Last error", value.trouble ?? "–"],
+    ["Warning", value.warning ?? "–"],
     ["Planned", value.plan ? `batch ${number(value.plan.batch)}, ${number(value.plan.records)} records` : "–"],
-    ["Driver at", value.driver?.address ?? "–"],
+    ["Driver address", value.driver?.address ?? "–"],
     ["Register", `version ${number(register.version)}, ${number(register.bytes)} bytes`],
   ];
   const list = card.querySelector("dl");
@@ -535,22 +535,22 @@ function renderStream(card, register) {
   };
   const size = (bytes) => `${number(bytes / 1024)} KiB`;
   charts.replaceChildren(
-    chart(`Batch time, last ${stats.length}`, stats.map((one) => finite(one.ms) ?? 0), span),
-    chart("Began late", stats.map((one) => finite(one.delay_ms) ?? 0), span),
+    chart(`Batch duration, last ${stats.length} batches`, stats.map((one) => finite(one.ms) ?? 0), span),
+    chart("Scheduling delay", stats.map((one) => finite(one.delay_ms) ?? 0), span),
     chart("Records per batch", stats.map((one) => finite(one.records) ?? 0), number),
-    chart("Commit", stats.slice(0, stats.indexOf(timed) + 1).map((one) => finite(one.commit_ms) ?? 0), span),
-    ...known("Watermark behind", "watermark_lag_ms", span),
-    ...known("Messages not read", "ahead", number),
-    ...known("Not read", "ahead_bytes", size),
-    ...known("State", "state_bytes", size),
+    chart("Commit duration", stats.slice(0, stats.indexOf(timed) + 1).map((one) => finite(one.commit_ms) ?? 0), span),
+    ...known("Watermark lag", "watermark_lag_ms", span),
+    ...known("Backlog (messages)", "ahead", number),
+    ...known("Backlog (size)", "ahead_bytes", size),
+    ...known("State size", "state_bytes", size),
   );
 }
 
 function chart(name, values, format) {
-  if (values.length === 0) return el("figure", {}, el("figcaption", {}, `${name}: nothing yet`));
+  if (values.length === 0) return el("figure", {}, el("figcaption", {}, `${name}: no data yet`));
   const sorted = [...values].sort((a, b) => a - b);
   const middle = sorted[Math.floor(sorted.length / 2)];
-  const text = `${name}: last ${format(values.at(-1))}, median ${format(middle)}, highest ${format(sorted.at(-1))}`;
+  const text = `${name}: last ${format(values.at(-1))}, median ${format(middle)}, max ${format(sorted.at(-1))}`;
   return el("figure", {}, el("figcaption", {}, text), spark(values, text));
 }
 
@@ -608,7 +608,7 @@ function stateBytes(state) {
 // A position is a map from file, partition or log to how far it was read, or, if it grew large, a reference to a file.
 function position(value, register) {
   if (!value || typeof value !== "object") return "–";
-  if (value.$file) return "kept in a file";
+  if (value.$file) return "stored in a file";
   const files = Object.entries(value);
   if (files.length === 0) return "at the start";
   const kind = register.source_kind ?? "files";
@@ -656,7 +656,7 @@ function render() {
     try {
       part();
     } catch (error) {
-      console.warn("failed to show a part", part.name, error);
+      console.warn("failed to render a section", part.name, error);
     }
   }
 }
