@@ -1,4 +1,5 @@
-//! What is kept of an executor whose description is too long to be kept whole, and when two descriptions are the same executor.
+//! Abridged `ExecutorInfo`: a compact form for executors too large to store in full, and the equality check between two
+//! executors.
 
 use prost::Message;
 use tepui_proto::resources::Resources;
@@ -7,15 +8,15 @@ use tepui_proto::v1::ExecutorInfo;
 use crate::conversion::modernise;
 use crate::digest::sha256;
 
-/// Length of a SHA-256.
+/// Length of a SHA-256 digest.
 const DIGEST_BYTES: usize = 32;
-/// Longest name and source that are kept, bytes.
+/// Maximum length of a stored `name` or `source`, in bytes.
 const MAX_TEXT: usize = 1024;
 
-/// Replaces long data by its digest and leaves out what is only shown: data may be as long as all else together. Doing it twice
-/// changes nothing more. Reservations become stacks, however they were written.
+/// Replaces long `data` with its digest, since it may be as large as all other fields together, and drops display-only
+/// fields that are too long. Converts reservations to the stack format. Idempotent.
 pub(crate) fn abridge(executor: &mut ExecutorInfo) {
-    // Short data is as good as its digest, and a digest stays what it is.
+    // Short data is no larger than its digest. This also leaves an existing digest unchanged.
     if let Some(data) = &mut executor.data
         && data.len() > DIGEST_BYTES
     {
@@ -27,14 +28,16 @@ pub(crate) fn abridge(executor: &mut ExecutorInfo) {
     }
 }
 
-/// The same for one that is given away.
+/// By-value variant of `abridge`.
 pub(crate) fn abridged(mut executor: ExecutorInfo) -> ExecutorInfo {
     abridge(&mut executor);
     executor
 }
 
-/// Whether both are the same executor; `known` may be abridged, or lack its data, as what agents tell does. As in Mesos the order of
-/// resources, URIs and variables means nothing, and neither labels nor the time to shut down tell executors apart.
+/// Returns whether both describe the same executor. `known` may be abridged or, as in agent reports, lack its `data`.
+///
+/// As in Mesos, the order of resources, URIs and environment variables is ignored, and so are labels and the shutdown
+/// grace period.
 pub(crate) fn same_executor(known: &ExecutorInfo, given: &ExecutorInfo) -> bool {
     if known == given {
         return true;
@@ -50,7 +53,7 @@ pub(crate) fn same_executor(known: &ExecutorInfo, given: &ExecutorInfo) -> bool 
     *known == abridged
 }
 
-/// Without what does not count, and in a fixed order where order does not.
+/// Normalizes an executor for comparison: clears the ignored fields and sorts the unordered lists.
 fn in_order(mut executor: ExecutorInfo) -> ExecutorInfo {
     (executor.labels, executor.shutdown_grace_period) = (None, None);
     if let Ok(resources) = Resources::from_proto(&executor.resources) {
@@ -73,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_kept_tells_executors_apart() {
+    fn the_abridged_form_distinguishes_executors() {
         let executor = |data: &'static [u8], name: &str| ExecutorInfo {
             data: Some(Bytes::from_static(data)),
             name: Some(name.to_owned()),
@@ -96,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn order_means_nothing_but_in_arguments() {
+    fn order_is_ignored_except_in_arguments() {
         let variable = |name: &str| v1::environment::Variable {
             name: Some(name.to_owned()),
             value: Some("x".to_owned()),

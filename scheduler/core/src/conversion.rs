@@ -1,7 +1,8 @@
-//! What reservations and volumes are made of: resources as messages, taken apart and put together again.
+//! Resource conversions for reservations and persistent volumes, as pure functions on `Resource` messages.
 //!
-//! Pure functions. A *base* is what the agent itself has: static reservations stay, everything that an operation has put on top
-//! is taken off. No conversion changes the sum of the bases, which is the law that keeps anybody from making resources up.
+//! The *base* of a resource is what the agent itself provides: it keeps static reservations and drops everything that
+//! an offer operation added. No conversion changes the sum of the bases; this invariant prevents an operation from
+//! creating resources.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +11,10 @@ pub use tepui_proto::resources::{apply_made, base, without_volume};
 use tepui_proto::v1::resource::{ReservationInfo, reservation_info};
 use tepui_proto::v1::{Resource, resource};
 
-/// Reservations in the modern form, checked, without the allocation.
+/// Validates the resources, converts their reservations to the stack format and removes the allocation info.
 ///
 /// # Errors
-/// The first resource that breaks a rule.
+/// Returns the error of the first invalid resource.
 pub fn modern(list: &[Resource]) -> Result<Vec<Resource>, ResourceError> {
     Resources::from_proto(list)?;
     let mut list = list.to_vec();
@@ -24,7 +25,7 @@ pub fn modern(list: &[Resource]) -> Result<Vec<Resource>, ResourceError> {
     Ok(list)
 }
 
-/// Writes `role` and `reservation` as a stack, in place.
+/// Converts the legacy `role` and `reservation` fields to a reservation stack, in place.
 pub fn modernise(resource: &mut Resource) {
     let (role, old) = (resource.role.take(), resource.reservation.take());
     let Some(role) = role.filter(|role| role != tepui_proto::role::ANY) else { return };
@@ -39,33 +40,34 @@ pub fn modernise(resource: &mut Resource) {
         vec![ReservationInfo { r#type: Some(kind as i32), role: Some(role), ..old.unwrap_or_default() }];
 }
 
-/// The same without its last reservation.
+/// Returns the resource without its last reservation.
 pub fn less_reserved(resource: &Resource) -> Resource {
     let mut resource = resource.clone();
     resource.reservations.pop();
     resource
 }
 
-/// The sum of the bases; nothing if they cannot be counted with.
+/// Returns the sum of the bases, or `None` if they are not valid resources.
 pub fn bases(resources: &Resources) -> Option<Resources> {
     let list: Vec<Resource> = resources.to_proto().iter().map(base).collect();
     Resources::from_proto(&list).ok()
 }
 
-/// Whether an operation made it what it is, so that the agent must be told of it.
+/// Returns whether an offer operation created this resource (a dynamic reservation or a volume), in which case it must
+/// be sent to the agent.
 pub fn is_made(identity: &Identity) -> bool {
     identity.is_dynamically_reserved() || identity.persistence_id().is_some()
 }
 
-/// The part of an agent's resources that operations made.
+/// Returns the part of an agent's resources that offer operations created.
 pub fn made(total: &Resources) -> Resources {
     total.filter(is_made)
 }
 
-/// Role and id of a volume: its name on an agent.
+/// Role and persistence ID, which identify a volume on an agent.
 pub type VolumeName = (String, String);
 
-/// The volumes in it, and how many of each.
+/// Returns the volumes in `resources` and the number of copies of each.
 pub fn volumes(resources: &Resources) -> BTreeMap<VolumeName, u64> {
     let mut found = BTreeMap::new();
     for (identity, amount) in resources.iter() {
@@ -80,14 +82,14 @@ pub fn volumes(resources: &Resources) -> BTreeMap<VolumeName, u64> {
     found
 }
 
-/// Role and id of the volume that this is, if it is one.
+/// Returns the role and persistence ID if the resource is a volume.
 pub fn volume_name(resource: &Resource) -> Option<VolumeName> {
     let id = resource.disk.as_ref()?.persistence.as_ref()?.id.clone()?;
     let role = resource.reservations.last().and_then(|one| one.role.clone());
     Some((role.unwrap_or_else(|| tepui_proto::role::ANY.to_owned()), id))
 }
 
-/// Allocates each to a role.
+/// Returns the resources with their allocation info set to `role`.
 pub fn allocated(list: &[Resource], role: &str) -> Vec<Resource> {
     let mut list = list.to_vec();
     for one in &mut list {
@@ -114,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn the_old_form_becomes_a_stack_and_both_forms_at_once_are_refused() {
+    fn the_legacy_format_becomes_a_stack_and_mixed_formats_are_rejected() {
         let old = |role: &str, info: Option<ReservationInfo>| Resource {
             role: Some(role.to_owned()),
             reservation: info,
@@ -132,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn bases_keep_static_reservations_and_made_finds_its_base_again() {
+    fn bases_keep_static_reservations_and_conversions_apply_to_their_base() {
         let own = Resources::parse("cpus:4;cpus(a):2;disk:100").unwrap();
         let refined = {
             let mut one = Resources::parse("cpus(a):1").unwrap().to_proto().remove(0);
@@ -141,7 +143,7 @@ mod tests {
         };
         let list = [reserved("cpus", 3.0, &["b"]), refined, reserved("disk", 101.0, &["b"])];
         let (total, left) = apply_made(&own, &list);
-        assert_eq!(left, [list[2].clone()], "there is no such disk");
+        assert_eq!(left, [list[2].clone()], "the agent does not have that much disk");
         assert_eq!(bases(&total), Some(own));
         assert_eq!(made(&total).scalar("cpus").to_f64(), 4.0);
         assert_eq!(total.unreserved().scalar("cpus").to_f64(), 1.0);

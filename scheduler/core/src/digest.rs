@@ -1,4 +1,4 @@
-//! SHA-256 and hexadecimal digits, the same everywhere.
+//! Shared helpers for SHA-256 and hexadecimal encoding.
 
 use std::fmt::Write as _;
 
@@ -10,7 +10,7 @@ pub fn sha256(bytes: &[u8]) -> Bytes {
     Bytes::copy_from_slice(&Sha256::digest(bytes))
 }
 
-/// Returns lower-case hexadecimal digits.
+/// Encodes the bytes as lowercase hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len() * 2);
     for byte in bytes {

@@ -1,10 +1,10 @@
-//! Identifiers as the core uses them: those of the wire, and the pair that names a task in the cluster.
+//! Identifiers used by the core: the wire ID types, and the cluster-wide keys of tasks and executors.
 
 use std::fmt;
 
 pub use tepui_proto::ids::{AgentId, ExecutorId, FrameworkId, OfferId, TaskId};
 
-/// A task in the cluster: task ids are unique only within their framework.
+/// Cluster-wide key of a task. Task IDs are unique only within their framework.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TaskKey {
     pub framework: FrameworkId,
@@ -29,7 +29,7 @@ impl fmt::Debug for TaskKey {
     }
 }
 
-/// An executor in the cluster: executor ids are unique only within their framework and agent.
+/// Cluster-wide key of an executor. Executor IDs are unique only within their framework and agent.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ExecutorKey {
     pub agent: AgentId,
@@ -37,7 +37,7 @@ pub struct ExecutorKey {
     pub executor: ExecutorId,
 }
 
-/// Returns the id of a wire message; an empty one if the message is absent.
+/// Converts a wire ID message. Returns an empty ID if the message is absent.
 pub fn of<'a, Wire, Id>(wire: Option<&'a Wire>) -> Id
 where
     Id: From<&'a Wire> + From<&'static str>,
@@ -45,8 +45,8 @@ where
     wire.map_or_else(|| Id::from(""), Id::from)
 }
 
-/// The fixed framework that every supervised driver's task belongs to.
+/// ID of the built-in framework that owns the tasks of all supervised drivers.
 pub const DRIVERS_FRAMEWORK: &str = "tepui-drivers";
 
-/// Frameworks that supervised drivers subscribe with are named this, then the driver's name.
+/// Prefix of the framework ID that a supervised driver subscribes with. The driver's name follows it.
 pub const DRIVER_FRAMEWORK_PREFIX: &str = "tepui-driver-";

@@ -1,9 +1,11 @@
-//! The master's core: decides everything about agents, frameworks, offers, tasks and drivers, and never touches the world.
+//! Core of the master: a pure state machine that makes all decisions about agents, frameworks, offers, tasks and
+//! drivers.
 //!
-//! One entrance, [`Master::handle`]: no async, no clock, no randomness, no files. What must outlive a leading master is the
-//! [`Registry`], which changes only by [`Registry::apply`] of a committed [`Envelope`], the same way on every replica.
+//! The single entry point is [`Master::handle`]. The crate has no async code, clock, source of randomness or I/O. State
+//! that must survive a leader change is in the [`Registry`], which changes only through [`Registry::apply`] of a
+//! committed [`Envelope`], identically on every replica.
 
-/// Whether a known bug is switched on; never, and without any cost, in builds without the feature `mutants`.
+/// Returns whether the named injected bug is enabled. Without the `mutants` feature this is the constant `false`.
 #[cfg(feature = "mutants")]
 macro_rules! mutant {
     ($name:literal) => {

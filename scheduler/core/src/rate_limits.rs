@@ -1,15 +1,16 @@
-//! How many calls the frameworks of a principal may send.
+//! Per-principal rate limits for framework calls, configured like Mesos' `--rate_limits` and enforced with token
+//! buckets.
 //!
-//! Owns the limits, as Mesos' `--rate_limits` names them, and the buckets that carry them out. Pure: the time is an argument, and
-//! there are never more buckets than limits. Reads no flags, knows no call and chooses no status.
+//! The module is pure: the time is an argument, and the caller parses the flag and chooses the HTTP status. There are
+//! never more buckets than configured limits.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The longest pause that is asked for, seconds.
+/// Maximum retry delay returned to a client, in seconds.
 const LONGEST_WAIT_SECS: f64 = 3600.0;
 
-/// A rate and how far it may be exceeded for a moment.
+/// A sustained rate and a burst capacity.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Rate {
     qps: f64,
@@ -17,10 +18,11 @@ pub struct Rate {
 }
 
 impl Rate {
-    /// `qps` calls a second; after a quiet time `capacity` calls may come at once, by default as many as in one second.
+    /// Creates a rate of `qps` calls per second with bursts of up to `capacity` calls. The default capacity is one
+    /// second's worth of calls.
     ///
     /// # Errors
-    /// Which of the two is wrong, and what it must be.
+    /// Returns which argument is invalid.
     pub fn new(qps: f64, capacity: Option<u64>) -> Result<Rate, WrongRate> {
         if !qps.is_finite() || qps <= 0.0 {
             return Err(WrongRate::Qps);
@@ -33,49 +35,49 @@ impl Rate {
         Ok(Rate { qps, capacity: capacity.max(1.0) })
     }
 
-    /// Calls a second.
+    /// Returns the sustained rate, in calls per second.
     pub fn qps(&self) -> f64 {
         self.qps
     }
 
-    /// Calls that may come at once.
+    /// Returns the burst capacity, in calls.
     pub fn capacity(&self) -> f64 {
         self.capacity
     }
 }
 
-/// What of a rate cannot be used.
+/// The invalid parameter of a rate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WrongRate {
-    /// It must be a number above zero.
+    /// `qps` must be a finite number above zero.
     Qps,
-    /// It must be one or more.
+    /// `capacity` must be at least one.
     Capacity,
 }
 
 /// The limits of all principals.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RateLimits {
-    /// By principal; one without a rate is not limited.
+    /// Rates by principal. A principal listed without a rate is unlimited.
     pub limits: BTreeMap<String, Option<Rate>>,
-    /// What all other frameworks share, those without a principal included; none is no limit.
+    /// The rate shared by all other frameworks, including those without a principal. `None` means unlimited.
     pub aggregate_default: Option<Rate>,
 }
 
 impl RateLimits {
-    /// Whether nobody is limited.
+    /// Returns whether no limit is configured.
     pub fn is_empty(&self) -> bool {
         self.aggregate_default.is_none() && self.limits.values().all(Option::is_none)
     }
 }
 
-/// A call came too early.
+/// Error for a call that exceeds its rate limit.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Exceeded {
     principal: Option<String>,
     shared: bool,
     rate: Rate,
-    /// Whole seconds until a call is taken if none is sent meanwhile, 1 to 3600.
+    /// Whole seconds (1 to 3600) until a call will be accepted, if no other call is sent in the meantime.
     pub retry_after_secs: u64,
 }
 
@@ -89,7 +91,7 @@ impl fmt::Display for Exceeded {
         match self.shared {
             true => write!(
                 f,
-                "the limit that all frameworks without one of their own share \
+                "the limit shared by all frameworks without their own \
                  (aggregate_default_qps {qps}, aggregate_default_capacity {capacity})"
             )?,
             false => write!(f, "its rate limit (qps {qps}, capacity {capacity})")?,
@@ -98,7 +100,7 @@ impl fmt::Display for Exceeded {
     }
 }
 
-/// Says of each call whether it comes within the limits.
+/// Admits or rejects calls according to the rate limits.
 #[derive(Clone, Debug)]
 pub struct RateLimiter {
     buckets: BTreeMap<String, Option<Bucket>>,
@@ -106,7 +108,7 @@ pub struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// All buckets full.
+    /// Creates a limiter with all buckets full.
     pub fn new(limits: &RateLimits) -> RateLimiter {
         let bucket = |rate: &Option<Rate>| rate.map(Bucket::new);
         RateLimiter {
@@ -115,10 +117,10 @@ impl RateLimiter {
         }
     }
 
-    /// Takes one call of `principal` at `now_ms`, milliseconds on any clock that does not go back.
+    /// Admits one call of `principal` at `now_ms`, in milliseconds on any monotonic clock.
     ///
     /// # Errors
-    /// The call is not to be carried out; when to try again.
+    /// Fails if the call must be rejected. The error includes the retry delay.
     pub fn take(&mut self, principal: Option<&str>, now_ms: u64) -> Result<(), Exceeded> {
         let own = principal.and_then(|name| self.buckets.get_mut(name));
         let shared = own.is_none();
@@ -132,8 +134,8 @@ impl RateLimiter {
     }
 }
 
-/// What a principal may still send. It holds as many calls as Mesos' queue would have free places, so the two take and refuse the
-/// same calls; those that Mesos would let wait are carried out at once.
+/// Token bucket. It holds as many tokens as Mesos' queue would have free slots, so both accept and reject the same
+/// calls. Calls that Mesos would delay run immediately.
 #[derive(Clone, Debug)]
 struct Bucket {
     rate: Rate,
@@ -150,7 +152,7 @@ impl Bucket {
         let gained = now_ms.saturating_sub(self.seen_ms) as f64 / 1000.0 * self.rate.qps;
         self.left = (self.left + gained).min(self.rate.capacity);
         self.seen_ms = self.seen_ms.max(now_ms);
-        // Sums of fractions come out a little short.
+        // Allow for floating-point rounding error.
         if self.left >= 1.0 - 1e-9 {
             self.left = (self.left - 1.0).max(0.0);
             return Ok(());
@@ -178,23 +180,23 @@ mod tests {
     }
 
     #[test]
-    fn a_full_bucket_is_a_burst_and_then_the_rate_decides() {
+    fn a_full_bucket_admits_a_burst_and_then_the_sustained_rate() {
         let mut limiter = limiter(&[("foo", rate(10.0, Some(5)))], None);
         assert_eq!(taken(&mut limiter, Some("foo"), std::iter::repeat_n(1000, 8)), 5);
-        // Ten seconds of a call each millisecond: ten a second pass.
+        // One call per millisecond for ten seconds: ten per second are admitted.
         assert_eq!(taken(&mut limiter, Some("foo"), 1001..=11_000), 100);
-        // However long the silence was, no more than the capacity comes at once.
+        // However long the idle period, a burst is limited to the capacity.
         assert_eq!(taken(&mut limiter, Some("foo"), std::iter::repeat_n(u64::MAX, 100)), 5);
     }
 
     #[test]
-    fn over_any_time_no_more_passes_than_capacity_and_rate_allow() {
+    fn admitted_calls_never_exceed_capacity_plus_rate() {
         for (qps, capacity) in [(0.5, 1), (3.0, 7), (55.5, 20), (1000.0, 1)] {
             for step in [1, 7, 100, 1001] {
                 let mut limiter = limiter(&[("p", rate(qps, Some(capacity)))], None);
                 let passed = taken(&mut limiter, Some("p"), (0..60_000).step_by(step)) as f64;
                 assert!(passed <= capacity as f64 + 60.0 * qps + 1.0, "{qps} {capacity} {step}: {passed}");
-                // As many as the rate allows or as were sent, whichever is less.
+                // At least the lesser of what the rate allows and what was sent is admitted.
                 let sent = 60_000_f64 / step as f64;
                 assert!(passed >= (60.0 * qps).min(sent).floor() - 1.0, "{qps} {capacity} {step}: {passed}");
             }
@@ -202,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wait_is_whole_seconds_and_enough() {
+    fn the_retry_delay_is_whole_seconds_and_sufficient() {
         for (qps, secs) in [(10.0, 1), (1.0, 1), (0.3, 4), (1e-9, 3600), (f64::MIN_POSITIVE, 3600)] {
             let mut limiter = limiter(&[("p", rate(qps, Some(1)))], None);
             limiter.take(Some("p"), 0).unwrap();
@@ -215,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_principal_without_a_rate_is_free_and_those_without_an_entry_share_one() {
+    fn a_principal_without_a_rate_is_unlimited_and_unlisted_ones_share_a_bucket() {
         let entries = [("foo", rate(1.0, Some(1))), ("free", None)];
         let mut limiter = limiter(&entries, rate(1.0, Some(3)));
         assert_eq!(taken(&mut limiter, Some("free"), std::iter::repeat_n(0, 1000)), 1000);
@@ -229,18 +231,18 @@ mod tests {
         assert!(nobody.contains("without a principal"), "{nobody}");
         let own = limiter.take(Some("foo"), 0).unwrap_err().to_string();
         assert_eq!(own, "principal 'foo' exceeds its rate limit (qps 1, capacity 1); try again in 1 s");
-        assert_eq!((limiter.buckets.len(), entries.len()), (2, 2), "strangers make no buckets");
+        assert_eq!((limiter.buckets.len(), entries.len()), (2, 2), "unlisted principals create no buckets");
     }
 
     #[test]
-    fn without_limits_everything_passes() {
+    fn without_limits_every_call_is_admitted() {
         let mut limiter = limiter(&[], None);
         assert_eq!(taken(&mut limiter, Some("x"), std::iter::repeat_n(0, 1000)), 1000);
         assert!(RateLimits::default().is_empty());
     }
 
     #[test]
-    fn a_clock_that_goes_back_gives_nothing_away() {
+    fn a_clock_that_goes_backward_adds_no_tokens() {
         let mut limiter = limiter(&[("p", rate(1.0, Some(1)))], None);
         limiter.take(Some("p"), 10_000).unwrap();
         assert!(limiter.take(Some("p"), 0).is_err());
@@ -249,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_that_let_nothing_pass_are_refused() {
+    fn invalid_rates_are_rejected() {
         for qps in [0.0, -1.0, f64::NAN, f64::INFINITY] {
             assert_eq!(Rate::new(qps, None), Err(WrongRate::Qps), "{qps}");
         }

@@ -1,22 +1,22 @@
-//! Task statuses that masters make themselves, and the view of a task that they keep.
+//! Master-generated task statuses, and the `Task` view that masters store.
 //!
-//! Such a status has no uuid: nobody acknowledges it and nobody repeats it.
+//! A master-generated status has no UUID, so it is neither acknowledged nor retried.
 
 use tepui_proto::v1::{self, TaskState, task_status::Reason, task_status::Source};
 
 use crate::conversion::modernise;
 
-/// What a master has to say about a task.
+/// The contents of a master-generated task status.
 #[derive(Clone, Copy, Debug)]
 pub struct Verdict<'a> {
     pub state: TaskState,
     pub reason: Reason,
     pub message: &'a str,
-    /// Milliseconds since 1970.
+    /// Wall-clock time, in Unix milliseconds.
     pub wall_ms: u64,
 }
 
-/// Returns the status that tells a verdict.
+/// Builds a master-generated status.
 pub fn master_status(
     task_id: Option<v1::TaskId>,
     agent_id: Option<v1::AgentId>,
@@ -34,18 +34,18 @@ pub fn master_status(
     }
 }
 
-/// Returns milliseconds as seconds, the form of `timestamp` fields.
+/// Converts milliseconds to the seconds that `timestamp` fields use.
 pub fn seconds(ms: u64) -> f64 {
     ms as f64 / 1000.0
 }
 
-/// Returns milliseconds since 1970 as the wire has instants.
+/// Converts Unix milliseconds to a `TimeInfo`.
 pub fn time_info(wall_ms: u64) -> v1::TimeInfo {
     v1::TimeInfo { nanoseconds: Some(i64::try_from(wall_ms).unwrap_or(i64::MAX).saturating_mul(1_000_000)) }
 }
 
-/// Returns the part of a task that masters keep while it lives, in state STAGING. Its reservations are stacks, however they were
-/// written.
+/// Returns the part of a task that masters store for its lifetime, in state STAGING. Converts its reservations to the
+/// stack format.
 pub fn task_view(info: &v1::TaskInfo, framework_id: &v1::FrameworkId) -> v1::Task {
     let mut resources = info.resources.clone();
     resources.iter_mut().for_each(modernise);

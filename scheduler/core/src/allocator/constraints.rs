@@ -1,12 +1,13 @@
-//! Offer constraints: which agents a framework wants to hear of, by attributes, host, region and zone.
+//! Offer constraints: a framework's filter on agents by attribute, hostname, region and zone.
 //!
 //! ```text
-//! of a role:  group ∨ group ∨ …        a group:  constraint ∧ constraint ∧ …
-//! constraint: attribute, or HOSTNAME / REGION / ZONE  ×  exists, equals, matches, and their opposites
+//! per role:   group ∨ group ∨ …        group:  constraint ∧ constraint ∧ …
+//! constraint: attribute, or HOSTNAME / REGION / ZONE  ×  exists, equals, matches, and their negations
 //! ```
 //!
-//! Owns the language and its bounds. Expressions match whole texts in linear time and are small, since a peer wrote them and
-//! the allocator evaluates them for every agent.
+//! Compiles and evaluates the constraints and enforces their size limits. Regular expressions must match the whole
+//! value, run in linear time and are limited in size, because they come from a peer and the allocator evaluates them
+//! for every agent.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,18 +24,18 @@ use tepui_proto::v1::{AgentInfo, Attribute, DomainInfo, value};
 
 use crate::ids::{self, AgentId};
 
-/// Constraints of one framework, over all its roles.
+/// Maximum number of constraints of one framework, across all its roles.
 const MAX_CONSTRAINTS: usize = 1_000;
-/// Longest name or text, bytes.
+/// Maximum length of an attribute name or text value, in bytes.
 const MAX_TEXT_BYTES: usize = 4_096;
-/// Longest regular expression, bytes, and its largest program, in steps.
+/// Maximum length of a regular expression, in bytes, and maximum size of its program, in instructions.
 const MAX_REGEX_BYTES: usize = 1_024;
 const MAX_PROGRAM: usize = 100;
-/// Memory of one compiled expression, bytes: classes of Unicode need more than their one step says.
+/// Memory limit of one compiled expression, in bytes. Unicode classes need more than their instruction count suggests.
 const MAX_COMPILED_BYTES: usize = 1 << 20;
 const MAX_NESTING: u32 = 32;
 
-/// What constraints can look at.
+/// The agent properties that constraints can select.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Place<'a> {
     pub(crate) hostname: &'a str,
@@ -45,7 +46,7 @@ pub(crate) struct Place<'a> {
 /// The constraints of one framework, by role.
 pub(crate) type Compiled = BTreeMap<Arc<str>, Arc<RoleConstraints>>;
 
-/// One group suffices; all constraints of it must hold.
+/// The constraints of one role. An agent matches if it satisfies every constraint of at least one group.
 #[derive(Clone, Debug)]
 pub(crate) struct RoleConstraints {
     groups: Vec<Vec<Constraint>>,
@@ -88,18 +89,18 @@ impl fmt::Debug for Predicate {
     }
 }
 
-/// What a selector found.
+/// The value that a selector found on an agent.
 enum Found<'a> {
     Nothing,
     Text(&'a str),
-    /// An attribute that is no text.
+    /// An attribute whose type is not text.
     Other,
 }
 
-/// Makes the constraints ready to be evaluated.
+/// Validates and compiles the constraints.
 ///
 /// # Errors
-/// What is wrong with the first one that cannot be used, as a fragment that names it.
+/// Returns a message fragment that identifies the first invalid constraint and the reason.
 pub(crate) fn compile(constraints: &OfferConstraints) -> Result<Compiled, String> {
     let mut count = 0;
     let mut compiled = Compiled::new();
@@ -177,18 +178,18 @@ fn bounded(field: &str, text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// Compiles an expression that must match the whole text.
+/// Compiles a regular expression that must match the whole value.
 fn expression(pattern: &str) -> Result<Regex, String> {
     let too_complex = |why: String| format!("has a regular expression that is too complex: {why}");
     if pattern.len() > MAX_REGEX_BYTES {
-        return Err(too_complex(format!("{} bytes are more than {MAX_REGEX_BYTES}", pattern.len())));
+        return Err(too_complex(format!("{} bytes, more than {MAX_REGEX_BYTES}", pattern.len())));
     }
     let parse = |unicode: bool| {
         let mut parser = ParserBuilder::new();
         let mut parser = parser.unicode(unicode).utf8(unicode).nest_limit(MAX_NESTING).build();
         parser.parse(pattern).map_err(|error| refused(pattern, &error))
     };
-    // Bytes are what the limit counts; what cannot be said in bytes is counted as it is.
+    // The limit applies to the byte-oriented program. A pattern that requires Unicode is measured in Unicode mode.
     let tree = parse(false).or_else(|_| parse(true))?;
     let steps = program_size(&tree);
     if steps > MAX_PROGRAM {
@@ -203,13 +204,13 @@ fn expression(pattern: &str) -> Result<Regex, String> {
 }
 
 fn refused(pattern: &str, error: &dyn fmt::Display) -> String {
-    // The parser draws its complaint over several lines; the last one says it.
+    // The parser's error spans several lines; the last one has the message.
     let text = error.to_string();
     let last = text.lines().last().unwrap_or_default().trim().to_owned();
     format!("has the regular expression '{pattern}', which cannot be used: {last}")
 }
 
-/// Roughly the number of instructions of a machine for this expression.
+/// Estimates the number of instructions in the compiled expression.
 fn program_size(tree: &Hir) -> usize {
     match tree.kind() {
         HirKind::Empty | HirKind::Look(_) => 1,
@@ -228,13 +229,14 @@ fn program_size(tree: &Hir) -> usize {
     }
 }
 
-/// The agents that a framework's constraints keep from it, for each of these roles of its. A role without constraints keeps none.
+/// Returns, for each of `roles`, the agents that a framework's constraints exclude. A role without constraints excludes
+/// none.
 pub fn excluded<'a>(
     constraints: Option<&OfferConstraints>,
     roles: &[String],
     agents: impl Iterator<Item = &'a AgentInfo> + Clone,
 ) -> BTreeMap<String, Vec<AgentId>> {
-    // What a framework said was checked when it said it.
+    // The constraints were validated when the framework sent them.
     let compiled = constraints.and_then(|constraints| compile(constraints).ok()).unwrap_or_default();
     let excluded = |role: &String| {
         let Some(of_role) = compiled.get(role.as_str()) else { return (role.clone(), Vec::new()) };
@@ -248,7 +250,7 @@ pub fn excluded<'a>(
 }
 
 impl RoleConstraints {
-    /// Whether the framework wants to hear of an agent like this.
+    /// Returns whether the agent satisfies the constraints.
     pub(crate) fn admit(&self, place: &Place<'_>) -> bool {
         self.groups.iter().any(|group| group.iter().all(|constraint| constraint.holds(place)))
     }
@@ -265,7 +267,7 @@ impl Constraint {
             Selector::Zone => {
                 Found::of(fault.map(|fault| fault.zone.as_ref().map(|zone| zone.name()).unwrap_or_default()))
             }
-            // The first one with this name counts.
+            // The first attribute with this name is used.
             Selector::Attribute(name) => match place.attributes.iter().find(|one| one.name() == name) {
                 None => Found::Nothing,
                 Some(one) if one.r#type() == value::Type::Text => {
@@ -289,7 +291,7 @@ impl Predicate {
         match (self, found) {
             (Self::Exists, found) => !matches!(found, Found::Nothing),
             (Self::NotExists, found) => matches!(found, Found::Nothing),
-            // What is no text passes every test of texts.
+            // A non-text attribute satisfies every text predicate.
             (_, Found::Other) => true,
             (Self::Equals(_) | Self::Matches(_), Found::Nothing) => false,
             (Self::NotEquals(_) | Self::NotMatches(_), Found::Nothing) => true,

@@ -1,4 +1,4 @@
-//! Every predicate against every kind of thing, and what is too much.
+//! Tests of offer constraints: every predicate against every kind of value, and the size limits.
 
 use tepui_proto::resources::parse_attributes;
 use tepui_proto::v1::scheduler::attribute_constraint::Selector as WireSelector;
@@ -60,10 +60,10 @@ fn refusal(constraint: AttributeConstraint) -> String {
 }
 
 #[test]
-fn texts_numbers_and_nothing() {
+fn predicates_handle_text_numeric_and_missing_attributes() {
     let exists = || Told::Exists(predicate::Exists {});
     let not_exists = || Told::NotExists(predicate::NotExists {});
-    // Predicate; on `rack:a1`; on `rack:7` (a number); on no such attribute.
+    // Columns: predicate; result for `rack:a1`; for `rack:7` (a number); for a missing attribute.
     let table: Vec<(&dyn Fn() -> Told, bool, bool, bool)> = vec![
         (&exists, true, true, false),
         (&not_exists, false, false, true),
@@ -83,13 +83,13 @@ fn texts_numbers_and_nothing() {
 }
 
 #[test]
-fn the_first_attribute_with_the_name_counts() {
+fn the_first_attribute_with_the_name_is_used() {
     assert!(holds("rack:a;rack:b", vec![vec![one(attribute("rack"), equals("a"))]]));
     assert!(!holds("rack:a;rack:b", vec![vec![one(attribute("rack"), equals("b"))]]));
 }
 
 #[test]
-fn groups_are_alternatives_and_constraints_add_up() {
+fn all_constraints_of_any_one_group_must_hold() {
     let a = || one(attribute("x"), equals("1x"));
     let b = || one(attribute("y"), equals("2y"));
     assert!(holds("x:1x;y:2y", vec![vec![a(), b()]]));
@@ -99,7 +99,7 @@ fn groups_are_alternatives_and_constraints_add_up() {
 }
 
 #[test]
-fn hosts_regions_and_zones() {
+fn pseudoattributes_select_hostname_region_and_zone() {
     use PseudoattributeType::{Hostname, Region, Zone};
     assert!(holds("", vec![vec![one(pseudo(Hostname), matches("host-[0-9]+"))]]));
     assert!(!holds("", vec![vec![one(pseudo(Hostname), equals("host"))]]));
@@ -111,7 +111,7 @@ fn hosts_regions_and_zones() {
 }
 
 #[test]
-fn expressions_match_whole_texts() {
+fn regular_expressions_match_the_whole_value() {
     let matches_all = |pattern: &str, text: &str| expression(pattern).unwrap().is_match(text);
     assert!(matches_all("a|ab", "ab"));
     assert!(!matches_all("a|b", "ab"));
@@ -121,7 +121,7 @@ fn expressions_match_whole_texts() {
 }
 
 #[test]
-fn what_is_too_complex_or_wrong_is_refused() {
+fn too_complex_or_invalid_regular_expressions_are_rejected() {
     for complex in [
         "(a{50}){50}",
         "a{1000}",

@@ -1,20 +1,21 @@
-//! Which agents to plan, in which order, how many at a time.
+//! Allocation cycle: selects the agents to plan, orders them and hands them out in slices.
 //!
-//! Agents become dirty one by one; a cycle takes all that are dirty, in an order that the seed decides, and is worked off in
-//! slices. With guarantees, all agents of the cycle are looked at for these first. Its beginning is the one moment that takes as
-//! long as there are agents, so it makes one list and nothing else.
+//! Agents are marked dirty individually. A cycle takes all dirty agents, shuffles them with a seeded generator and is
+//! processed in slices. If quota guarantees are unmet, a first stage visits all agents of the cycle for these
+//! guarantees. Starting a cycle is the only step whose cost is linear in the number of agents, so it builds one list
+//! and does nothing else.
 
 use std::collections::BTreeSet;
 
 use super::lots;
 use crate::ids::AgentId;
 
-/// What a step is for.
+/// The allocation stage that a step belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// Only roles whose guarantee is not met.
+    /// Only roles with an unmet quota guarantee.
     Guarantees,
-    /// Everybody.
+    /// All roles.
     All,
 }
 
@@ -22,25 +23,25 @@ pub(crate) enum Stage {
 pub(crate) struct Step<'a> {
     pub(crate) stage: Stage,
     pub(crate) agent_id: &'a AgentId,
-    /// Whatever is drawn by lot in this step, is drawn from this.
+    /// Seed for the random sorters in this step.
     pub(crate) lot: u64,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Cycle {
     seed: u64,
-    /// The source of all lots, and how many cycles there were.
+    /// Base seed of the random sorters, and the number of cycles started.
     lots: u64,
     begun: u64,
     dirty: BTreeSet<AgentId>,
-    /// Every agent with something to give is dirty. A flag, since each framework that comes or revives sets it.
+    /// Every agent with free resources is dirty. Kept as a flag because every subscription and `REVIVE` sets it.
     all: bool,
-    /// The agents of this cycle: each stage goes through all of them, in an order of its own, so that those that come first while
-    /// guarantees are met are not the first ones again.
+    /// The agents of this cycle. Each stage visits all of them in its own order, so that the agents visited first for
+    /// guarantees are not also first in the second stage.
     order: Vec<AgentId>,
-    /// How many of these steps are for guarantees.
+    /// Number of leading steps in `order` that belong to the guarantee stage.
     for_guarantees: usize,
-    /// Steps that are done.
+    /// Number of completed steps.
     done: usize,
 }
 
@@ -75,18 +76,19 @@ impl Cycle {
         self.all || !self.dirty.is_empty() || self.left() > 0
     }
 
-    /// Steps that are left, and agents that have become dirty since they began; `everybody` is how many agents there are.
+    /// Returns the number of remaining steps plus the agents marked dirty since the cycle began. `everybody` is the
+    /// total number of agents.
     pub(crate) fn waiting(&self, everybody: usize) -> usize {
         self.left() + if self.all { everybody } else { self.dirty.len() }
     }
 
-    /// Whether the last cycle is done.
+    /// Returns whether the previous cycle is complete.
     pub(crate) fn is_new(&self) -> bool {
         self.left() == 0
     }
 
-    /// Begins a new cycle if the last one is done. `everybody` is asked, if all are meant, for all agents with something to give
-    /// and those that it is told of, sorted.
+    /// Starts a new cycle if the previous one is complete. If all agents are marked dirty, calls `everybody` with the
+    /// individually marked agents; it must return those and all agents with free resources, sorted.
     pub(crate) fn begin(
         &mut self,
         guarantees: bool,
@@ -111,7 +113,7 @@ impl Cycle {
         self.begun += 1;
     }
 
-    /// What is left of this cycle.
+    /// Returns the remaining steps of this cycle.
     pub(crate) fn steps(&self) -> impl Iterator<Item = Step<'_>> {
         let cycle = lots::mix(self.lots ^ self.begun);
         self.order.iter().enumerate().skip(self.done).map(move |(nth, agent_id)| {
@@ -124,12 +126,12 @@ impl Cycle {
         self.order.len() - self.done
     }
 
-    /// So many steps are done.
+    /// Marks `count` more steps as completed.
     pub(crate) fn done(&mut self, count: usize) {
         self.done += count.min(self.left());
     }
 
-    /// Each order equally likely, and the same one for the same seed.
+    /// Fisher-Yates shuffle: uniform, and deterministic for a given seed.
     fn shuffle(&mut self, agents: &mut [AgentId]) {
         for last in (1..agents.len()).rev() {
             let other = self.draw() % (last as u64 + 1);
@@ -137,7 +139,7 @@ impl Cycle {
         }
     }
 
-    /// The splitmix64 sequence: small, well mixed, and nothing depends on its being hard to guess.
+    /// Returns the next splitmix64 value. The generator is small and well mixed, and need not be unpredictable.
     fn draw(&mut self) -> u64 {
         let drawn = lots::mix(self.seed);
         self.seed = self.seed.wrapping_add(0x9E37_79B9_7F4A_7C15);
@@ -191,14 +193,14 @@ mod tests {
         let agents =
             |part: &[(Stage, String)]| part.iter().map(|(_, agent)| agent.clone()).collect::<Vec<_>>();
         let (mut first, mut second) = (agents(&all[..20]), agents(&all[20..]));
-        assert_ne!(first, second, "each stage has an order of its own");
+        assert_ne!(first, second, "each stage has its own order");
         first.sort();
         second.sort();
         assert_eq!(first, second);
     }
 
     #[test]
-    fn everybody_is_asked_for_once() {
+    fn marking_all_agents_twice_plans_each_once() {
         let mut cycle = Cycle::new(1);
         cycle.mark(&AgentId::from("a"));
         cycle.mark_all();
@@ -210,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_becomes_dirty_meanwhile_waits_for_the_next_cycle() {
+    fn an_agent_marked_during_a_cycle_waits_for_the_next_one() {
         let mut cycle = Cycle::new(1);
         cycle.mark(&AgentId::from("a"));
         cycle.mark(&AgentId::from("b"));

@@ -1,6 +1,7 @@
-//! Why a framework is, or is not, offered something: asked by people who wait for offers.
+//! Offer diagnostics: explains why a framework does or does not receive offers.
 //!
-//! Asks the planner's own question of every agent, so that an explanation cannot drift away from what is done.
+//! Runs the planner's own eligibility check against every agent, so that an explanation cannot diverge from the actual
+//! allocation.
 
 use std::collections::BTreeMap;
 
@@ -11,13 +12,13 @@ use super::state::Allocator;
 use super::supply;
 use crate::ids::{AgentId, FrameworkId};
 
-/// Agents named for each reason; the rest is counted.
+/// Maximum number of agents listed for each reason; the rest are only counted.
 const MAX_EXAMPLES: usize = 5;
 
-/// What stands against an offer.
+/// The reason why an agent is not offered to a framework.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
-    /// Nothing: it is a matter of whose turn it is.
+    /// Nothing prevents an offer; the framework is waiting for its turn.
     Waiting,
     /// The framework is not known.
     UnknownFramework,
@@ -29,34 +30,34 @@ pub enum Reason {
     Suppressed,
     /// The agent is not connected.
     AgentNotConnected,
-    /// An operator wants nothing of the agent to be offered.
+    /// An operator deactivated the agent.
     AgentDeactivated,
-    /// An operator has the agent emptied.
+    /// The agent is being drained.
     AgentDraining,
-    /// The agent was emptied, and stays so until an operator reactivates it.
+    /// The agent is drained, and stays so until an operator reactivates it.
     AgentDrained,
-    /// The agent has graphics processors and the framework does not say that it wants any.
+    /// The agent has GPUs and the framework lacks the `GPU_RESOURCES` capability.
     GpuAgent,
-    /// The agent stands in another region than the masters, and the framework does not know regions.
+    /// The agent is in a different region from the masters and the framework lacks the `REGION_AWARE` capability.
     OtherRegion,
-    /// The host is not on the list of those that may be offered.
+    /// The agent's host is not on the whitelist.
     NotListed,
-    /// The framework's own offer constraints.
+    /// The framework's offer constraints exclude the agent.
     Constraints,
-    /// Everything is held or offered.
+    /// All resources are in use or offered.
     NothingFree,
-    /// What is free is reserved for other roles, or of a sort that the framework does not know.
+    /// The free resources are reserved for other roles, or require a capability that the framework lacks.
     ReservedForOthers,
-    /// What is free is below the smallest offer.
+    /// The free resources are below the minimum offer size.
     TooSmall,
-    /// The role's limit is reached, or what is free is kept for other roles' guarantees.
+    /// The role's quota limit is reached, or the free resources are held back for other roles' guarantees.
     Quota,
-    /// The framework refused it for a while.
+    /// The framework has an active decline filter for the resources.
     Refused,
 }
 
 impl Reason {
-    /// A word for programs.
+    /// Returns the machine-readable name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Waiting => "WAITING",
@@ -80,73 +81,73 @@ impl Reason {
         }
     }
 
-    /// A sentence for people.
+    /// Returns the human-readable description.
     pub fn text(self) -> &'static str {
         match self {
-            Self::Waiting => "could be offered: it is a matter of whose turn it is",
+            Self::Waiting => "can be offered; the framework is waiting for its turn",
             Self::UnknownFramework => "the framework is not known",
             Self::NotSubscribed => "the framework does not subscribe to this role",
             Self::NotConnected => "the framework is not connected",
-            Self::Suppressed => "the framework suppressed this role; REVIVE ends that",
+            Self::Suppressed => "the framework suppressed this role; REVIVE resumes offers",
             Self::AgentNotConnected => "the agent is not connected",
             Self::AgentDeactivated => {
-                "an operator deactivated the agent; `tepui agents reactivate` ends that"
+                "an operator deactivated the agent; `tepui agents reactivate` resumes offers"
             }
-            Self::AgentDraining => "an operator has the agent drained, and it is not empty yet",
-            Self::AgentDrained => "the agent is drained; `tepui agents reactivate` brings it back",
+            Self::AgentDraining => "the agent is being drained and is not empty yet",
+            Self::AgentDrained => "the agent is drained; `tepui agents reactivate` resumes offers",
             Self::GpuAgent => "the agent has GPUs and the framework lacks the capability GPU_RESOURCES",
             Self::OtherRegion => {
                 "the agent is in another region and the framework lacks the capability REGION_AWARE"
             }
             Self::NotListed => "the agent's host is not on the whitelist",
             Self::Constraints => "the framework's offer constraints exclude the agent",
-            Self::NothingFree => "everything is held by tasks or out in offers",
-            Self::ReservedForOthers => "what is free is reserved for other roles, or needs a capability",
-            Self::TooSmall => "what is free is less than the smallest offer",
-            Self::Quota => "the role's quota limit is reached, or what is free is kept for guarantees",
-            Self::Refused => "the framework declined it; REVIVE ends that",
+            Self::NothingFree => "all resources are used by tasks or already offered",
+            Self::ReservedForOthers => "the free resources are reserved for other roles or need a capability",
+            Self::TooSmall => "the free resources are below the minimum offer size",
+            Self::Quota => "the role's quota limit is reached, or the free resources are held for guarantees",
+            Self::Refused => "the framework declined the resources; REVIVE clears the filter",
         }
     }
 }
 
-/// The agents for which one reason holds.
+/// The agents to which one reason applies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Group {
     pub agents: usize,
     /// The first few of them.
     pub examples: Vec<AgentId>,
-    /// Of refusals: when the last of them ends, cluster time.
+    /// For decline filters: when the last one expires, in cluster time.
     pub until_ms: Option<u64>,
 }
 
 /// All reasons for one framework in one role.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Explanation {
-    /// What holds for all agents; if there is anything, `agents` is empty.
+    /// Reasons that apply to all agents. If there are any, `agents` is empty.
     pub framework: Vec<Reason>,
     pub agents: BTreeMap<Reason, Group>,
 }
 
-/// How a framework stands in a role, in figures.
+/// Allocation statistics of a framework in one role.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RoleView {
     pub weight: f64,
-    /// Part of the cluster that the role holds, by its dominant resource.
+    /// The role's dominant share of the cluster.
     pub share: f64,
-    /// What counts for the quota of the top-level role, in thousandths.
+    /// Quota consumption of the top-level role, in thousandths.
     pub consumed: Amounts,
-    /// The least that is offered, as text.
+    /// The minimum offer size, as text.
     pub minimum: String,
-    /// The largest free amount on any one agent that can be offered, kind by kind, in thousandths.
+    /// For each resource kind, the largest free amount on any single offerable agent, in thousandths.
     pub largest: Amounts,
-    /// Live refusals, and when the last of them ends, cluster time.
+    /// Number of active decline filters, and when the last one expires, in cluster time.
     pub filters: usize,
     pub filters_end_ms: Option<u64>,
 }
 
 impl Allocator {
-    /// Tells what stands against offers to this framework in this role. `inactive` says why nothing of an agent is planned: the
-    /// planner knows only that it is so.
+    /// Explains what prevents offers to this framework in this role. `inactive` supplies the reason for an inactive
+    /// agent, which the planner does not know.
     pub fn explain(
         &self,
         framework: &FrameworkId,
@@ -195,7 +196,7 @@ impl Allocator {
         explanation
     }
 
-    /// Tells how a framework stands in a role.
+    /// Returns the allocation statistics of a framework in a role.
     pub fn role_view(&self, framework: &FrameworkId, role: &str, now_ms: u64) -> RoleView {
         let mut largest = Quantities::default();
         for agent in self.agents.values().filter(|agent| agent.offerable()) {

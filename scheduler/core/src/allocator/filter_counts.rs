@@ -1,15 +1,15 @@
-//! How many refusals are alive in each role: counted as they come and go, because metrics ask for it and must not walk over all of them.
+//! Per-role counts of active decline filters, maintained incrementally so that metrics need not scan all filters.
 
 use std::sync::Arc;
 
 use imbl::OrdMap;
 
-/// Live refusals by role; a role without any is not in it. A clone costs nothing.
+/// Number of active decline filters by role; roles without any are absent. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Active(OrdMap<Arc<str>, u64>);
 
 impl Active {
-    /// Those of one framework on one agent in this role were `before`, and are `after`.
+    /// Records that the number of filters of one framework on one agent in `role` changed from `before` to `after`.
     pub(crate) fn changed(&mut self, role: &Arc<str>, before: usize, after: usize) {
         if before == after {
             return;

@@ -1,12 +1,12 @@
-//! Remembered refusals: a framework that declined resources of an agent is not asked again for a while.
+//! Decline filters: resources that a framework declined on an agent are not offered to it again for a period.
 //!
 //! ```text
-//! decline ──► filter (framework, role, agent, refused resources, deadline)
-//!                 │ hides every offer that is a subset of what was refused
-//!                 └──► gone: deadline · revive · unsuppress · agent changed · framework or agent removed · new leader
+//! decline ──► filter (framework, role, agent, declined resources, deadline)
+//!               │ hides every offer that is a subset of the declined resources
+//!               └─► removed: deadline · revive · unsuppress · agent changed · framework or agent removed · new leader
 //! ```
 //!
-//! Owns durations and deadlines (cluster time). Does not decide what is offered: the planner asks.
+//! Stores the filters and their deadlines, in cluster time. The planner consults them when it decides what to offer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,14 +16,14 @@ use tepui_proto::resources::Resources;
 use super::filter_counts::Active;
 use crate::ids::{AgentId, FrameworkId};
 
-/// Duration of a filter when a framework names none, or nonsense, milliseconds.
+/// Filter duration when `refuse_seconds` is unset or invalid, in milliseconds.
 pub const DEFAULT_REFUSE_MS: u64 = 5_000;
 
-/// Longest filter, milliseconds: 365 days.
+/// Maximum filter duration, in milliseconds: 365 days.
 pub const MAX_REFUSE_MS: u64 = 365 * 24 * 3600 * 1000;
 
-/// Several refusals of one agent can be alive at once, since a larger offer passes an older filter. Each keeps at most so
-/// many; the one that ends first makes room.
+/// Maximum number of filters per agent, framework and role. Several can be active at once, because a larger offer
+/// passes an older filter. At the limit, the filter that expires first is evicted.
 const MAX_PER_AGENT_AND_CLIENT: usize = 8;
 
 /// A framework in one of its roles.
@@ -35,7 +35,7 @@ struct Filter {
     until_ms: u64,
 }
 
-/// All live filters.
+/// All active decline filters.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Filters {
     by_agent: BTreeMap<AgentId, AgentFilters>,
@@ -43,15 +43,16 @@ pub(crate) struct Filters {
     active: Active,
 }
 
-/// The filters that hide one agent, so that the planner looks the agent up once.
+/// The filters of one agent, grouped so that the planner needs one lookup per agent.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AgentFilters {
     by_client: BTreeMap<ClientKey, Vec<Filter>>,
 }
 
-/// Turns `refuse_seconds` of a call into a duration in milliseconds; zero means "no filter".
+/// Converts a call's `refuse_seconds` to milliseconds; zero means "no filter".
 ///
-/// Unset, negative or not a number: five seconds. Otherwise at least `minimum_ms` and at most 365 days.
+/// An unset, negative or NaN value means five seconds. A nonzero result is at least `minimum_ms`; a requested duration
+/// is capped at 365 days.
 pub fn refuse_ms(refuse_seconds: Option<f64>, minimum_ms: u64) -> u64 {
     let Some(seconds) = refuse_seconds else { return DEFAULT_REFUSE_MS.max(minimum_ms) };
     if seconds.is_nan() || seconds < 0.0 {
@@ -71,7 +72,7 @@ impl Filters {
         let role = client.1.clone();
         let filters = agent.by_client.entry(client).or_default();
         let before = filters.len();
-        // What the new one covers, for longer, is not worth keeping.
+        // Drop filters that the new one covers and outlasts.
         filters.retain(|old| !(old.until_ms <= until_ms && refused.contains(&old.refused)));
         if filters.len() == MAX_PER_AGENT_AND_CLIENT {
             filters.sort_by_key(|old| old.until_ms);
@@ -86,7 +87,7 @@ impl Filters {
         self.by_agent.get(agent_id)
     }
 
-    /// Forgets what is over and returns the agents concerned: somebody may want them now.
+    /// Removes expired filters and returns the affected agents, which may now be offered again.
     pub(crate) fn expire(&mut self, now_ms: u64) -> Vec<AgentId> {
         let mut agents = Vec::new();
         while let Some((until_ms, _)) = self.deadlines.first() {
@@ -105,7 +106,7 @@ impl Filters {
         agents
     }
 
-    /// The next deadline, cluster milliseconds. May name one whose filter is gone already.
+    /// Returns the next deadline, in cluster time. Its filter may already have been removed.
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         self.deadlines.first().map(|(until_ms, _)| *until_ms)
     }
@@ -117,7 +118,7 @@ impl Filters {
         self.deadlines.retain(|(_, known)| known.as_str() != agent_id);
     }
 
-    /// Drops the filters of a framework: those of one role, or all.
+    /// Removes a framework's filters in one role, or in all roles.
     pub(crate) fn remove_framework(&mut self, framework_id: &str, role: Option<&str>) {
         let active = &mut self.active;
         self.by_agent.retain(|_, agent| {
@@ -134,21 +135,21 @@ impl Filters {
         self.deadlines.retain(|(_, agent_id)| by_agent.contains_key(agent_id));
     }
 
-    /// How many there are in each role, those included whose end has come and was not looked at yet.
+    /// Returns the number of filters per role, including expired ones that have not been removed yet.
     pub(crate) fn active(&self) -> &Active {
         &self.active
     }
 
-    /// Panics if the counts are not those of the filters. For tests.
+    /// Panics if the counts do not match the filters. For tests.
     pub(crate) fn check_invariants(&self) {
         let mut counted = Active::default();
         for ((_, role), filters) in self.by_agent.values().flat_map(|agent| &agent.by_client) {
             counted.changed(role, 0, filters.len());
         }
-        assert_eq!(counted, self.active, "refusals by role");
+        assert_eq!(counted, self.active, "decline filters by role");
     }
 
-    /// How many live filters a framework has in a role, and when the last one ends.
+    /// Returns the number of active filters of a framework in a role, and when the last one expires.
     pub(crate) fn summary(&self, framework_id: &str, role: &str, now_ms: u64) -> (usize, Option<u64>) {
         let key = (FrameworkId::from(framework_id), Arc::from(role));
         let mine = self.by_agent.values().filter_map(|agent| agent.by_client.get(&key)).flatten();
@@ -158,7 +159,7 @@ impl Filters {
 }
 
 impl AgentFilters {
-    /// Returns until when `offered` is hidden from this framework in this role, if it is.
+    /// If a filter hides `offered` from this framework in this role, returns when it stops doing so.
     pub(crate) fn hides(&self, client: &ClientKey, offered: &Resources, now_ms: u64) -> Option<u64> {
         let filters = self.by_client.get(client)?;
         filters
@@ -168,7 +169,7 @@ impl AgentFilters {
             .max()
     }
 
-    /// Returns when the last live filter of this framework in this role ends.
+    /// Returns when the last active filter of this framework in this role expires.
     pub(crate) fn last_end(&self, client: &ClientKey, now_ms: u64) -> Option<u64> {
         let ends = self.by_client.get(client)?.iter().map(|filter| filter.until_ms);
         ends.filter(|until_ms| *until_ms > now_ms).max()

@@ -1,4 +1,4 @@
-//! Frameworks as the allocator knows them: roles, what is suppressed, what they can take, what they refused.
+//! Framework state in the allocator: roles, suppressed roles, capabilities, offer constraints and decline filters.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use super::state::Allocator;
 use super::supply::Minimum;
 use crate::ids::{AgentId, FrameworkId};
 
-/// A framework that is subscribed, or was until a moment ago.
+/// A framework that is subscribed or has recently disconnected.
 #[derive(Clone, Debug)]
 pub(super) struct Framework {
-    /// Whether it is connected: others are not served.
+    /// Whether the framework is connected. Only connected frameworks get offers.
     pub(super) active: bool,
     pub(super) roles: BTreeSet<Arc<str>>,
     pub(super) suppressed: BTreeSet<Arc<str>>,
@@ -27,7 +27,7 @@ pub(super) struct Framework {
     refined: bool,
     region_aware: bool,
     info: FrameworkInfo,
-    /// As they were given, and by role.
+    /// The offer constraints as received, and compiled by role.
     asked: Option<OfferConstraints>,
     constraints: Compiled,
 }
@@ -57,12 +57,12 @@ impl Framework {
         }
     }
 
-    /// Whether it stands in the queue of this role.
+    /// Returns whether the framework is queued for offers in this role.
     pub(super) fn wants(&self, role: &str) -> bool {
         self.active && self.roles.contains(role) && !self.suppressed.contains(role)
     }
 
-    /// What the framework said about this role itself.
+    /// Returns the framework's own `min_allocatable_resources` for this role, if set.
     fn own_minimum(&self, role: &str) -> Option<Minimum> {
         let filter = self.info.offer_filters.get(role)?;
         let minimums = filter.min_allocatable_resources.as_ref()?;
@@ -93,8 +93,8 @@ impl Framework {
 }
 
 impl Allocator {
-    /// Adds a framework, or replaces what is known of it; one that is not `active` is not served, but its refusals count
-    /// when it comes back. A role that is no longer suppressed forgets its refusals.
+    /// Adds or updates a framework. An inactive framework gets no offers but keeps its decline filters for when it
+    /// reconnects. Unsuppressing a role clears the filters of that role.
     pub fn set_framework(
         &mut self,
         id: &FrameworkId,
@@ -128,7 +128,7 @@ impl Allocator {
         }
     }
 
-    /// Which agents a known framework wants to hear of from now on; what cannot be used, constrains nothing.
+    /// Sets the offer constraints of a known framework. Invalid constraints are treated as no constraints.
     pub fn set_constraints(&mut self, id: &FrameworkId, asked: Option<&OfferConstraints>) {
         let Some(framework) = self.frameworks.get_mut(id).filter(|known| known.asked.as_ref() != asked)
         else {
@@ -145,7 +145,7 @@ impl Allocator {
         }
     }
 
-    /// The framework has ended. What it holds stays charged until it is recovered.
+    /// Removes a framework. Its resources stay charged until they are recovered.
     pub fn remove_framework(&mut self, id: &FrameworkId) {
         if let Some(old) = self.frameworks.remove(id) {
             for role in &old.roles {
@@ -155,7 +155,7 @@ impl Allocator {
         self.filters.remove_framework(id.as_str(), None);
     }
 
-    /// The framework wants offers in these roles again, and takes its refusals back.
+    /// Unsuppresses these roles and clears the framework's decline filters in them.
     pub fn revive(&mut self, id: &FrameworkId, roles: &[String]) {
         for role in roles {
             self.set_suppressed(id, role, false);
@@ -164,24 +164,25 @@ impl Allocator {
         self.mark_all();
     }
 
-    /// The framework wants no offers in these roles.
+    /// Stops offers to the framework in these roles.
     pub fn suppress(&mut self, id: &FrameworkId, roles: &[String]) {
         for role in roles {
             self.set_suppressed(id, role, true);
         }
     }
 
-    /// Frameworks that were added and not removed, in order.
+    /// Returns the IDs of all known frameworks, sorted.
     pub fn known_frameworks(&self) -> impl Iterator<Item = &FrameworkId> {
         self.frameworks.keys()
     }
 
-    /// Roles in which this framework wants no offers now.
+    /// Returns the roles that this framework has suppressed.
     pub fn suppressed_roles(&self, id: &FrameworkId) -> BTreeSet<Arc<str>> {
         self.frameworks.get(id).map(|framework| framework.suppressed.clone()).unwrap_or_default()
     }
 
-    /// Remembers a refusal until `until_ms`, cluster time. The agent may be offered to others at once.
+    /// Adds a decline filter that lasts until `until_ms` (cluster time). The agent may be offered to other frameworks
+    /// immediately.
     pub fn refuse(
         &mut self,
         id: &FrameworkId,
@@ -197,7 +198,8 @@ impl Allocator {
         }
     }
 
-    /// Forgets refusals that are over; their agents are planned again. So are all agents, if quotas leave more room than before.
+    /// Removes expired decline filters and marks their agents dirty. Marks all agents dirty if quotas allow more than
+    /// before.
     pub fn expire(&mut self, now_ms: u64) {
         if self.room_grew() && now_ms >= self.room.not_before_ms() {
             self.ledger.note_eased(false);
@@ -210,18 +212,18 @@ impl Allocator {
         }
     }
 
-    /// How many refusals are alive in each role.
+    /// Returns the number of active decline filters per role.
     pub fn active_filters(&self) -> imbl::OrdMap<Arc<str>, u64> {
         self.filters.active().by_role()
     }
 
-    /// Cluster time at which [`Allocator::expire`] has something to do.
+    /// Returns the cluster time at which [`Allocator::expire`] next has work to do.
     pub fn next_deadline(&self) -> Option<u64> {
         let look_again = self.room_grew().then(|| self.room.not_before_ms());
         look_again.into_iter().chain(self.filters.next_deadline()).min()
     }
 
-    /// Whether quotas let somebody have more, of agents that are not planned by themselves.
+    /// Returns whether quotas now allow some role to take more, including from agents that are not dirty.
     pub fn room_grew(&self) -> bool {
         self.ledger.has_eased()
             || self.room.has_grown()
@@ -229,12 +231,13 @@ impl Allocator {
                 && self.room.grew(&self.headroom, &self.ledger.required_headroom())
     }
 
-    /// Live refusals of a framework in a role.
+    /// Returns the number of active decline filters of a framework in a role.
     pub fn filter_count(&self, id: &FrameworkId, role: &str, now_ms: u64) -> usize {
         self.filters.summary(id.as_str(), role, now_ms).0
     }
 
-    /// The place of a framework in a role; one that nobody subscribed holds something, but is never served.
+    /// Returns the ledger position of a framework in a role, creating it if needed. An entry created here has no
+    /// subscription: it can hold resources but never gets offers.
     pub(super) fn place(&mut self, id: &FrameworkId, role: &str) -> Place {
         if let Some(place) = self.ledger.find(id.as_str(), role) {
             return place;
@@ -254,7 +257,7 @@ impl Allocator {
         self.ledger.set_client(traits, false)
     }
 
-    /// Drops what is known of a framework in a role that it does not subscribe to, once it holds nothing there.
+    /// Removes a framework's ledger entry for a role that it does not subscribe to, once it holds nothing there.
     pub(super) fn forget_if_idle(&mut self, id: &FrameworkId, role: &str) {
         let subscribed = self.frameworks.get(id).is_some_and(|framework| framework.roles.contains(role));
         if !subscribed {

@@ -1,14 +1,15 @@
-//! Who holds how much: the tree of roles, the frameworks in each role, and both queues kept sorted as amounts change.
+//! Hierarchical DRF sorter: the role tree, the frameworks in each role and their allocations. Both queues stay sorted
+//! as allocations change.
 //!
 //! ```text
 //!            (root)                 children sorted by share / weight, then allocations, then path
 //!           /      \
-//!          a        *               `a` has frameworks of its own and a child: they queue as the virtual leaf `a/.`
-//!        /   \      └ frameworks    frameworks sorted by share, then allocations, then id
+//!          a        *               `a` has a child and its own frameworks, which queue as the virtual leaf `a/.`
+//!        /   \      └ frameworks    frameworks sorted by share, then allocations, then ID
 //!     a/.     a/b
 //! ```
 //!
-//! Owns shares and their order; amounts of a subtree are sums. Knows nothing of agents, offers or filters.
+//! The allocation of a role is the sum over its subtree. The ledger is independent of agents, offers and filters.
 
 mod aside;
 mod chances;
@@ -31,18 +32,18 @@ use crate::ids::FrameworkId;
 
 const ROOT: usize = 0;
 
-/// Where a framework stands in a role; valid until the client is removed.
+/// Position of a framework in a role; valid until the client is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Place {
     pub(crate) node: usize,
     pub(crate) slot: usize,
 }
 
-/// What the planner must know of a framework in a role, besides what it holds.
+/// Properties of a framework in a role that the planner needs besides its allocation.
 #[derive(Clone, Debug)]
 pub(crate) struct Traits {
     pub(crate) key: ClientKey,
-    /// The framework's id, for the queue.
+    /// The framework ID, used as the final sort key.
     pub(crate) name: Arc<str>,
     pub(crate) gpus: bool,
     pub(crate) revocable: bool,
@@ -51,7 +52,7 @@ pub(crate) struct Traits {
     pub(crate) region_aware: bool,
     pub(crate) constraints: Option<Arc<RoleConstraints>>,
     pub(crate) minimum: Minimum,
-    /// Its minimum is not the cluster's.
+    /// Whether the framework overrides the cluster's minimum offer size.
     pub(crate) own_minimum: bool,
 }
 
@@ -60,41 +61,41 @@ pub(crate) struct Client {
     pub(crate) traits: Arc<Traits>,
     pub(crate) allocated: Quantities,
     allocations: u64,
-    /// Its place in the queue; absent while it wants nothing.
+    /// Sort key in the queue; `None` while the framework wants no offers.
     rank: Option<Rank>,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
     pub(crate) path: Arc<str>,
-    /// The path with `/.` behind it.
+    /// The path with `/.` appended.
     virtual_path: Arc<str>,
     parent: Option<usize>,
-    /// The top-level role above it, or itself: quotas are there.
+    /// The top-level ancestor, or this node itself. Quotas are set there.
     top: usize,
     children: usize,
     weight: Weight,
     pub(crate) quota: Option<Arc<Quota>>,
-    /// Held in the whole subtree.
+    /// Allocated in the whole subtree.
     pub(crate) allocated: Quantities,
-    /// Of that: what was not reserved and nobody will take back.
+    /// The unreserved, non-revocable part of `allocated`.
     unreserved: Quantities,
-    /// Reserved on agents for roles of the subtree, held or not; counted for top-level roles only.
+    /// Reserved on agents for roles of the subtree, allocated or not. Tracked for top-level roles only.
     reserved: Quantities,
     allocations: u64,
-    /// Held by the frameworks of exactly this role, and their queue as a virtual leaf.
+    /// Allocation, allocation count and sort key of the virtual leaf: the frameworks of exactly this role.
     own_allocated: Quantities,
     own_allocations: u64,
     own_rank: Option<Rank>,
     rank: Option<Rank>,
-    /// Active children, and this node's own number for its virtual leaf.
+    /// Active children in sorted order. The node's own index stands for its virtual leaf.
     order: BTreeMap<Rank, usize>,
     clients: Vec<Option<Client>>,
     slots: BTreeMap<FrameworkId, usize>,
     queue: BTreeMap<Rank, usize>,
-    /// Nobody of exactly this role can be served for now: a planner put it aside.
+    /// The planner parked this role because none of its own frameworks can be served for now.
     benched: bool,
-    /// Of a top-level role: the roles of its subtree that are put aside because its limit is reached.
+    /// For a top-level role: the roles of its subtree that are parked because its limit is reached.
     spent: Vec<usize>,
 }
 
@@ -103,18 +104,18 @@ pub(crate) struct Ledger {
     totals: Quantities,
     nodes: Vec<Node>,
     by_path: BTreeMap<Arc<str>, usize>,
-    /// Numbers of nodes that are no longer used.
+    /// Free list of node indexes.
     unused: Vec<usize>,
     /// The totals changed since the queues were sorted.
     stale: bool,
-    /// What guarantees still claim beyond what their roles use, and how many roles claim something.
+    /// The sum of unmet guarantees, and the number of roles that have one.
     required: Quantities,
     owing: usize,
-    /// Roles with a guarantee.
+    /// Number of roles with a guarantee.
     guaranteed: usize,
-    /// Clients with a minimum of their own.
+    /// Number of clients with their own minimum offer size.
     own_minimums: usize,
-    /// Some role with a limit uses less than it did.
+    /// The consumption of some role with a limit has decreased.
     eased: bool,
     copies: Copies,
 }
@@ -146,17 +147,18 @@ impl Node {
         }
     }
 
-    /// What counts for the quota of a top-level role: its reservations, held or not, and whatever else it holds.
+    /// Returns a top-level role's quota consumption: its reservations, allocated or not, plus its unreserved
+    /// allocations.
     pub(crate) fn consumed(&self) -> Quantities {
         self.reserved.plus(&self.unreserved)
     }
 
-    /// Whether something is reserved for roles of this top-level role.
+    /// Returns whether anything is reserved for this top-level role or its descendants.
     pub(crate) fn has_reservations(&self) -> bool {
         !self.reserved.is_zero()
     }
 
-    /// Whether it is limited and uses less of something than before.
+    /// Returns whether the role has a limit and consumes less of some resource than `before`.
     fn is_eased(&self, before: &Quantities) -> bool {
         self.quota.as_deref().is_some_and(Quota::is_limited) && !self.consumed().contains(before)
     }
@@ -169,12 +171,12 @@ impl Node {
         self.clients.get(slot).and_then(Option::as_ref)
     }
 
-    /// Whether somebody of exactly this role can be served now.
+    /// Returns whether a framework of exactly this role is queued and the role is not parked.
     pub(crate) fn waits(&self) -> bool {
         !self.queue.is_empty() && !self.benched
     }
 
-    /// Active frameworks of exactly this role, the most deserving first.
+    /// Returns the active frameworks of exactly this role, smallest share first.
     pub(crate) fn queue(&self) -> impl Iterator<Item = (usize, &Client)> {
         self.queue.values().filter_map(|slot| self.client(*slot).map(|client| (*slot, client)))
     }
@@ -215,7 +217,7 @@ impl Ledger {
         self.prune(node);
     }
 
-    /// More is reserved on some agent for this top-level role, or for roles below it.
+    /// Adds agent reservations for this top-level role or its descendants.
     pub(crate) fn add_reserved(&mut self, role: &str, amounts: &Quantities) {
         let node = self.ensure(role);
         self.change_top(node, |at| at.reserved = at.reserved.plus(amounts));
@@ -227,7 +229,7 @@ impl Ledger {
         self.prune(node);
     }
 
-    /// Changes what bears on a quota, and what is owed in all.
+    /// Applies a quota-related change to a top-level role and updates the sum of unmet guarantees.
     fn change_top(&mut self, node: usize, change: impl FnOnce(&mut Node)) {
         let before = self.nodes[node].owed();
         let guaranteed = |node: &Node| node.quota.as_ref().is_some_and(|quota| !quota.guarantees.is_zero());
@@ -252,7 +254,7 @@ impl Ledger {
         }
     }
 
-    /// Adds a framework to a role, or replaces what is known of it; `active` puts it in the queue.
+    /// Adds a framework to a role or updates its traits. Queues it if `active`.
     pub(crate) fn set_client(&mut self, traits: Traits, active: bool) -> Place {
         let node = self.ensure(&traits.key.1);
         let framework_id = traits.key.0.clone();
@@ -292,7 +294,7 @@ impl Ledger {
         place
     }
 
-    /// Takes a framework out of a role. What it still holds there stays counted as long as it holds it.
+    /// Removes a framework from a role's queue. Its allocation there stays counted until it is released.
     pub(crate) fn retire_client(&mut self, framework_id: &str, role: &str) {
         let Some(place) = self.find(framework_id, role) else { return };
         let at = self.edit(place.node);
@@ -320,18 +322,18 @@ impl Ledger {
         &self.nodes[node]
     }
 
-    /// The quota that binds a role, with the node that counts for it. Only top-level roles have one.
+    /// Returns the top-level node of a role and its quota, if any. Only top-level roles have quotas.
     pub(crate) fn quota_of(&self, node: usize) -> Option<(&Node, &Quota)> {
         let top = self.top(node);
         top.quota.as_deref().map(|quota| (top, quota))
     }
 
-    /// The top-level role above a role, or itself.
+    /// Returns the top-level ancestor of a role, or the role itself.
     pub(crate) fn top(&self, node: usize) -> &Node {
         &self.nodes[self.nodes[node].top]
     }
 
-    /// Weight of a role, and the part of the cluster that it holds.
+    /// Returns a role's weight and its unweighted dominant share.
     pub(crate) fn standing(&self, role: &str) -> (f64, f64) {
         match self.by_path.get(role).map(|node| &self.nodes[*node]) {
             Some(node) => {
@@ -342,7 +344,7 @@ impl Ledger {
         }
     }
 
-    /// The node that counts for a role: its own, or that of the nearest role above which is known.
+    /// Returns the node of a role, or that of its nearest known ancestor.
     pub(crate) fn top_of(&self, role: &str) -> Option<usize> {
         let mut role = Some(role);
         while let Some(at) = role {
@@ -354,7 +356,7 @@ impl Ledger {
         None
     }
 
-    /// What guarantees still claim beyond what their roles hold.
+    /// Returns the sum of unmet guarantees.
     pub(crate) fn required_headroom(&self) -> Quantities {
         self.required
     }
@@ -363,7 +365,7 @@ impl Ledger {
         self.guaranteed > 0
     }
 
-    /// Whether a role with a limit uses less than when this was last asked for.
+    /// Returns whether the consumption of a role with a limit has decreased since the flag was last cleared.
     pub(crate) fn has_eased(&self) -> bool {
         self.eased
     }
@@ -372,17 +374,17 @@ impl Ledger {
         self.eased = eased;
     }
 
-    /// Whether some guarantee is not met.
+    /// Returns whether any guarantee is unmet.
     pub(crate) fn owes(&self) -> bool {
         self.owing > 0
     }
 
-    /// Whether some client wants to be asked with less than the cluster's minimum, or only with more.
+    /// Returns whether any client overrides the cluster's minimum offer size.
     pub(crate) fn has_own_minimums(&self) -> bool {
         self.own_minimums > 0
     }
 
-    /// Counts amounts as held; `allocations` more were made.
+    /// Adds resources to a client's allocation, and `allocations` to its allocation count.
     pub(crate) fn charge(&mut self, place: Place, counted: &Counted, allocations: u64) {
         self.charge_shared(place, &counted.shared);
         let amounts = &counted.all;
@@ -409,7 +411,7 @@ impl Ledger {
         self.resort_upwards(place.node);
     }
 
-    /// Counts amounts as given back.
+    /// Subtracts resources from a client's allocation.
     pub(crate) fn release(&mut self, place: Place, counted: &Counted) {
         self.release_shared(place, &counted.shared);
         let amounts = &counted.all;
@@ -437,7 +439,7 @@ impl Ledger {
         self.wake(self.nodes[place.node].top);
     }
 
-    /// Sorts everything anew if the cluster's totals changed.
+    /// Re-sorts all queues if the cluster's totals changed.
     pub(crate) fn refresh(&mut self) {
         if !std::mem::take(&mut self.stale) {
             return;
@@ -456,7 +458,7 @@ impl Ledger {
         &mut self.nodes[node]
     }
 
-    /// Returns the node of a role, adding it and its ancestors if need be.
+    /// Returns the node of a role, adding it and its ancestors if needed.
     fn ensure(&mut self, role: &str) -> usize {
         if let Some(node) = self.by_path.get(role) {
             return *node;
@@ -488,7 +490,7 @@ impl Ledger {
         index
     }
 
-    /// Forgets a role that nobody uses and nothing is configured for, and its ancestors likewise.
+    /// Removes a role that is unused and has no configuration, then does the same for its ancestors.
     fn prune(&mut self, node: usize) {
         let mut index = node;
         loop {
@@ -538,7 +540,7 @@ impl Ledger {
         }
     }
 
-    /// Puts the virtual leaf where it belongs among the children, or away if nobody waits in it.
+    /// Re-sorts the virtual leaf among the node's children, or removes it if no framework is waiting in it.
     fn resort_own(&mut self, node: usize) {
         let totals = self.totals;
         let at = self.edit(node);
@@ -553,7 +555,7 @@ impl Ledger {
         }
     }
 
-    /// Puts a node where it belongs among its siblings, or away if nobody waits below it.
+    /// Re-sorts a node among its siblings, or removes it if no framework is waiting in its subtree.
     fn resort_in_parent(&mut self, node: usize) {
         let totals = self.totals;
         let at = self.edit(node);

@@ -1,16 +1,18 @@
-//! Who is offered what: shares, quotas, filters and explanations.
+//! Hierarchical DRF allocator: decides which resources to offer to which framework, subject to weights, quotas and
+//! decline filters, and explains missing offers.
 //!
 //! ```text
-//! agents, frameworks, charges ──► Allocator (indexes only, rebuilt for each leadership)
+//! agents, frameworks, charges ──► Allocator (indexes only, rebuilt by each new leader)
 //!                                     │ changes mark agents dirty
-//!            plan(now, budget): dirty agents in seeded order, a slice at a time
-//!                                     │ for each agent: drivers' demands, then the most deserving framework
+//!            plan(now, budget): dirty agents in seeded order, one slice at a time
+//!                                     │ for each agent: drivers' demands, then frameworks in sorter order
 //!                                     ▼
-//!                               [Allocation], charged ──► the master gives back what it makes no offer of
+//!                               [Allocation], charged ──► the master recovers those that it does not offer
 //! ```
 //!
-//! Owns fairness. A plan takes agents off the list of dirty ones, charges what it gives away, and counts how often each framework
-//! was served, for ties. It is computed with integers only: the same inputs give the same plan, in slices of whatever size.
+//! A plan removes agents from the dirty set, charges the resources it allocates, and counts each framework's
+//! allocations to break ties. Shares are computed with integers only: the same inputs give the same plan, whatever the
+//! slice size.
 
 pub(crate) mod constraints;
 mod cycle;
@@ -50,35 +52,35 @@ pub use state::Allocator;
 
 use crate::ids::{AgentId, FrameworkId};
 
-/// Something that a framework, or a driver, should get.
+/// Resources allocated to a framework or a driver.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Allocation {
     pub agent: AgentId,
     pub framework: FrameworkId,
     pub role: Arc<str>,
-    /// Without allocation.
+    /// The resources, without allocation info.
     pub resources: Resources,
-    /// The driver whose demand this meets.
+    /// The driver whose demand this allocation meets, if any.
     pub driver: Option<String>,
 }
 
-/// Exactly so much, on one agent: what a driver needs for its next launch.
+/// The exact resources that a driver needs on a single agent for its next launch.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Demand {
     pub driver: String,
-    /// On whose account it goes.
+    /// The framework that is charged.
     pub framework: FrameworkId,
     pub role: Arc<str>,
-    /// Without allocation.
+    /// The resources, without allocation info.
     pub resources: Resources,
-    /// Not on this agent.
+    /// An agent to exclude.
     pub elsewhere: Option<AgentId>,
 }
 
-/// What came of one slice.
+/// The result of planning one slice.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
     pub allocations: Vec<Allocation>,
-    /// Dirty agents are left: plan again.
+    /// Dirty agents remain; the caller should plan again.
     pub more: bool,
 }

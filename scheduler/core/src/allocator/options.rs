@@ -1,4 +1,4 @@
-//! What an operator may set about offers for the whole cluster, and the text forms of it.
+//! Cluster-wide allocator options and their parsers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,18 +7,18 @@ use tepui_proto::resources::Resources;
 
 use super::supply::{Amounts, MIN_CPUS, MIN_MEM, Minimum};
 
-/// In which order those who wait are asked.
+/// The policy that orders roles or frameworks for offers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Sorter {
-    /// Whoever holds the smallest dominant share, by weight, comes first.
+    /// Dominant Resource Fairness: the smallest weighted dominant share comes first.
     #[default]
     Drf,
-    /// Drawn by lot for each agent: in proportion to weights, whatever anybody holds.
+    /// A random order for each agent, in proportion to weights and regardless of current allocations.
     Random,
 }
 
 impl Sorter {
-    /// As flags have it.
+    /// Returns the name used in flags.
     pub fn name(self) -> &'static str {
         match self {
             Self::Drf => "drf",
@@ -33,23 +33,23 @@ impl std::str::FromStr for Sorter {
     fn from_str(text: &str) -> Result<Self, String> {
         let all = [Self::Drf, Self::Random];
         let found = all.into_iter().find(|one| one.name() == text);
-        found.ok_or_else(|| format!("{text:?} is no sorter: there are 'drf' and 'random'"))
+        found.ok_or_else(|| format!("unknown sorter {text:?}: expected 'drf' or 'random'"))
     }
 }
 
 /// Settings of the allocator.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Options {
-    /// How roles are sorted, and the frameworks of a role.
+    /// The sorters for roles and for the frameworks within a role.
     pub role_sorter: Sorter,
     pub framework_sorter: Sorter,
-    /// When an offer is worth being made, unless the framework says otherwise for its role.
+    /// Minimum offer size, unless a framework overrides it for its role.
     pub minimum: Minimums,
-    /// Kinds of resources that do not count for shares.
+    /// Resource names that are excluded from share calculations.
     pub excluded_from_shares: BTreeSet<String>,
-    /// Agents with graphics processors are hidden from frameworks that do not know them.
+    /// Offer agents with GPUs only to frameworks with the `GPU_RESOURCES` capability.
     pub filter_gpus: bool,
-    /// The masters' region: agents of another one are for frameworks that know regions.
+    /// The masters' region. Agents in other regions are offered only to region-aware frameworks.
     pub region: Option<String>,
 }
 
@@ -66,7 +66,7 @@ impl Default for Options {
     }
 }
 
-/// Alternatives of least amounts; without any, everything is worth an offer.
+/// Alternative minimum offer sizes, of which an offer must meet one. An empty list means no minimum.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Minimums(pub(super) Vec<Amounts>);
 
@@ -77,10 +77,11 @@ impl Default for Minimums {
 }
 
 impl Minimums {
-    /// Reads `cpus:0.01|mem:32`: each alternative is a list of scalars as agents write theirs; no text is no minimum.
+    /// Parses text such as `cpus:0.01|mem:32`. Each alternative is a list of scalars in the agents' resource syntax.
+    /// Empty text means no minimum.
     ///
     /// # Errors
-    /// Says which alternative cannot be used.
+    /// Returns a message that names the invalid alternative.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut alternatives = Vec::new();
         for one in text.split('|').map(str::trim).filter(|one| !one.is_empty()) {
@@ -94,7 +95,7 @@ impl Minimums {
         Ok(Self(alternatives))
     }
 
-    /// The minimum that the planner asks for.
+    /// Returns the minimum in the form that the planner uses.
     pub(super) fn minimum(&self) -> Minimum {
         if *self == Self::default() { Minimum::Default } else { Minimum::AnyOf(self.0.clone().into()) }
     }
@@ -105,14 +106,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sorters_are_read() {
+    fn sorters_are_parsed() {
         assert_eq!("drf".parse(), Ok(Sorter::default()));
         assert_eq!("random".parse(), Ok(Sorter::Random));
         assert!("Random".parse::<Sorter>().is_err() && "".parse::<Sorter>().is_err());
     }
 
     #[test]
-    fn minimums_are_read() {
+    fn minimums_are_parsed() {
         assert_eq!(Minimums::parse("cpus:0.01|mem:32"), Ok(Minimums::default()));
         assert_eq!(Minimums::parse(" "), Ok(Minimums(Vec::new())));
         let both = Minimums::parse("cpus:1;mem:64|disk:5").unwrap();

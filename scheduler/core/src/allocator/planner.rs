@@ -1,8 +1,9 @@
-//! The plan itself: for each agent, drivers' demands, then whoever deserves it most, until nobody wants what is left.
+//! Allocation planner: for each agent, serves drivers' demands and then frameworks in sorter order, until no framework
+//! can use the remainder.
 //!
-//! Charges the ledger as it goes, so that each decision sees those before it. Roles that cannot be served any more in this plan
-//! (their limit is reached, their guarantee met) are put aside: what they may take only shrinks as a plan goes on, so nobody
-//! has to ask them again for each agent. Those at their limit stay there; the others are back when the plan ends.
+//! Charges the ledger as it goes, so that each decision sees the earlier ones. Roles that can no longer be served in
+//! this plan (limit reached, or guarantee met) are parked: a role's allowance only shrinks during a plan, so it need
+//! not be checked again for each agent. Roles at their limit stay parked; the others are unparked when the plan ends.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -24,39 +25,39 @@ use super::supply::{self, Eligible};
 use super::{Allocation, Demand};
 use crate::ids::AgentId;
 
-/// What things cost, in units of about 50 nanoseconds: looking at an agent, asking one framework, putting a role aside and back,
-/// and an offer with all that the master does for it. A slice ends when its budget is used up.
+/// Estimated costs, in units of about 50 nanoseconds: visiting an agent, checking one framework, parking and unparking
+/// a role, and making an offer (including all the master's work for it). A slice ends when its budget is used up.
 const AGENT_COST: usize = 4;
 const QUESTION_COST: usize = 2;
 const ASIDE_COST: usize = 20;
 const OFFER_COST: usize = 240;
 
-/// The state that a plan works on.
+/// Working state of one plan.
 pub(super) struct Scratch<'a> {
     base: &'a Allocator,
     pub(super) ledger: Cow<'a, Ledger>,
     headroom: Quantities,
-    /// Whether some role has a guarantee, so that headroom matters.
+    /// Whether any role has a guarantee, in which case headroom must be preserved.
     guarded: bool,
     demands: Vec<&'a Demand>,
     now_ms: u64,
-    /// Roles put aside while guarantees are met, and until the plan ends.
+    /// Roles parked for the guarantee stage, and roles parked until the plan ends.
     not_owed: Vec<usize>,
     aside: Vec<usize>,
-    /// If roles are drawn by lot: how probable each is.
+    /// With the random role sorter: the probability of each role.
     chances: Vec<(usize, f64)>,
-    /// What lots are drawn from now, and the roles as they were drawn for this.
+    /// The random seed of the current step, and the role order drawn from it.
     lot: u64,
     drawn: Option<Vec<usize>>,
     spent: usize,
 }
 
-/// One agent while it is planned.
+/// The agent being planned and its remaining resources.
 pub(super) struct Supply<'a> {
     pub(super) agent: &'a Agent,
     pub(super) left: Resources,
     plain: bool,
-    /// It stands in another region than the masters.
+    /// The agent is in a different region from the masters.
     remote: bool,
     filters: Option<&'a AgentFilters>,
 }
@@ -68,8 +69,10 @@ struct Grant {
 }
 
 impl Allocator {
-    /// Decides who gets what of these agents, in this order, until the budget is used up: at least one step is done. `ledger` is
-    /// the allocator's own, lent for this; it comes back with everything charged. Returns how many steps were done.
+    /// Allocates the agents of `steps` in order until the budget is used up, completing at least one step.
+    ///
+    /// `ledger` is the allocator's own, moved out for the call. Returns it with all allocations charged, the number of
+    /// completed steps, and the allocations.
     pub(super) fn plan_steps<'s>(
         &self,
         ledger: Ledger,
@@ -82,7 +85,7 @@ impl Allocator {
             scratch.chances = scratch.ledger.chances();
         }
         let mut allocations = Vec::new();
-        // What the stage of guarantees leaves of an agent, for the second look at it.
+        // The resources that the guarantee stage leaves on each agent, for the second stage.
         let mut left: BTreeMap<&AgentId, Resources> = BTreeMap::new();
         let mut done = 0;
         for step in steps {
@@ -107,7 +110,7 @@ impl Allocator {
         (scratch.finish(), done, allocations)
     }
 
-    /// Whether this demand could be met on this agent, were `offered` of it taken back.
+    /// Returns whether this demand would fit on this agent if the `offered` resources were rescinded.
     pub fn would_meet(&self, demand: &Demand, agent: &AgentId, offered: &Resources) -> bool {
         let Some(agent) = self.agents.get(agent).filter(|agent| agent.offerable()) else { return false };
         let mut supply = Supply::new(self, agent);
@@ -128,7 +131,7 @@ impl<'a> Supply<'a> {
         }
     }
 
-    /// Until when the last live refusal of this agent by a framework lasts.
+    /// Returns when the framework's last active decline filter on this agent expires.
     pub(super) fn refused_until(&self, client: &ClientKey, now_ms: u64) -> Option<u64> {
         self.filters.and_then(|filters| filters.last_end(client, now_ms))
     }
@@ -139,7 +142,7 @@ impl<'a> Supply<'a> {
 }
 
 impl<'a> Scratch<'a> {
-    /// For questions.
+    /// Creates a scratch state for read-only queries.
     pub(super) fn new(base: &'a Allocator, now_ms: u64) -> Scratch<'a> {
         Scratch::with(base, Cow::Borrowed(&base.ledger), now_ms)
     }
@@ -161,7 +164,7 @@ impl<'a> Scratch<'a> {
         }
     }
 
-    /// Brings back who was put aside for this plan only.
+    /// Unparks the roles that were parked for this plan only, and returns the ledger.
     fn finish(self) -> Ledger {
         let mut ledger = self.ledger.into_owned();
         for role in self.not_owed.into_iter().chain(self.aside) {
@@ -187,14 +190,14 @@ impl<'a> Scratch<'a> {
         }
     }
 
-    /// Whether anybody could take what is left: leftovers are not worth a round of questions.
+    /// Returns whether any framework could use the remaining resources. Avoids walking the roles for small leftovers.
     fn is_worth_asking(&self, supply: &Supply<'_>) -> bool {
         !supply.left.is_empty()
             && (!supply.plain || self.ledger.has_own_minimums() || self.base.minimum.met_by(&supply.left))
     }
 
-    /// Drivers come first: they are few and ask for no more than they need, and would never be served behind frameworks
-    /// that are offered whole agents.
+    /// Serves drivers before frameworks. Drivers are few and request only what they need, and they would starve behind
+    /// frameworks that are offered whole agents.
     fn meet_demands(&mut self, supply: &mut Supply<'_>, allocations: &mut Vec<Allocation>) {
         let mut next = 0;
         while let Some(demand) = self.demands.get(next).copied() {
@@ -233,7 +236,8 @@ impl<'a> Scratch<'a> {
         quota.below_limit(&top.consumed()).contains(&wanted)
     }
 
-    /// The first in the queue who may have something of this agent and does not mind.
+    /// Finds the first framework in sorter order that is eligible for resources of this agent and has not filtered them
+    /// out.
     fn next_grant(&mut self, supply: &Supply<'_>, stage: Stage) -> Option<Grant> {
         self.draw_roles();
         let (mut questions, mut aside) = (0, Vec::new());
@@ -292,7 +296,7 @@ impl<'a> Scratch<'a> {
         grant
     }
 
-    /// Draws the order of roles for the agent that is planned, if that is how they are sorted and it is not done.
+    /// Draws the role order for the current agent, if the role sorter is random and the order has not been drawn yet.
     fn draw_roles(&mut self) {
         if self.base.options.role_sorter == Sorter::Random && self.drawn.is_none() {
             self.drawn = Some(lots::weighted(self.lot, &self.chances));
@@ -300,8 +304,8 @@ impl<'a> Scratch<'a> {
         }
     }
 
-    /// Returns what this framework would be offered of the agent now, or what stands against it. `most` is its role's
-    /// allowance.
+    /// Returns the resources of the agent that this framework would be offered now, or the reason for no offer. `most`
+    /// is the allowance of its role.
     pub(super) fn offerable(
         &self,
         supply: &Supply<'_>,
@@ -329,7 +333,7 @@ impl<'a> Scratch<'a> {
         if resources.is_empty() {
             return Err(Reason::ReservedForOthers);
         }
-        // What is shared is there for ever, and alone would be offered without end.
+        // Shared resources are never used up, so an offer of only those would repeat forever.
         let only_shared =
             |part: &Resources| !supply.plain && part.iter().all(|(identity, _)| identity.is_shared());
         if only_shared(&resources) || !traits.minimum.met_by(&resources) {
@@ -351,7 +355,7 @@ impl<'a> Scratch<'a> {
         }
     }
 
-    /// How much of unreserved scalars a role may take, if quotas have anything to say.
+    /// Returns the amount of unreserved scalars that a role may take, or `None` if no quota restricts it.
     pub(super) fn allowance(&self, index: usize) -> Option<Quantities> {
         let quota = self.ledger.quota_of(index);
         if quota.is_none() && !self.guarded {
@@ -371,21 +375,22 @@ impl<'a> Scratch<'a> {
         Some(most)
     }
 
-    /// What the role's guarantee lacks.
+    /// Returns the unmet part of the role's guarantee.
     fn owed(&self, index: usize) -> Quantities {
         let quota = self.ledger.quota_of(index);
         quota.map(|(top, quota)| quota.unsatisfied(&top.consumed())).unwrap_or_default()
     }
 
-    /// Whether no agent could serve anybody of this role any more, as long as no more than `most` may be taken: nothing is
-    /// reserved for it or revocable, so everything that it may take counts.
+    /// Returns whether no agent can serve any framework of this role while its allowance is `most`. This requires that
+    /// nothing is reserved for the role and nothing is revocable, so that everything it could take counts against the
+    /// allowance.
     fn is_spent(&self, index: usize, node: &Node, most: &Quantities) -> bool {
         self.base.revocables == 0
             && !self.ledger.top(index).has_reservations()
             && node.queue().all(|(_, client)| !client.traits.minimum.within(most, &self.base.kinds))
     }
 
-    /// Whether the role's limit alone is reason enough that no agent could serve anybody of it.
+    /// Returns whether the role's limit alone prevents every agent from serving any of its frameworks.
     pub(super) fn is_at_limit(&self, index: usize) -> bool {
         self.ledger.quota_of(index).is_some_and(|(top, quota)| {
             self.is_spent(index, self.ledger.node(index), &quota.below_limit(&top.consumed()))
@@ -396,13 +401,13 @@ impl<'a> Scratch<'a> {
         let counted = supply::counted(&grant.resources, &self.base.kinds, &supply.agent.id);
         self.ledger.to_mut().charge(grant.place, &counted, 1);
         self.headroom = self.headroom.minus(&counted.unreserved);
-        // What is shared stays, as it does when the offer is out: a plan may be cut here.
+        // Shared resources stay available, as they do while the offer is outstanding, because a slice may end here.
         supply.left = supply.left.less(&grant.resources);
     }
 }
 
 impl Agent {
-    /// What constraints can look at.
+    /// Returns the agent properties that constraints can select.
     fn place(&self) -> constraints::Place<'_> {
         let (hostname, domain) = (self.hostname.as_str(), self.domain.as_ref());
         constraints::Place { hostname, domain, attributes: &self.attributes }

@@ -1,21 +1,21 @@
-//! Amounts of scalar resources, as the sorters count them: thousandths, in a small fixed array.
+//! Scalar resource quantities for shares and quotas, stored as thousandths in a small fixed-size array.
 //!
-//! Owns the numbering of resource kinds and saturating arithmetic on amounts. Knows nothing of reservations, ranges or
-//! sets: those travel with the offer, but they never enter a share or a quota.
+//! Assigns indexes to resource names and provides saturating arithmetic. Reservations, ranges and sets are not
+//! represented here: they are part of an offer, but not of these quantities.
 
 use super::ledger::SharedAmount;
 use crate::registry::MAX_OTHER_KINDS;
 
-/// Scalar kinds that take part in shares and quotas. Agents choose the names of their resources, so there must be a bound;
-/// a kind beyond it is still offered, it only weighs nothing.
+/// Maximum number of scalar kinds that count toward shares and quotas. Agents choose their resource names, so a bound
+/// is needed. Further kinds are still offered but do not count.
 pub(crate) const MAX_KINDS: usize = 16;
 
 const WELL_KNOWN: [&str; 4] = crate::registry::USUAL_KINDS;
 
-/// The number of "gpus", for the gate that hides GPU agents.
+/// The index of "gpus", for the filter that hides GPU agents.
 pub(crate) const GPUS: usize = 3;
 
-/// Gives every scalar resource name its number, in the order in which names were first seen.
+/// Maps scalar resource names to indexes, in order of first appearance.
 #[derive(Clone, Debug)]
 pub(crate) struct Kinds {
     names: Vec<String>,
@@ -26,12 +26,12 @@ impl Kinds {
         Kinds { names: WELL_KNOWN.iter().map(|name| (*name).to_owned()).collect() }
     }
 
-    /// Returns the number of `name`, or nothing once the table is full, but for the room that quotas have.
+    /// Returns the index of `name`, adding it if needed. Returns `None` if only the slots reserved for quotas are left.
     pub(crate) fn intern(&mut self, name: &str) -> Option<usize> {
         self.intern_up_to(name, MAX_KINDS - MAX_OTHER_KINDS)
     }
 
-    /// Like [`Kinds::intern`] for a quota: its kinds are few, and there is always room for them.
+    /// Like [`Kinds::intern`], but may use the slots reserved for quotas. Quotas name few kinds, so they always fit.
     pub(crate) fn intern_for_quota(&mut self, name: &str) -> Option<usize> {
         self.intern_up_to(name, MAX_KINDS)
     }
@@ -55,7 +55,7 @@ impl Kinds {
         self.names.iter().position(|known| known == name)
     }
 
-    /// Collects named amounts, in thousandths; names that fit nowhere are left out.
+    /// Sums named amounts, in thousandths. Skips names that do not fit in the table.
     pub(crate) fn quantities<'a>(&mut self, amounts: impl IntoIterator<Item = (&'a str, u64)>) -> Quantities {
         let mut sum = Quantities::default();
         for (name, milli) in amounts {
@@ -66,7 +66,7 @@ impl Kinds {
         sum
     }
 
-    /// Like [`Kinds::quantities`] for a reader: names never seen before are left out.
+    /// Read-only variant of [`Kinds::quantities`]: skips unknown names.
     pub(crate) fn known_quantities<'a>(
         &self,
         amounts: impl IntoIterator<Item = (&'a str, u64)>,
@@ -81,17 +81,17 @@ impl Kinds {
     }
 }
 
-/// What resources count for shares, and for quotas.
+/// The contribution of some resources to shares and quotas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counted {
-    /// Without shared volumes.
+    /// All scalars except shared volumes.
     pub(crate) all: Quantities,
     pub(crate) shared: Vec<SharedAmount>,
     /// Neither reserved nor revocable.
     pub(crate) unreserved: Quantities,
 }
 
-/// Thousandths of each kind. Copied freely: 128 bytes.
+/// Amount of each kind, in thousandths. At 128 bytes it is cheap to copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Quantities(pub(crate) [u64; MAX_KINDS]);
 
@@ -112,7 +112,7 @@ impl Quantities {
         self.zip(other, u64::saturating_add)
     }
 
-    /// Subtracts, stopping at zero.
+    /// Subtracts, saturating at zero.
     pub(crate) fn minus(&self, other: &Quantities) -> Quantities {
         self.zip(other, u64::saturating_sub)
     }
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kinds_are_numbered_in_order_of_arrival_and_bounded() {
+    fn kinds_are_indexed_in_order_of_first_appearance_and_bounded() {
         let mut kinds = Kinds::new();
         assert_eq!(kinds.index_of("gpus"), Some(GPUS));
         assert_eq!(kinds.intern("bandwidth"), Some(4));

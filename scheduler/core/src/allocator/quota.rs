@@ -1,14 +1,14 @@
-//! Quota of a top-level role: what is kept for it, and what it may not exceed.
+//! Quota arithmetic: the guarantees and limits of a top-level role.
 //!
-//! Owns the arithmetic of guarantees and limits. Who may set them, and whether they fit the cluster, is checked elsewhere.
+//! Authorization and the check against cluster capacity happen elsewhere.
 
 use super::quantities::{MAX_KINDS, Quantities};
 
-/// Thousandths by kind.
+/// Guarantees and limits by resource kind, in thousandths.
 #[derive(Clone, Debug)]
 pub(crate) struct Quota {
     pub(crate) guarantees: Quantities,
-    /// `u64::MAX` where nothing is limited.
+    /// `u64::MAX` for kinds without a limit.
     pub(crate) limits: Quantities,
 }
 
@@ -19,7 +19,7 @@ impl Quota {
         self.limits.0.iter().any(|limit| *limit != u64::MAX)
     }
 
-    /// How much more the role may take.
+    /// Returns how much more the role may take.
     pub(crate) fn below_limit(&self, held: &Quantities) -> Quantities {
         if mutant!("no-limit") {
             return Self::UNLIMITED;
@@ -33,7 +33,7 @@ impl Quota {
         room
     }
 
-    /// How much the role still has a right to.
+    /// Returns the unmet part of the guarantees.
     pub(crate) fn unsatisfied(&self, held: &Quantities) -> Quantities {
         self.guarantees.minus(held)
     }
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn room_is_counted_for_limited_kinds_only() {
+    fn only_limited_kinds_have_a_remaining_allowance() {
         let mut quota = Quota { guarantees: Quantities::default(), limits: Quota::UNLIMITED };
         quota.limits.0[0] = 5_000;
         quota.guarantees.0[1] = 10;

@@ -1,40 +1,40 @@
-//! When agents that nobody touched are worth another look: quotas let somebody have what they did not let them have before.
+//! Quota headroom tracking: detects when unchanged agents must be planned again because quotas allow more than before.
 //!
-//! An agent is planned again when something of it becomes free. With quotas that is not enough: what is kept there for a guarantee
-//! is kept no longer once the guarantee is met elsewhere, a role below its guarantee again may take it, and a role below its limit again
-//! may take from any agent. All agents are
-//! looked at then, but no more often than Mesos looks at them: every second.
+//! An agent is normally planned again when some of its resources become free. With quotas that is not enough. Resources
+//! held back for a guarantee are released once the guarantee is met elsewhere, a role that drops below its guarantee
+//! may take them, and a role that drops below its limit may take from any agent. In these cases all agents are planned
+//! again, but at most once per second, which is Mesos' allocation interval.
 
 use super::quantities::{MAX_KINDS, Quantities};
 
-/// Least time between two looks at all agents because of quotas, milliseconds.
+/// Minimum interval between two quota-triggered passes over all agents, in milliseconds.
 const PAUSE_MS: u64 = 1_000;
 
-/// What stood against offers at the last plan.
+/// The available and required headroom after the last complete plan.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Room {
     headroom: Quantities,
     required: Quantities,
     not_before_ms: u64,
-    /// It grew before the last plan, which did not look at all agents.
+    /// The headroom grew before the last plan, which did not visit all agents.
     grown: bool,
 }
 
 impl Room {
-    /// All of a plan is made, and leaves this much free, and this much of it owed: the same in slices of whatever size.
+    /// Records the available and required headroom after a complete plan. Both are independent of the slice size.
     pub(super) fn planned(&mut self, headroom: Quantities, required: Quantities) {
         (self.headroom, self.required) = (headroom, required);
     }
 
-    /// Whether more may be given away now, of what was kept at the last plan: there is more of it, less of it is kept, or somebody whose
-    /// guarantee was met has a right to it again.
+    /// Returns whether more can now be allocated of a kind that the last plan held back: more of it is free, less is
+    /// required, or a role whose guarantee was met has dropped below it.
     pub(super) fn grew(&self, headroom: &Quantities, required: &Quantities) -> bool {
         (0..MAX_KINDS).filter(|kind| self.required.get(*kind) > 0).any(|kind| {
             headroom.get(kind) > self.headroom.get(kind) || required.get(kind) != self.required.get(kind)
         })
     }
 
-    /// Keeps in mind that more may be given away, since the next plan looks at some agents only.
+    /// Remembers that more can be allocated, because the next plan visits only some agents.
     pub(super) fn note_grown(&mut self) {
         self.grown = true;
     }
@@ -43,12 +43,12 @@ impl Room {
         self.grown
     }
 
-    /// When all agents may be looked at again, cluster time.
+    /// Returns the earliest cluster time for the next pass over all agents.
     pub(super) fn not_before_ms(&self) -> u64 {
         self.not_before_ms
     }
 
-    /// All agents are looked at now.
+    /// Records that a pass over all agents starts now.
     pub(super) fn looked(&mut self, now_ms: u64) {
         self.grown = false;
         self.not_before_ms = now_ms.saturating_add(PAUSE_MS);

@@ -1,5 +1,5 @@
-//! Rules of Mesos' allocator that no other story tells, one by one: what counts for a share, what a framework can be given at all, how
-//! long a refusal holds.
+//! Tests of individual Mesos allocator rules that the scenarios do not cover: share accounting, framework capabilities
+//! and decline filter durations.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +39,7 @@ fn excluded_kinds_do_not_count_for_shares() {
                 true,
             );
         }
-        // All GPUs there are, against a twentieth of the processors.
+        // All GPUs of the cluster versus 5% of its CPUs.
         story.hold("f", "r", "big", "gpus:1;cpus:1");
         story.hold("g", "r", "big", "cpus:5");
         assert_eq!(served(&mut story), [next], "excluded: {excluded}");
@@ -47,18 +47,18 @@ fn excluded_kinds_do_not_count_for_shares() {
 }
 
 #[test]
-fn what_is_no_scalar_and_what_is_reserved_but_not_held_count_for_no_share() {
+fn non_scalars_and_unallocated_reservations_do_not_count_for_shares() {
     let mut story = Story::new()
         .agent("big", "cpus:100;mem:6400;ports:[1-100]")
         .agent("own", "cpus(f):50;mem(f):3200")
         .framework("f", &["f"])
         .framework("g", &["g"]);
-    // `f` has half of the cluster reserved, and all ports; `g` holds one processor.
+    // `f` has half of the cluster reserved and holds all ports; `g` holds one CPU.
     story.hold("f", "f", "big", "ports:[1-100]");
     story.hold("g", "g", "big", "cpus:1");
     story.allocator.deactivate_agent(&AgentId::from("own"));
     assert_eq!(served(&mut story), ["f"]);
-    // A reservation that is held does count.
+    // An allocated reservation does count.
     let mut story = Story::new()
         .agent("big", "cpus:100;mem:6400")
         .agent("own", "cpus(f):50;mem(f):3200")
@@ -70,7 +70,7 @@ fn what_is_no_scalar_and_what_is_reserved_but_not_held_count_for_no_share() {
 }
 
 #[test]
-fn equals_are_served_by_number_of_allocations_and_then_by_name() {
+fn ties_are_broken_by_allocation_count_and_then_by_name() {
     let mut story = Story::new().framework("f", &["y", "x"]).framework("e", &["y"]);
     let mut order = Vec::new();
     for round in 0..4 {
@@ -83,7 +83,7 @@ fn equals_are_served_by_number_of_allocations_and_then_by_name() {
     assert_eq!(order, ["x/f", "y/e", "x/f", "y/f"]);
 }
 
-/// What a framework of role `a/b` with these capabilities is offered of an agent that has some of everything.
+/// Returns what a framework in role `a/b` with these capabilities is offered from an agent with every type of resource.
 fn offered_to(capabilities: &[Capability]) -> Resources {
     let mut all = resources("cpus:2;mem:64");
     all.extend(reserved("disk:3", &["a", "a/b"]));
@@ -98,7 +98,7 @@ fn offered_to(capabilities: &[Capability]) -> Resources {
 }
 
 #[test]
-fn what_a_framework_does_not_know_is_left_out_of_its_offers() {
+fn offers_omit_resources_that_need_a_missing_capability() {
     let plain = (2_000, 64_000, 0);
     let told = |capabilities: &[Capability]| {
         let offered = offered_to(capabilities);
@@ -114,7 +114,7 @@ fn what_a_framework_does_not_know_is_left_out_of_its_offers() {
 }
 
 #[test]
-fn an_agent_that_gets_other_attributes_is_offered_again() {
+fn an_agent_whose_attributes_change_is_offered_again() {
     let mut story = Story::new().framework("f", &["*"]);
     add_agent(&mut story, "a", resources("cpus:1;mem:64"), "rack:one");
     let one = story.offer().remove(0);
@@ -127,7 +127,7 @@ fn an_agent_that_gets_other_attributes_is_offered_again() {
 }
 
 #[test]
-fn a_refusal_holds_as_long_as_it_says_within_bounds() {
+fn a_decline_filter_lasts_for_refuse_seconds_within_bounds() {
     for (seconds, interval_ms, held_ms) in [
         (None, 1_000, DEFAULT_REFUSE_MS),
         (None, 8_000, 8_000),
@@ -144,20 +144,22 @@ fn a_refusal_holds_as_long_as_it_says_within_bounds() {
 }
 
 #[test]
-fn a_guarantee_takes_what_it_lacks_and_all_else_that_nobody_is_owed() {
-    // One processor of four is owed to `r`, three to a role without anybody: those stay. Memory and ports come along.
+fn a_role_gets_its_unmet_guarantee_and_the_surplus_in_one_offer() {
+    // Of four CPUs, one is guaranteed to `r` and two to a role without frameworks; those two are held back. Memory and
+    // ports are included in the offer.
     let mut story = Story::new().agent("a", "cpus:4;mem:512;ports:[1-9]").framework("f", &["r"]);
     let guarantee = |milli: u64| BTreeMap::from([("cpus".to_owned(), milli)]);
     story.allocator.set_quota("r", &guarantee(1_000), &BTreeMap::new()).unwrap();
     story.allocator.set_quota("absent", &guarantee(2_000), &BTreeMap::new()).unwrap();
     let offers = story.offer();
-    assert_eq!(offers.len(), 1, "one piece: {offers:?}");
+    assert_eq!(offers.len(), 1, "expected a single offer: {offers:?}");
     assert_eq!(offers[0].resources, Resources::parse("cpus:2;mem:512;ports:[1-9]").unwrap());
 }
 
 #[test]
-fn what_a_lost_agent_takes_from_a_guarantee_is_given_elsewhere() {
-    // `r` is owed five processors, and one is kept for a role without anybody: it gets one here and four of the five there.
+fn a_guarantee_is_met_from_another_agent_after_an_agent_is_lost() {
+    // `r` is guaranteed five CPUs, and one is held back for a role without frameworks. `r` gets the one CPU of the
+    // small agent and four of the large agent's five.
     let mut story = Story::new().framework("f", &["r"]).agent("small", "cpus:1");
     let guarantee = |milli: u64| BTreeMap::from([("cpus".to_owned(), milli)]);
     story.allocator.set_quota("r", &guarantee(5_000), &BTreeMap::new()).unwrap();
@@ -165,11 +167,11 @@ fn what_a_lost_agent_takes_from_a_guarantee_is_given_elsewhere() {
     assert_eq!(served(&mut story), ["f"]);
     story = story.agent("large", "cpus:5");
     assert_eq!(story.offer()[0].resources.scalar("cpus").0, 4_000);
-    // All agents are looked at once more, since one came; then there is nothing to be done.
+    // The new agent triggers one more pass over all agents; after that there is no work.
     story.allocator.expire(0);
     assert!(story.offer().is_empty() && !story.allocator.room_grew());
     story.allocator.remove_agent(&AgentId::from("small"));
-    // Nothing happens on the large one, but of what is kept there one is owed to `r` again.
+    // The large agent is unchanged, but `r` is one CPU below its guarantee again and may take the one held back there.
     assert!(story.allocator.room_grew());
     story.allocator.expire(u64::MAX);
     assert_eq!(story.offer()[0].resources.scalar("cpus").0, 1_000);
@@ -177,7 +179,7 @@ fn what_a_lost_agent_takes_from_a_guarantee_is_given_elsewhere() {
 }
 
 #[test]
-fn a_minimum_of_a_role_is_a_choice_of_amounts() {
+fn any_alternative_of_a_role_minimum_suffices() {
     let least = |amounts: &[(&str, f64)]| {
         let scalar = |value| v1::value::Scalar { value: Some(value) };
         v1::offer_filters::ResourceQuantities {

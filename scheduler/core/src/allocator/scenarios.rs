@@ -1,4 +1,4 @@
-//! Stories about offers: who gets what, and why somebody else does not.
+//! Scenario tests of the allocator: which framework is offered which resources, and the explanations for the others.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +31,7 @@ pub(super) fn id(text: &str) -> FrameworkId {
     FrameworkId::from(text)
 }
 
-/// A cluster in a few words.
+/// Builder for a small test cluster.
 pub(super) struct Story {
     pub(super) allocator: Allocator,
 }
@@ -63,7 +63,7 @@ impl Story {
         self.allocator.set_agent(&AgentId::from(name), &info);
     }
 
-    /// Plans all that is dirty, as if offers had been made.
+    /// Plans all dirty agents and leaves the allocations charged, as if they had been offered.
     pub(super) fn offer(&mut self) -> Vec<Allocation> {
         let Plan { allocations, more } = self.allocator.plan(NOW, usize::MAX);
         assert!(!more);
@@ -76,7 +76,7 @@ impl Story {
         self.allocator.check_invariants();
     }
 
-    /// `framework@agent=resources` for each allocation, sorted.
+    /// Plans and returns `framework@agent=resources` for each allocation, sorted.
     fn told(&mut self) -> Vec<String> {
         let mut told: Vec<String> = self.offer().iter().map(text).collect();
         told.sort();
@@ -100,11 +100,11 @@ fn text(one: &Allocation) -> String {
 }
 
 #[test]
-fn an_agent_goes_whole_to_one_framework() {
+fn a_whole_agent_is_offered_to_one_framework() {
     let mut story =
         Story::new().agent("a", "cpus:4;mem:512;ports:[1-9]").framework("f", &["*"]).framework("g", &["*"]);
     assert_eq!(story.told(), ["f@a=cpus:4;mem:512;ports:[1-9]"]);
-    assert_eq!(story.told(), Vec::<String>::new(), "what is offered is not offered again");
+    assert_eq!(story.told(), Vec::<String>::new(), "offered resources are not offered again");
     assert_eq!(story.reason("g", "*"), [Reason::NothingFree]);
 }
 
@@ -120,13 +120,13 @@ fn equal_frameworks_share_agents_equally() {
 }
 
 #[test]
-fn the_dominant_share_decides() {
-    // The classical example: `f` is short of memory, `g` of processors.
+fn the_smallest_dominant_share_is_served_first() {
+    // The classic DRF example: the dominant resource is memory for `f` and CPU for `g`.
     let mut story =
         Story::new().agent("big", "cpus:9;mem:18432").framework("f", &["r1"]).framework("g", &["r2"]);
     story.hold("f", "r1", "big", "cpus:3;mem:12288");
     story.hold("g", "r2", "big", "cpus:5;mem:1024");
-    // 2/3 of the memory against 5/9 of the processors.
+    // 2/3 of the memory versus 5/9 of the CPUs.
     assert_eq!(story.told(), ["g@big=cpus:1;mem:5120"]);
 }
 
@@ -167,7 +167,7 @@ fn a_role_with_children_and_frameworks_queues_as_a_virtual_leaf() {
 }
 
 #[test]
-fn a_refusal_hides_subsets_until_it_ends() {
+fn a_decline_filter_hides_only_subsets_of_the_declined_resources() {
     let mut story = Story::new().agent("a", "cpus:4;mem:512").framework("f", &["*"]);
     story.hold("g", "*", "a", "cpus:2;mem:256");
     let offers = story.offer();
@@ -176,14 +176,14 @@ fn a_refusal_hides_subsets_until_it_ends() {
     assert_eq!(story.told(), Vec::<String>::new());
     assert_eq!(story.reason("f", "*"), [Reason::Refused]);
     assert_eq!(story.allocator.filter_count(&id("f"), "*", NOW), 1);
-    // More becomes free than was refused.
+    // More becomes free than was declined.
     let held = Resources::parse("cpus:2;mem:256").unwrap();
     story.allocator.recover(&id("g"), "*", &AgentId::from("a"), &held);
     assert_eq!(story.told(), ["f@a=cpus:4;mem:512"]);
 }
 
 #[test]
-fn a_refusal_ends_by_itself_and_by_revive() {
+fn a_decline_filter_expires_or_is_cleared_by_revive() {
     for revive in [true, false] {
         let mut story = Story::new().agent("a", "cpus:4;mem:512").framework("f", &["*"]);
         let offers = story.offer();
@@ -204,7 +204,7 @@ fn a_refusal_ends_by_itself_and_by_revive() {
 }
 
 #[test]
-fn a_refusal_binds_only_its_framework_role_and_agent() {
+fn a_decline_filter_applies_only_to_its_framework_role_and_agent() {
     let mut story =
         Story::new().agent("a", "cpus:4;mem:512").framework("f", &["r1", "r2"]).framework("g", &["r1"]);
     let offers = story.offer();
@@ -221,7 +221,7 @@ fn a_refusal_binds_only_its_framework_role_and_agent() {
 }
 
 #[test]
-fn a_changed_agent_forgets_refusals_and_the_same_one_does_not() {
+fn an_agent_update_clears_decline_filters_only_if_the_agent_changed() {
     let mut story = Story::new().agent("a", "cpus:4;mem:512").framework("f", &["*"]);
     let offers = story.offer();
     story.give_back(&offers[0]);
@@ -233,7 +233,7 @@ fn a_changed_agent_forgets_refusals_and_the_same_one_does_not() {
 }
 
 #[test]
-fn refusals_survive_a_failover_but_not_the_framework() {
+fn decline_filters_survive_framework_failover_but_not_removal() {
     let mut story = Story::new().agent("a", "cpus:4;mem:512").framework("f", &["*"]);
     let offers = story.offer();
     story.give_back(&offers[0]);
@@ -266,7 +266,7 @@ fn leftovers_that_are_too_small_are_not_offered() {
     story.hold("g", "*", "a", "cpus:3.995;mem:490");
     assert_eq!(story.told(), Vec::<String>::new());
     assert_eq!(story.reason("f", "*"), [Reason::TooSmall]);
-    // A role may have its own idea of small.
+    // A framework can override the minimum for its role.
     let mut info = framework(&["*"], &[]);
     let minimum = v1::OfferFilters { min_allocatable_resources: Some(Default::default()) };
     info.offer_filters.insert("*".into(), minimum);
@@ -275,7 +275,7 @@ fn leftovers_that_are_too_small_are_not_offered() {
 }
 
 #[test]
-fn gpu_agents_are_for_those_who_know_gpus() {
+fn gpu_agents_are_offered_only_to_gpu_capable_frameworks() {
     let mut story = Story::new().agent("a", "cpus:4;mem:512;gpus:1").framework("f", &["*"]);
     assert_eq!(story.told(), Vec::<String>::new());
     assert_eq!(story.reason("f", "*"), [Reason::GpuAgent]);
@@ -284,7 +284,7 @@ fn gpu_agents_are_for_those_who_know_gpus() {
 }
 
 #[test]
-fn reservations_reach_their_role_and_the_rest_goes_to_others() {
+fn reservations_are_offered_only_within_their_role() {
     let mut story = Story::new().agent("a", "cpus(r):2;mem(r):64;cpus:2;mem:64").framework("f", &["other"]);
     let offers = story.told();
     assert_eq!(offers, ["f@a=cpus:2;mem:64"]);
@@ -305,14 +305,14 @@ fn a_disconnected_agent_is_not_planned_but_still_counts() {
 }
 
 #[test]
-fn a_removed_agent_takes_its_charges_along() {
+fn removing_an_agent_releases_its_charges() {
     let mut story = Story::new().agent("a", "cpus:4;mem:512").framework("f", &["*"]);
     story.hold("gone", "x/y", "a", "cpus:1");
     story.offer();
     story.allocator.remove_agent(&AgentId::from("a"));
     story.allocator.check_invariants();
     assert!(!story.allocator.dirty());
-    assert!(story.allocator.ledger.find("gone", "x/y").is_none(), "idle clients and roles are forgotten");
+    assert!(story.allocator.ledger.find("gone", "x/y").is_none(), "idle clients and roles are removed");
     assert!(story.allocator.ledger.top_of("x/y").is_none());
 }
 
@@ -328,7 +328,7 @@ fn recovering_more_than_was_charged_changes_nothing() {
 }
 
 #[test]
-fn a_port_that_two_hold_is_not_free_when_one_gives_it_back() {
+fn a_port_held_twice_stays_allocated_when_one_holder_releases_it() {
     let mut story = Story::new().agent("a", "cpus:4;mem:512;ports:[1-9]").framework("f", &["*"]);
     story.hold("g", "*", "a", "ports:[1-4]");
     story.hold("h", "*", "a", "ports:[3-9]");
@@ -339,7 +339,7 @@ fn a_port_that_two_hold_is_not_free_when_one_gives_it_back() {
 }
 
 #[test]
-fn an_agent_that_shrank_below_what_it_holds_offers_the_rest() {
+fn an_agent_that_shrank_below_its_allocation_offers_the_rest() {
     let mut story = Story::new().agent("a", "cpus:4;mem:512").framework("f", &["*"]);
     story.hold("g", "*", "a", "cpus:3;mem:64");
     story.set_agent("a", "cpus:2;mem:512");
@@ -375,7 +375,7 @@ fn guarantees_are_held_back_from_others() {
     story.allocator.set_quota("r", &guarantees, &BTreeMap::new()).unwrap();
     let offers = story.offer();
     let cpus: i64 = offers.iter().map(|one| one.resources.scalar("cpus").0).sum();
-    assert_eq!(cpus, 2_000, "six of eight are kept for `r`");
+    assert_eq!(cpus, 2_000, "six of eight CPUs are held back for `r`");
     story = story.framework("g", &["r"]);
     let offers = story.offer();
     let owed: i64 = offers.iter().map(|one| one.resources.scalar("cpus").0).sum();
@@ -400,12 +400,12 @@ fn a_guarantee_is_met_before_others_are_served() {
 }
 
 #[test]
-fn what_is_kept_for_a_guarantee_is_offered_once_it_is_met_elsewhere() {
+fn headroom_is_offered_once_the_guarantee_is_met_elsewhere() {
     let mut story = Story::new().agent("a", "cpus:4").framework("f", &["*"]);
     let guarantees = BTreeMap::from([("cpus".to_owned(), 4_000)]);
     story.allocator.set_quota("r", &guarantees, &BTreeMap::new()).unwrap();
     assert_eq!(story.told(), Vec::<String>::new());
-    // Nothing happens on `a`, but nothing of it is owed any more.
+    // `a` is unchanged, but its resources are no longer needed for the guarantee.
     story.set_agent("b", "cpus(r):4");
     assert_eq!(story.told(), Vec::<String>::new());
     assert!(story.allocator.room_grew());
@@ -422,7 +422,7 @@ fn a_role_below_its_limit_again_may_take_from_any_agent() {
     story.hold("f", "r", "b", "cpus:2");
     story = story.framework("f", &["r"]);
     assert_eq!(story.told(), Vec::<String>::new());
-    // Its task ends, on an agent that offers nothing now.
+    // Its task terminates on a deactivated agent.
     story.allocator.deactivate_agent(&AgentId::from("b"));
     let two = Resources::parse("cpus:2").unwrap();
     story.allocator.recover(&id("f"), "r", &AgentId::from("b"), &two);
@@ -431,7 +431,7 @@ fn a_role_below_its_limit_again_may_take_from_any_agent() {
     assert_eq!(story.told(), ["f@a=cpus:2"]);
 }
 
-/// An agent with a shared volume of role `r` besides.
+/// Adds an agent with these resources plus a shared volume of role `r`.
 fn with_shared_volume(story: &mut Story, name: &str, resources: &str) {
     let mut all = Resources::parse(resources).unwrap().to_proto();
     all.push(crate::testing::shared(crate::testing::volume(10, "r", "v")));
@@ -440,7 +440,7 @@ fn with_shared_volume(story: &mut Story, name: &str, resources: &str) {
 }
 
 #[test]
-fn a_shared_volume_goes_to_several_in_one_plan() {
+fn a_shared_volume_is_offered_to_several_roles_in_one_plan() {
     let mut story = Story::new();
     let shares = framework(&["r", "r/x"], &[Capability::SharedResources]);
     story.allocator.set_framework(&id("f"), &shares, &[], true);
@@ -465,7 +465,7 @@ fn a_shared_volume_alone_is_not_offered_when_a_quota_leaves_nothing_else() {
 }
 
 #[test]
-fn a_shared_volume_counts_once_for_each_that_holds_it() {
+fn a_shared_volume_counts_once_per_holder() {
     let mut story = Story::new();
     let capable = [Capability::SharedResources];
     for (name, role) in [("f", "r"), ("g", "r"), ("h", "r/x")] {
@@ -487,7 +487,7 @@ fn a_shared_volume_counts_once_for_each_that_holds_it() {
         assert!((share(&story, "r") - expected).abs() < 1e-9, "{framework}: {}", share(&story, "r"));
     }
     assert!((share(&story, "r/x") - 0.1).abs() < 1e-9);
-    // As long as somebody has a copy, the role holds it; not a moment longer.
+    // The volume counts toward a role's share exactly as long as one of its frameworks holds a copy.
     for (framework, role, below, whole) in [
         ("h", "r/x", 0.1, 0.1),
         ("h", "r/x", 0.0, 0.1),
@@ -500,7 +500,7 @@ fn a_shared_volume_counts_once_for_each_that_holds_it() {
         story.allocator.check_invariants();
         assert!((share(&story, "r/x") - below).abs() < 1e-9 && (share(&story, "r") - whole).abs() < 1e-9);
     }
-    // Whoever holds a volume twice holds no more than whoever holds it once: the names decide, not the copies.
+    // Two copies give the same share as one, so the tie is broken by name.
     for framework in ["f", "f", "g"] {
         story.allocator.charge(&id(framework), "r", &agent, &copy);
     }
@@ -510,7 +510,7 @@ fn a_shared_volume_counts_once_for_each_that_holds_it() {
 }
 
 #[test]
-fn a_driver_gets_exactly_what_it_asks_for_and_before_others() {
+fn a_driver_gets_exactly_its_demand_before_frameworks_are_served() {
     let mut story = Story::new().agent("a", "cpus:4;mem:512").framework("f", &["*"]);
     let demand = Demand {
         driver: "d".into(),
@@ -520,7 +520,7 @@ fn a_driver_gets_exactly_what_it_asks_for_and_before_others() {
         elsewhere: None,
     };
     story.allocator.set_demands(vec![Demand { elsewhere: Some("a".into()), ..demand.clone() }]);
-    assert_eq!(story.told(), ["f@a=cpus:4;mem:512"], "not on that agent");
+    assert_eq!(story.told(), ["f@a=cpus:4;mem:512"], "the driver excludes that agent");
     let all = Resources::parse("cpus:4;mem:512").unwrap();
     story.allocator.recover(&id("f"), "*", &AgentId::from("a"), &all);
     story.allocator.set_demands(vec![demand.clone()]);
@@ -530,7 +530,7 @@ fn a_driver_gets_exactly_what_it_asks_for_and_before_others() {
         offers.iter().map(text).collect::<Vec<_>>(),
         ["drivers@a=cpus:0.5;mem:64", "f@a=cpus:3.5;mem:448"]
     );
-    // The next one wants more than there is anywhere: nothing happens until a new agent comes.
+    // The next driver's demand fits no agent, so nothing happens until a new agent registers.
     let large = Demand { driver: "e".into(), resources: Resources::parse("cpus:8").unwrap(), ..demand };
     story.allocator.set_demands(vec![large]);
     assert_eq!(story.told(), Vec::<String>::new());

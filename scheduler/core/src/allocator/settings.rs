@@ -1,4 +1,5 @@
-//! Weights, quotas and what else operators set, as the planner uses them.
+//! Operator settings of the allocator (weights, quotas, agent whitelist and region), and queries for quota consumption
+//! and cluster capacity.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,22 +9,22 @@ use super::quota::Quota;
 use super::share::Weight;
 use super::state::Allocator;
 
-/// A weight or quota that makes no sense.
+/// An invalid weight or quota.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadSetting {
     #[error("weight is not a number between 0.000001 and 1000000000")]
     Weight,
-    #[error("no room is left to count '{0}'")]
+    #[error("cannot set a quota on '{0}': too many resource kinds")]
     Quota(String),
-    #[error("only top-level roles have a quota")]
+    #[error("only top-level roles can have a quota")]
     NestedQuota,
 }
 
-/// Thousandths by name of resource.
+/// Amounts in thousandths, by resource name.
 pub type Amounts = BTreeMap<String, u64>;
 
 impl Allocator {
-    /// Sets how much more than others a role is entitled to.
+    /// Sets a role's weight: its fair share relative to its siblings.
     ///
     /// # Errors
     /// See [`BadSetting`].
@@ -34,7 +35,7 @@ impl Allocator {
         Ok(())
     }
 
-    /// Sets the quota of a role. Nothing in both removes it.
+    /// Sets a role's quota. Removes the quota if both `guarantees` and `limits` are empty.
     ///
     /// # Errors
     /// See [`BadSetting`].
@@ -60,7 +61,7 @@ impl Allocator {
         Ok(())
     }
 
-    /// Only agents of these hosts are offered from now on, or all.
+    /// Restricts offers to agents on these hosts; `None` allows all hosts.
     pub fn set_whitelist(&mut self, hosts: Option<BTreeSet<String>>) {
         let hosts = hosts.map(Arc::new);
         if self.whitelist == hosts {
@@ -71,23 +72,23 @@ impl Allocator {
         self.mark_all();
     }
 
-    /// The masters' region: agents of another one are for frameworks that know regions.
+    /// Sets the masters' region. Agents in other regions are offered only to region-aware frameworks.
     pub fn set_region(&mut self, region: Option<String>) {
         self.options.region = region;
     }
 
-    /// What counts for the quota of a top-level role, in thousandths; without what is not used.
+    /// Returns the quota consumption of a top-level role, in thousandths. Zero amounts are omitted.
     pub fn consumed(&self, role: &str) -> Amounts {
         let consumed = self.ledger.top_of(role).map(|node| self.ledger.top(node).consumed());
         self.named(&consumed.unwrap_or_default())
     }
 
-    /// What all agents have together, in thousandths.
+    /// Returns the total resources of all agents, in thousandths.
     pub fn cluster(&self) -> Amounts {
         self.named(&self.totals)
     }
 
-    /// What is free for anybody, in thousandths, on agents that can be offered.
+    /// Returns the free unreserved, non-revocable resources on offerable agents, in thousandths.
     pub fn free_for_all(&self) -> Amounts {
         self.named(&self.headroom)
     }

@@ -1,37 +1,38 @@
-//! Dominant shares in fixed point, and the order that they give.
+//! Fixed-point dominant shares and the DRF sort key.
 //!
-//! Owns the one comparison on which fairness rests. Refuses floating point: two machines must sort alike, bit for bit.
+//! Avoids floating point, so that all machines sort identically.
 
 use std::sync::Arc;
 
 use super::quantities::Quantities;
 
-/// Fraction bits of a share: one part in 2^40 of the cluster, far below a thousandth of a processor.
+/// Fraction bits of a share. The resolution is 2^-40 of the cluster, far below a thousandth of a CPU.
 const FRACTION_BITS: u32 = 40;
 
-/// How much more than others a role is entitled to, in millionths; never zero.
+/// A role's weight, in millionths; never zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Weight(u64);
 
 impl Weight {
     pub(crate) const ONE: Weight = Weight(1_000_000);
 
-    /// Returns nothing unless the weight is a number of at least a millionth and at most a thousand million.
+    /// Converts a weight. Returns `None` unless it is between 1e-6 and 1e9.
     pub(crate) fn from_f64(weight: f64) -> Option<Weight> {
         let micro = (weight * 1e6).round();
-        // The bounds refuse NaN as well, which compares with nothing.
+        // The range check also rejects NaN.
         if (1.0..=1e15).contains(&micro) { Some(Weight(micro as u64)) } else { None }
     }
 }
 
 impl Weight {
-    /// For people.
+    /// Returns the weight as a floating-point number.
     pub(crate) fn to_f64(self) -> f64 {
         self.0 as f64 / 1e6
     }
 }
 
-/// The largest part of any kind of resource in the cluster, divided by the weight.
+/// A weighted dominant share: the largest allocated fraction of any resource kind in the cluster, divided by the
+/// weight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Share(u64);
 
@@ -49,13 +50,13 @@ impl Share {
 }
 
 impl Share {
-    /// For people: 1 is the whole cluster.
+    /// Returns the share for display; 1 is the whole cluster.
     pub(crate) fn to_f64(self) -> f64 {
         self.0 as f64 / (1_u64 << FRACTION_BITS) as f64
     }
 }
 
-/// A place in the queue: smallest share first, then fewest allocations so far, then the name.
+/// Sort key of a queue: smallest share first, then fewest allocations so far, then name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rank {
     pub(crate) share: Share,
@@ -73,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn the_dominant_kind_decides() {
+    fn the_share_is_that_of_the_dominant_resource() {
         let total = of(&[("cpus", 9_000), ("mem", 18_000)]);
         let by_mem = Share::dominant(&of(&[("cpus", 1_000), ("mem", 4_000)]), &total, Weight::ONE);
         let by_cpus = Share::dominant(&of(&[("cpus", 3_000), ("mem", 1_000)]), &total, Weight::ONE);
@@ -90,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn kinds_that_the_cluster_lacks_weigh_nothing() {
+    fn kinds_that_the_cluster_lacks_do_not_count() {
         let total = of(&[("cpus", 8_000)]);
         assert_eq!(Share::dominant(&of(&[("gpus", 4_000)]), &total, Weight::ONE), Share::default());
     }

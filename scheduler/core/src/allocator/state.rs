@@ -1,6 +1,7 @@
-//! The allocator's indexes: agents with what is free on them, and the way in for everything that changes.
+//! Allocator state: the agents and their free resources, and the entry points that update agents, charge and recover
+//! resources, and run a plan.
 //!
-//! Everything here can be rebuilt from the Registry and the master's offers; nothing is decided here.
+//! All of it can be rebuilt from the registry and the master's offers. Allocation decisions are made in `planner`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,30 +25,30 @@ use crate::ids::{AgentId, FrameworkId};
 #[derive(Clone, Debug)]
 pub(super) struct Agent {
     pub(super) id: AgentId,
-    /// Whether it is connected: others are not planned.
+    /// Whether the agent is connected and not deactivated. Only active agents are planned.
     pub(super) active: bool,
-    /// Whether its host may be offered.
+    /// Whether the whitelist admits the agent's host.
     pub(super) listed: bool,
     pub(super) hostname: String,
     total: Resources,
     pub(super) total_amounts: Quantities,
-    /// Held by each framework in each role: tasks, offers and pending launches.
+    /// Resources allocated to each framework in each role: tasks, offers and pending launches.
     holders: BTreeMap<(FrameworkId, Arc<str>), Resources>,
     held: Resources,
     pub(super) free: Resources,
-    /// Nothing of `free` is reserved, revocable or shared.
+    /// `free` has no reserved, revocable or shared resources.
     pub(super) plain: bool,
-    /// Of `free`: what guarantees can be met from.
+    /// The part of `free` that can satisfy guarantees.
     headroom: Quantities,
-    /// Of `total`: what is reserved, by top-level role.
+    /// The reserved part of `total`, by top-level role.
     reserved: Vec<(Arc<str>, Quantities)>,
     pub(super) attributes: Vec<v1::Attribute>,
     pub(super) domain: Option<v1::DomainInfo>,
-    /// Something of `total` may be taken back from who holds it.
+    /// `total` includes revocable resources.
     revocable: bool,
 }
 
-/// Indexes for planning; held by a leading master and dropped with its leadership.
+/// The allocator's indexes. They exist only on the leading master and are dropped when it loses leadership.
 #[derive(Clone, Debug)]
 pub struct Allocator {
     pub(super) kinds: Kinds,
@@ -56,26 +57,26 @@ pub struct Allocator {
     pub(super) ledger: Ledger,
     pub(super) filters: Filters,
     pub(super) demands: Arc<[Demand]>,
-    /// What is free in all for guarantees.
+    /// Total free resources that can satisfy guarantees.
     pub(super) headroom: Quantities,
     pub(super) totals: Quantities,
     pub(super) options: Options,
-    /// The cluster's minimum, ready to be asked.
+    /// The cluster's minimum offer size.
     pub(super) minimum: Minimum,
     pub(super) whitelist: Option<Arc<BTreeSet<String>>>,
-    /// Agents with something revocable.
+    /// Number of agents with revocable resources.
     pub(super) revocables: usize,
     pub(super) room: Room,
     cycle: Cycle,
 }
 
 impl Allocator {
-    /// `seed` decides the order in which agents are looked at.
+    /// Creates an allocator with default options. `seed` determines the order in which agents are visited.
     pub fn new(seed: u64) -> Allocator {
         Allocator::with(seed, Options::default())
     }
 
-    /// Like [`Allocator::new`], with other settings than the house's.
+    /// Like [`Allocator::new`], with the given options.
     pub fn with(seed: u64, options: Options) -> Allocator {
         let minimum = options.minimum.minimum();
         Allocator {
@@ -96,10 +97,9 @@ impl Allocator {
         }
     }
 
-    /// Adds a connected agent, or replaces what is known of it. If its resources or attributes are other ones than before,
-    /// all refusals of it are forgotten.
+    /// Adds or updates a connected agent. Clears its decline filters if its resources or attributes changed.
     pub fn set_agent(&mut self, id: &AgentId, info: &v1::AgentInfo) {
-        // What cannot be read was refused when the agent registered; an empty agent is never offered.
+        // Invalid resources are rejected at registration. An agent without resources is never offered.
         let total = Resources::from_proto(&info.resources).unwrap_or_default().unallocated();
         let total_amounts = supply::quantities(&total, &mut self.kinds);
         let mut agent = match self.agents.remove(id) {
@@ -137,7 +137,7 @@ impl Allocator {
         agent.revocable = total.iter().any(|(identity, _)| identity.is_revocable());
         self.revocables += usize::from(agent.revocable);
         if agent.revocable && self.revocables == 1 {
-            // What is revocable counts for no limit.
+            // Revocable resources do not count toward limits.
             self.ledger.wake_all();
         }
         let reserved = supply::reservations(&total, &mut self.kinds);
@@ -158,7 +158,7 @@ impl Allocator {
         self.cycle.mark(id);
     }
 
-    /// Operations made the agent's resources into others: nobody's refusals end by that.
+    /// Updates an agent's total resources after offer operations converted them. Keeps its decline filters.
     pub fn convert_agent(&mut self, id: &AgentId, total: &Resources) {
         let total = total.unallocated();
         let total_amounts = supply::quantities(&total, &mut self.kinds);
@@ -177,7 +177,7 @@ impl Allocator {
         self.cycle.mark(id);
     }
 
-    /// The agent's stream ended: nothing of it is planned, but it still counts as a part of the cluster.
+    /// Stops offering an agent, for example after it disconnects. Its resources still count toward the cluster total.
     pub fn deactivate_agent(&mut self, id: &AgentId) {
         if let Some(agent) = self.agents.get_mut(id) {
             agent.active = false;
@@ -187,13 +187,13 @@ impl Allocator {
         }
     }
 
-    /// It is back as it was.
+    /// Resumes offering an agent, with its state unchanged.
     pub fn activate_agent(&mut self, id: &AgentId) {
         self.edit_agent(id, |agent| agent.active = true);
         self.cycle.mark(id);
     }
 
-    /// The agent is unreachable or gone: with it go what was held on it and all refusals of it.
+    /// Removes an unreachable or gone agent, along with its allocations and decline filters.
     pub fn remove_agent(&mut self, id: &AgentId) {
         let Some(agent) = self.agents.remove(id) else { return };
         for ((framework, role), resources) in &agent.holders {
@@ -210,7 +210,7 @@ impl Allocator {
         self.cycle.forget(id.as_str());
     }
 
-    /// Somebody holds this: a task, an executor, an offer or a pending launch. An unknown agent is ignored.
+    /// Charges resources held by a task, an executor, an offer or a pending launch. Ignores an unknown agent.
     pub fn charge(&mut self, framework: &FrameworkId, role: &str, agent: &AgentId, amounts: &Resources) {
         let amounts = amounts.unallocated();
         if amounts.is_empty() || !self.agents.contains_key(agent) {
@@ -222,7 +222,7 @@ impl Allocator {
         self.hold(framework, &Arc::from(role), agent, &amounts);
     }
 
-    /// What was charged is free again. More than was charged is ignored.
+    /// Frees charged resources. Ignores any excess over what was charged.
     pub fn recover(&mut self, framework: &FrameworkId, role: &str, agent: &AgentId, amounts: &Resources) {
         let amounts = amounts.unallocated();
         let Some(at) = self.agents.get_mut(agent) else { return };
@@ -238,7 +238,7 @@ impl Allocator {
         let numbered = returned.iter().any(|(identity, _)| identity.kind() != ValueKind::Scalar);
         self.edit_agent(agent, |at| {
             at.held = at.held.saturating_sub(&returned);
-            // Two may hold the same port, and the other one holds it still.
+            // Two holders may have the same port; it stays allocated while either holds it.
             for other in at.holders.values().filter(|_| numbered) {
                 at.held += &other.filter(|identity| identity.kind() != ValueKind::Scalar);
             }
@@ -247,7 +247,7 @@ impl Allocator {
         self.cycle.mark(agent);
     }
 
-    /// What drivers want; replaces what they wanted before. Costs nothing if it is the very same list.
+    /// Replaces the drivers' demands. Returns immediately if given the same `Arc` as before.
     pub fn set_demands(&mut self, demands: impl Into<Arc<[Demand]>>) {
         let demands = demands.into();
         if Arc::ptr_eq(&demands, &self.demands) {
@@ -260,21 +260,21 @@ impl Allocator {
         }
     }
 
-    /// Whether there is anything to plan.
+    /// Returns whether there is anything to plan.
     pub fn dirty(&self) -> bool {
         self.cycle.has_work()
     }
 
-    /// About how many agents wait to be looked at.
+    /// Returns the approximate number of agents waiting to be planned.
     pub fn waiting(&self) -> usize {
         self.cycle.waiting(self.agents.len())
     }
 
-    /// Plans the next dirty agents, until about `budget` units of 50 nanoseconds are used up, at least one. What comes
-    /// of it is charged: who makes nothing of an allocation must give it back.
+    /// Plans the next dirty agents, at least one, until about `budget` units of 50 nanoseconds are used up. The
+    /// returned allocations are already charged; the caller must recover any that it does not use.
     pub fn plan(&mut self, now_ms: u64, budget: usize) -> Plan {
         for Demand { framework, role, .. } in self.demands.clone().iter() {
-            // So that what a driver gets counts for its role from the first moment.
+            // Create the ledger entry now, so that a driver's allocation counts toward its role immediately.
             self.place(framework, role);
         }
         self.ledger.refresh();
@@ -300,12 +300,12 @@ impl Allocator {
         Plan { allocations, more: self.cycle.has_work() }
     }
 
-    /// Returns what is neither held nor offered on an agent.
+    /// Returns the resources of an agent that are neither in use nor offered.
     pub fn free(&self, agent: &AgentId) -> Resources {
         self.agents.get(agent).map(|at| at.free.clone()).unwrap_or_default()
     }
 
-    /// What shares are parts of.
+    /// Passes the cluster totals, the denominator of all shares, to the ledger. Excluded kinds are set to zero.
     fn tell_totals(&mut self) {
         let mut totals = self.totals;
         for name in &self.options.excluded_from_shares {
@@ -316,7 +316,7 @@ impl Allocator {
         self.ledger.set_totals(totals);
     }
 
-    /// Looks anew which agents may be offered.
+    /// Re-evaluates the whitelist for all agents.
     pub(super) fn relist(&mut self) {
         let mut headroom = Quantities::default();
         for agent in self.agents.values_mut() {
@@ -327,7 +327,7 @@ impl Allocator {
         self.headroom = headroom;
     }
 
-    /// Every connected agent with something to give is looked at again.
+    /// Marks every offerable agent with free resources as dirty.
     pub(super) fn mark_all(&mut self) {
         self.cycle.mark_all();
     }
@@ -374,7 +374,7 @@ impl Allocator {
                 let sum = by_client.entry(client.clone()).or_default();
                 *sum = sum.plus(&supply::held_quantities(resources, &self.kinds));
             }
-            assert_eq!(held, agent.held, "{}: sum of what is held", agent.id);
+            assert_eq!(held, agent.held, "{}: sum of allocations", agent.id);
             assert_eq!(agent.free, agent.total.less(&held), "{}: free", agent.id);
             totals = totals.plus(&agent.total_amounts);
             headroom = headroom.plus(&agent.headroom);
@@ -383,24 +383,30 @@ impl Allocator {
         assert_eq!(headroom, self.headroom, "headroom");
         for (client, amounts) in &by_client {
             let Some(place) = self.ledger.find(client.0.as_str(), &client.1) else {
-                // Whoever left a role with nothing but ports, which no share counts, need not be remembered.
+                // A framework that left a role holding only ports, which do not count toward shares, needs no ledger
+                // entry.
                 assert!(amounts.is_zero(), "{client:?} holds {amounts:?} and is not known");
                 continue;
             };
-            let known = self.ledger.node(place.node).client(place.slot).expect("a place has a client");
+            let known =
+                self.ledger.node(place.node).client(place.slot).expect("a ledger position has a client");
             assert_eq!(known.allocated, *amounts, "{client:?}");
         }
         self.ledger.check_invariants();
         let scratch = Scratch::new(self, 0);
         for role in self.ledger.benched() {
-            assert!(scratch.is_at_limit(role), "'{}' is put aside", self.ledger.node(role).path);
+            assert!(
+                scratch.is_at_limit(role),
+                "'{}' is parked but not at its limit",
+                self.ledger.node(role).path
+            );
         }
         self.filters.check_invariants();
     }
 }
 
 impl Agent {
-    /// Whether anything of it may be offered at all.
+    /// Returns whether the agent may be offered at all.
     pub(super) fn offerable(&self) -> bool {
         self.active && self.listed
     }

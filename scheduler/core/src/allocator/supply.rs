@@ -1,7 +1,7 @@
-//! What an agent can give: the one place where the allocator looks into resources.
+//! Resource filtering and accounting for the allocator; the only module that interprets the contents of `Resources`.
 //!
-//! Owns which part of an agent's free resources a framework may get at all, how that part is cut down to a quota, and
-//! when it is too small to bother anybody.
+//! Selects the part of an agent's free resources that a framework is eligible for, shrinks it to fit a quota, and
+//! checks it against the minimum offer size.
 
 use std::sync::Arc;
 
@@ -11,19 +11,19 @@ use super::ledger::{SharedAmount, Volume};
 use super::quantities::{Counted, Kinds, Quantities};
 use crate::ids::AgentId;
 
-/// Smallest offers by default: either suffices.
+/// Default minimum offer size. Either amount suffices.
 pub(super) const MIN_CPUS: Millis = Millis(10);
 pub(super) const MIN_MEM: Millis = Millis(32_000);
 
 /// Named amounts.
 pub(crate) type Amounts = Vec<(Arc<str>, Millis)>;
 
-/// When an offer is worth being made.
+/// Minimum size of an offer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Minimum {
     /// 0.01 cpus or 32 MB.
     Default,
-    /// All amounts of at least one of these; with none of them, anything will do.
+    /// An offer must meet all amounts of at least one set. An empty list accepts any offer.
     AnyOf(Arc<[Amounts]>),
 }
 
@@ -34,7 +34,7 @@ impl Minimum {
         }
         match self {
             Minimum::Default => {
-                // Both at once: this is asked for every offer.
+                // Sum both in one pass, because this runs for every offer.
                 let (mut cpus, mut mem) = (Millis::ZERO, Millis::ZERO);
                 for (identity, amount) in resources.iter() {
                     match identity.name() {
@@ -70,7 +70,7 @@ impl std::fmt::Display for Minimum {
 }
 
 impl Minimum {
-    /// Whether so much of unreserved scalars could be enough.
+    /// Returns whether `most` of unreserved scalars could meet the minimum.
     pub(crate) fn within(&self, most: &Quantities, kinds: &Kinds) -> bool {
         let enough = |name: &str, least: Millis| {
             kinds.index_of(name).is_none_or(|kind| most.get(kind) >= milli(least))
@@ -84,17 +84,18 @@ impl Minimum {
     }
 }
 
-/// What a framework may hold at all.
+/// The role and capabilities that determine which resources a framework is eligible for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Eligible<'a> {
     pub(crate) role: &'a str,
     pub(crate) revocable: bool,
     pub(crate) shared: bool,
-    /// Whether it knows reservations that were made upon reservations.
+    /// Whether the framework supports reservation refinement.
     pub(crate) refined: bool,
 }
 
-/// Returns the part that is unreserved or reserved for this role or one above it, and of a sort that the framework knows.
+/// Returns the resources that are unreserved or reserved for this role or an ancestor, and that the framework's
+/// capabilities allow.
 pub(crate) fn eligible(free: &Resources, to: Eligible<'_>) -> Resources {
     free.filter(|identity| {
         identity.is_allocatable_to(to.role)
@@ -104,24 +105,25 @@ pub(crate) fn eligible(free: &Resources, to: Eligible<'_>) -> Resources {
     })
 }
 
-/// Whether nothing in it is reserved, revocable or shared, so that it is the same for everybody.
+/// Returns whether no resource is reserved, revocable or shared, so that every framework is eligible for all of them.
 pub(crate) fn is_plain(resources: &Resources) -> bool {
     resources.iter().all(|(identity, _)| {
         identity.reservations().is_empty() && !identity.is_revocable() && !identity.is_shared()
     })
 }
 
-/// All scalars, by kind.
+/// Sums all scalars by kind.
 pub(crate) fn quantities(resources: &Resources, kinds: &mut Kinds) -> Quantities {
     kinds.quantities(scalars(resources, |_| true))
 }
 
-/// All scalars, by kind, without learning new kinds.
+/// Sums all scalars by kind, without adding new kinds.
 pub(crate) fn known_quantities(resources: &Resources, kinds: &Kinds) -> Quantities {
     kinds.known_quantities(scalars(resources, |_| true))
 }
 
-/// What it counts for shares and quotas, without learning new kinds. What is shared is a volume of this agent.
+/// Returns the contribution of `resources` to shares and quotas, without adding new kinds. Shared resources are
+/// attributed to `agent` as volumes.
 pub(crate) fn counted(resources: &Resources, kinds: &Kinds, agent: &AgentId) -> Counted {
     let mut counted = Counted::default();
     for (identity, amount) in resources.iter() {
@@ -147,7 +149,7 @@ pub(crate) fn counted(resources: &Resources, kinds: &Kinds, agent: &AgentId) -> 
     counted
 }
 
-/// Of whatever is held together: all scalars, by kind, without learning new kinds; each shared volume once.
+/// Sums all scalars of one holder by kind, without adding new kinds. Counts each shared volume once.
 pub(crate) fn held_quantities(resources: &Resources, kinds: &Kinds) -> Quantities {
     let once = |amount: &Amount| match amount {
         Amount::Pieces(pieces) => pieces.keys().map(|size| milli(*size)).sum(),
@@ -159,12 +161,12 @@ pub(crate) fn held_quantities(resources: &Resources, kinds: &Kinds) -> Quantitie
     }))
 }
 
-/// What guarantees can be met from: unreserved scalars that nobody will take back.
+/// Returns the resources that can satisfy guarantees: unreserved, non-revocable scalars.
 pub(crate) fn headroom(resources: &Resources, kinds: &Kinds) -> Quantities {
     kinds.known_quantities(scalars(resources, counts_for_quota))
 }
 
-/// What counts for quotas of a total: reservations by the top-level role that they belong to.
+/// Returns the reservations in `total` that count toward quotas, by top-level role.
 pub(crate) fn reservations(total: &Resources, kinds: &mut Kinds) -> Vec<(Arc<str>, Quantities)> {
     let mut by_role: std::collections::BTreeMap<&str, Quantities> = std::collections::BTreeMap::new();
     for (identity, amount) in total.iter() {
@@ -180,7 +182,8 @@ pub(crate) fn reservations(total: &Resources, kinds: &mut Kinds) -> Vec<(Arc<str
     by_role.into_iter().map(|(role, amounts)| (Arc::from(role), amounts)).collect()
 }
 
-/// Cuts unreserved scalars down to `most`; what cannot be divided is left out when it is too large. All else stays.
+/// Shrinks unreserved scalars to at most `most`, and drops indivisible resources that are too large. Keeps all other
+/// resources.
 pub(crate) fn cut(resources: &Resources, most: &Quantities, kinds: &Kinds) -> Resources {
     let mut left = *most;
     let mut kept = Resources::new();
@@ -194,7 +197,7 @@ pub(crate) fn cut(resources: &Resources, most: &Quantities, kinds: &Kinds) -> Re
         if wanted <= left.0[kind] {
             kept.insert(identity.clone(), amount.clone());
         } else if matches!(amount, Amount::Scalar(_)) {
-            // Graphics processors come whole.
+            // GPUs are allocated in whole units.
             let part = if identity.name() == "gpus" { left.0[kind] / 1000 * 1000 } else { left.0[kind] };
             kept.insert(identity.clone(), Amount::Scalar(Millis(i64::try_from(part).unwrap_or(i64::MAX))));
         } else {
@@ -229,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn an_offer_must_be_worth_it() {
+    fn an_offer_must_meet_the_minimum_size() {
         let table = [
             ("cpus:0.01", true),
             ("mem:32", true),
@@ -248,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn cutting_touches_unreserved_scalars_only() {
+    fn shrinking_affects_only_unreserved_scalars() {
         let kinds = Kinds::new();
         let mut most = Quantities([u64::MAX; super::super::quantities::MAX_KINDS]);
         most.0[0] = 1_500;
@@ -260,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn reservations_reach_the_role_and_those_below() {
+    fn reservations_are_available_to_the_role_and_its_descendants() {
         let free = parse("cpus:1;cpus(a):2;cpus(b):4");
         let of = |role| {
             eligible(&free, Eligible { role, revocable: false, shared: false, refined: true }).scalar("cpus")

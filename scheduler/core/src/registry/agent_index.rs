@@ -1,7 +1,7 @@
-//! Which agents share some property that a new leader asks for at once: derived from the agents, kept up to date as they change.
+//! Secondary indexes over the agent table (boot ID, draining, unreachable), which a new leader needs immediately.
 //!
-//! Owns the only way to put an agent into the table or out of it. Small changes of a record that no index looks at (numbers of
-//! launches) may be made in place.
+//! The indexes are derived from the agents and updated with them, so agents must be inserted and removed only through
+//! `put_agent`. Fields that are not indexed, such as launch sequence numbers, may be updated in place.
 
 use std::sync::Arc;
 
@@ -11,12 +11,12 @@ use super::records::AgentRecord;
 use super::tables::Registry;
 use crate::ids::AgentId;
 
-/// See the module.
+/// Secondary indexes over the agent table.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AgentIndex {
-    /// By the boot id that they registered with.
+    /// Agents by the boot ID that they registered with.
     boots: OrdSet<(Arc<str>, AgentId)>,
-    /// Being emptied, and not empty yet.
+    /// Agents that are being drained and are not empty yet.
     pub draining: OrdSet<AgentId>,
     pub unreachable: OrdSet<AgentId>,
 }
@@ -58,7 +58,7 @@ fn same(one: &AgentRecord, other: &AgentRecord) -> bool {
 }
 
 impl Registry {
-    /// Puts an agent or takes it away, with its places in the indexes.
+    /// Inserts, replaces or removes an agent and updates the indexes.
     pub(in crate::registry) fn put_agent(&mut self, id: &AgentId, new: Option<Arc<AgentRecord>>) {
         let old = match &new {
             Some(record) => self.agents.insert(id.clone(), record.clone()),
@@ -77,19 +77,19 @@ impl Registry {
         }
     }
 
-    /// The agent that registered with this boot id.
+    /// Returns the agent that registered with this boot ID.
     pub fn agent_of_boot(&self, boot_id: &str) -> Option<&AgentId> {
         let first = (Arc::from(boot_id), AgentId::from(""));
         let (boot, agent) = self.agent_index.boots.range(first..).next()?;
         (**boot == *boot_id).then_some(agent)
     }
 
-    /// How many agents are not given up.
+    /// Returns the number of agents that are not marked unreachable.
     pub fn reachable_agents(&self) -> usize {
         self.agents.len().saturating_sub(self.agent_index.unreachable.len())
     }
 
-    /// The indexes of the agents as they are.
+    /// Rebuilds the indexes from the agent table.
     pub(in crate::registry) fn agent_index_anew(&self) -> AgentIndex {
         let mut index = AgentIndex::default();
         self.agents.iter().for_each(|(id, record)| index.add(id, record));

@@ -1,9 +1,9 @@
-//! Resources of records as amounts: without allocation, and never failing.
+//! Infallible conversion of stored `Resource` messages to `Resources` without allocation info.
 
 use tepui_proto::resources::Resources;
 use tepui_proto::v1;
 
-/// Reads resources of a record; what breaks a rule counts nothing, since a record cannot be sent back.
+/// Converts the resources of a record. Skips invalid resources, because a stored record can no longer be rejected.
 pub fn unallocated(resources: &[v1::Resource]) -> Resources {
     let read = Resources::from_proto(resources).unwrap_or_else(|_| {
         let single = resources.chunks(1).filter_map(|one| Resources::from_proto(one).ok());

@@ -1,12 +1,13 @@
-//! Replicas compare their states: each freezes the Registry at the same entries of the log, and what they say of it is committed, so
-//! that all of them judge by the same words.
+//! Consistency check between replicas: each hashes its registry at the same log entries. The reported hashes are
+//! committed to the log, so that all replicas evaluate the same reports.
 //!
 //! ```text
-//! Checkpoint 7 { words about 6 } ─► every replica judges itself by the words about 6, and freezes checkpoint 7
-//!                                    └─ whoever differs from a majority of the voters stops; without one, nobody does
+//! Checkpoint 7 { hashes of 6 } ─► every replica compares its own hash of 6 with them, and hashes its state as 7
+//!                                  └─ a replica that differs from a majority of the voters stops;
+//!                                     without a majority, none stops
 //! ```
 //!
-//! Knows nothing of how the words come together, or how a replica stops.
+//! Collecting the hashes and stopping a replica are the caller's job.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,56 +15,56 @@ use bytes::Bytes;
 
 use super::state_hash::StateDigest;
 
-/// Marks a place in the log at which every replica notes the hash of its state, and tells what they said of an earlier one.
+/// Marks a log position at which every replica hashes its state, and carries the hashes reported for an earlier one.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Checkpoint {
-    /// The number of the checkpoint that the words are about; 0 if there are none.
+    /// The number of the checkpoint that `words` refers to; 0 if there are no reports.
     #[prost(uint64, tag = "1")]
     pub of: u64,
     #[prost(message, repeated, tag = "2")]
     pub words: Vec<HashWord>,
-    /// Who had a vote when the words were collected.
+    /// Node IDs of the voters at the time the hashes were collected.
     #[prost(uint64, repeated, tag = "3")]
     pub voters: Vec<u64>,
 }
 
-/// What one master found.
+/// The state hash that one master reported.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct HashWord {
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
-    /// Of the construction; words of different ones say nothing about each other.
+    /// Version of the hash algorithm. Hashes of different versions are not comparable.
     #[prost(uint32, tag = "2")]
     pub version: u32,
     #[prost(bytes = "bytes", tag = "3")]
     pub hash: Bytes,
 }
 
-/// What the words mean for one replica.
+/// The result of a consistency check for one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Nobody contradicts it, or nobody can tell.
+    /// No hash contradicts the replica's, or there is nothing to compare.
     Sound,
-    /// A majority of the voters found this, and the replica something else.
+    /// A majority of the voters reported `majority`, and the replica's hash differs.
     Odd { majority: StateDigest },
-    /// Masters contradict each other, and none of their words has a majority.
+    /// The hashes differ and none has a majority.
     Undecided,
 }
 
 impl HashWord {
-    /// As one master sends it to another.
+    /// Encodes the report for sending to another master.
     pub fn to_bytes(&self) -> Bytes {
         prost::Message::encode_to_vec(self).into()
     }
 
-    /// Reads what another master sent; nothing if it is no word.
+    /// Decodes a report from another master. Returns `None` if it is malformed.
     pub fn from_bytes(bytes: Bytes) -> Option<HashWord> {
         prost::Message::decode(bytes).ok()
     }
 }
 
 impl Checkpoint {
-    /// Judges a replica that found `own`, computed as `version` says.
+    /// Evaluates a replica's hash `own`, computed with hash algorithm `version`.
     pub fn judge(&self, own: Option<StateDigest>, version: u32) -> Verdict {
         let voters: BTreeSet<u64> = self.voters.iter().copied().collect();
         let mut found: BTreeMap<StateDigest, BTreeSet<u64>> = BTreeMap::new();
@@ -103,17 +104,17 @@ mod tests {
     }
 
     #[test]
-    fn whoever_differs_from_a_majority_is_odd_leader_or_not() {
+    fn any_replica_that_differs_from_the_majority_is_divergent() {
         let one = checkpoint(&[(1, 1, 7), (2, 1, 8), (3, 1, 8)], 3);
         assert_eq!(one.judge(Some(digest(7)), 1), Verdict::Odd { majority: digest(8) });
         assert_eq!(one.judge(Some(digest(8)), 1), Verdict::Sound);
-        // It was too late to say anything, or has no vote.
+        // A replica that reported too late, or that is not a voter.
         assert_eq!(one.judge(Some(digest(9)), 1), Verdict::Odd { majority: digest(8) });
         assert_eq!(one.judge(None, 1), Verdict::Sound);
     }
 
     #[test]
-    fn without_a_majority_nobody_is_stopped() {
+    fn without_a_majority_no_replica_is_stopped() {
         let two = checkpoint(&[(1, 1, 7), (2, 1, 8)], 3);
         assert_eq!(two.judge(Some(digest(7)), 1), Verdict::Undecided);
         assert_eq!(two.judge(Some(digest(8)), 1), Verdict::Undecided);
@@ -125,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn words_of_another_construction_or_of_nobody_do_not_count() {
+    fn hashes_of_another_version_or_from_non_voters_are_ignored() {
         let mixed = checkpoint(&[(1, 1, 7), (2, 2, 8), (3, 2, 8)], 3);
         assert_eq!(mixed.judge(Some(digest(7)), 1), Verdict::Sound);
         assert_eq!(mixed.judge(Some(digest(9)), 2), Verdict::Odd { majority: digest(8) });

@@ -1,7 +1,7 @@
-//! What live tasks hold on one agent: derived from the tasks, kept up to date as they change.
+//! Per-agent resource usage ("charges"), derived from the tasks and executors and updated with them.
 //!
-//! Owns the rule of what counts: every task whose end is not known and whose agent is not given up, and each custom executor
-//! that has not ended, however many tasks share it. All amounts are without allocation; the role stands in the key.
+//! Every non-terminal task on an agent that is not marked unreachable is charged. Each live custom executor is charged
+//! once, however many tasks share it. Amounts carry no allocation info; the role is part of the key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,19 +18,19 @@ use crate::ids::{self, ExecutorId, FrameworkId};
 /// A framework in one of its roles.
 pub type Client = (FrameworkId, Arc<str>);
 
-/// Amounts that are compared with a new one before it is kept beside them.
+/// Number of existing amounts that a new one is compared with, so that equal amounts can share storage.
 const LOOKED_AT: usize = 16;
 
 #[derive(Clone, Debug, Default)]
 pub struct AgentCharges {
-    /// What each framework holds in each role; no empty entries.
+    /// Resources held by each framework in each role. Has no empty entries.
     pub by_client: BTreeMap<Client, Resources>,
-    /// The sum of it.
+    /// The sum of `by_client`.
     pub total: Resources,
-    /// Custom executors that have not ended.
+    /// Live custom executors.
     executors: BTreeSet<(FrameworkId, ExecutorId)>,
-    /// Two tasks may hold the same port: an agent came back with one whose place was given away meanwhile. Then nothing can be
-    /// subtracted, since the other one holds it still.
+    /// Two tasks may hold the same port, if an agent re-registered with a task whose resources had been reallocated in
+    /// the meantime. Subtraction would then free a port that the other task still holds, so charges must be recounted.
     overlaps: bool,
 }
 
@@ -45,7 +45,7 @@ impl AgentCharges {
         self.by_client.is_empty() && self.executors.is_empty()
     }
 
-    /// Whether this executor is charged already.
+    /// Returns whether this executor is already charged.
     pub fn holds_executor(&self, framework: &FrameworkId, executor: &ExecutorId) -> bool {
         self.executors.contains(&(framework.clone(), executor.clone()))
     }
@@ -69,7 +69,7 @@ impl AgentCharges {
         }
     }
 
-    /// Whether the end of a task asks for a recount.
+    /// Returns whether charges overlap, so that releasing a task requires a recount.
     pub(super) fn overlaps(&self) -> bool {
         self.overlaps
     }
@@ -79,7 +79,7 @@ impl AgentCharges {
         self.add(&client, &amounts);
     }
 
-    /// What each framework holds in each role once these tasks have ended, unless something overlaps.
+    /// Returns what each framework holds in each role, excluding these tasks. Valid only if no charges overlap.
     pub(super) fn without<'a>(
         &self,
         ended: impl Iterator<Item = &'a Arc<TaskRow>>,
@@ -100,7 +100,8 @@ impl AgentCharges {
         self.subtract(&client, &amounts);
     }
 
-    /// Whether what is left of `total` is enough for a task that needs this, and for its executor unless that runs already.
+    /// Returns whether the free part of `total` covers a task's `needs`, plus its executor unless that is already
+    /// running.
     pub(super) fn leaves_room_for(
         &self,
         needs: &Resources,
@@ -108,7 +109,7 @@ impl AgentCharges {
         executor: Option<&v1::ExecutorInfo>,
         total: &Resources,
     ) -> bool {
-        // Subtracting shows an overlap of ranges, which adding would hide.
+        // Subtract instead of adding, because adding would hide overlapping ranges.
         let free = total.less(&self.total);
         if !free.covers(needs) {
             return false;
@@ -124,9 +125,9 @@ impl AgentCharges {
             match self.by_client.get_mut(client) {
                 Some(held) => *held += amounts,
                 None => {
-                    // Tasks of one agent are often as large as each other, and there are very many of these amounts: equal ones are
-                    // kept once. A few are looked at, however many frameworks an agent has. Volumes are equal wherever they are
-                    // mounted, and each framework is shown its own.
+                    // Tasks on one agent often have equal sizes and there are very many of these amounts, so equal ones
+                    // share storage. Only a few are compared, however many frameworks the agent has. Volumes are
+                    // excluded: they compare equal regardless of their mount path, and each framework must see its own.
                     let plain = amounts.iter().all(|(identity, _)| identity.disk().is_none());
                     let mut known = self.by_client.values().take(if plain { LOOKED_AT } else { 0 });
                     let same = known.find(|held| *held == amounts);
@@ -155,7 +156,7 @@ fn subtract(held: &mut BTreeMap<Client, Resources>, client: &Client, amounts: &R
 }
 
 impl TaskRow {
-    /// Whether this task holds resources of its agent.
+    /// Returns whether this task holds resources on its agent.
     pub(super) fn is_charged(&self) -> bool {
         self.unreachable_wall_ms.is_none() && !self.state().is_terminal()
     }

@@ -1,4 +1,4 @@
-//! The Registry's bytes: envelopes in the log, and snapshots.
+//! Binary encoding of the registry: log entries (envelopes) and snapshots.
 //!
 //! ```text
 //! envelope   u32 format · protobuf
@@ -7,8 +7,8 @@
 //! trailer    u8 0 · u64 number of records · SHA-256 of everything before the hash
 //! ```
 //!
-//! All numbers are big-endian. Whatever is wrong is named with its place; nothing here panics on foreign bytes, and nothing
-//! allocates what a damaged length field claims.
+//! All numbers are big-endian. Errors report what is wrong and where. Decoding never panics on arbitrary input and
+//! never preallocates based on a length field, which may be corrupt.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -32,38 +32,39 @@ use super::task_row::TaskRow;
 const MAGIC: &[u8; 8] = b"TEPUIREG";
 const TRAILER: u8 = 0;
 
-/// Why bytes are not an envelope or a snapshot of this version.
+/// An error from decoding an envelope or a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum CodecError {
-    #[error("format {found} is not known, only {FORMAT} is")]
+    #[error("unknown format {found}: this build supports only format {FORMAT}")]
     UnknownFormat { found: u32 },
     #[error("envelope of {length} bytes is too short")]
     ShortEnvelope { length: usize },
-    #[error("the operation of this envelope is not known: a newer build wrote it")]
+    #[error("unknown operation in envelope: a newer build wrote it")]
     UnknownOperation,
     #[error("decode envelope: {source}")]
     BadEnvelope { source: prost::DecodeError },
-    #[error("snapshot does not begin with its mark")]
+    #[error("not a registry snapshot: wrong magic number")]
     NoMark,
-    #[error("snapshot ends within {what} at byte {offset}")]
+    #[error("snapshot is truncated in {what} at byte {offset}")]
     Truncated { what: &'static str, offset: u64 },
     #[error("read snapshot at byte {offset}: {source}")]
     Io { offset: u64, source: io::Error },
-    #[error("snapshot record {record} at byte {offset} has the unknown kind {kind}")]
+    #[error("snapshot record {record} at byte {offset} has unknown kind {kind}")]
     UnknownKind { record: u64, offset: u64, kind: u8 },
     #[error("decode snapshot record {record} of kind {kind} at byte {offset}: {source}")]
     BadRecord { record: u64, offset: u64, kind: u8, source: prost::DecodeError },
-    #[error("snapshot says {told} records but has {found}")]
+    #[error("snapshot trailer declares {told} records, but {found} were read")]
     WrongCount { told: u64, found: u64 },
     #[error("snapshot's checksum does not match its {length} bytes")]
     WrongChecksum { length: u64 },
-    #[error("snapshot says that its state has the hash {told}, but it has {found}")]
+    #[error("snapshot declares state hash {told}, but the restored state has hash {found}")]
     WrongState { told: StateDigest, found: StateDigest },
-    #[error("snapshot goes on behind its trailer at byte {offset}")]
+    #[error("snapshot has unexpected data after its trailer at byte {offset}")]
     Surplus { offset: u64 },
 }
 
-/// What is not in a table. A snapshot has it twice: at the beginning, and at the end with the hash of everything.
+/// The registry's fields that are not tables. A snapshot contains this record twice: first, and again at the end with
+/// the state hash.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Meta {
     #[prost(string, tag = "1")]
@@ -82,7 +83,7 @@ pub(super) struct Meta {
     feature_level: u32,
     #[prost(uint64, tag = "85")]
     checkpoint: u64,
-    /// Of the whole state, by the construction of this version.
+    /// Hash of the whole state, computed with the algorithm `state_hash_version`.
     #[prost(bytes = "vec", optional, tag = "86")]
     state_hash: Option<Vec<u8>>,
     #[prost(uint32, tag = "87")]
@@ -116,20 +117,20 @@ pub(super) mod kind {
     pub(in crate::registry) const EXECUTOR: u8 = 60;
 }
 
-/// Returns the bytes of a log entry.
+/// Encodes an envelope as a log entry.
 pub fn encode_envelope(envelope: &Envelope) -> Bytes {
     let mut bytes = Vec::with_capacity(4 + envelope.encoded_len());
     bytes.extend_from_slice(&FORMAT.to_be_bytes());
-    // Writing into a vector cannot fail: it grows.
+    // Encoding into a `Vec` cannot fail.
     let _ = envelope.encode(&mut bytes);
     bytes.into()
 }
 
-/// Returns the envelope of a log entry.
+/// Decodes a log entry.
 ///
 /// # Errors
-/// Another format, bytes that are no envelope, or an operation that this build does not know: a master never writes an envelope
-/// without one.
+/// Fails on an unknown format, malformed bytes, or an operation that this build does not know. A missing operation
+/// means an unknown one, because a master never writes an envelope without one.
 pub fn decode_envelope(mut bytes: Bytes) -> Result<Envelope, CodecError> {
     if bytes.len() < 4 {
         return Err(CodecError::ShortEnvelope { length: bytes.len() });
@@ -144,10 +145,10 @@ pub fn decode_envelope(mut bytes: Bytes) -> Result<Envelope, CodecError> {
 }
 
 impl Registry {
-    /// Writes everything that is not derived, in a fixed order.
+    /// Writes a snapshot of all non-derived state, in a fixed order.
     ///
     /// # Errors
-    /// Those of `out`.
+    /// Returns the errors of `out`.
     pub fn write_snapshot(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut writer = Writer { out, hash: Sha256::new(), records: 0 };
         writer.bytes(MAGIC)?;
@@ -183,7 +184,7 @@ impl Registry {
         writer.finish()
     }
 
-    /// What is not in a table.
+    /// Returns the fields that are not tables.
     pub(super) fn meta(&self) -> Meta {
         Meta {
             cluster_id: self.cluster_id.to_string(),
@@ -200,14 +201,14 @@ impl Registry {
         }
     }
 
-    /// Reads a snapshot to its end and computes what is derived.
+    /// Reads a whole snapshot and rebuilds the derived indexes.
     ///
     /// # Errors
-    /// Names what is wrong and where.
+    /// Reports what is wrong with the snapshot and where.
     pub fn read_snapshot(input: &mut dyn Read) -> Result<Self, CodecError> {
         let mut reader = Reader { input, hash: Sha256::new(), offset: 0 };
         let mut mark = [0; MAGIC.len()];
-        reader.exact(&mut mark, "its mark")?;
+        reader.exact(&mut mark, "its magic number")?;
         if mark != *MAGIC {
             return Err(CodecError::NoMark);
         }
@@ -236,7 +237,7 @@ impl Registry {
         Ok(registry)
     }
 
-    /// What was read is what was written, as far as this version can tell.
+    /// Verifies the restored state against the snapshot's state hash, if it has one of this build's version.
     fn check_hash(&self, told: Option<StateDigest>) -> Result<(), CodecError> {
         let Some(told) = told else { return Ok(()) };
         let found = StateHash::of(self).digest();
@@ -348,7 +349,7 @@ impl Writer<'_> {
 
     fn raw(&mut self, kind: u8, body: &[u8]) -> io::Result<()> {
         let length = u32::try_from(body.len()).map_err(|_| {
-            io::Error::new(io::ErrorKind::InvalidData, "a record of more than 4 GiB cannot be written")
+            io::Error::new(io::ErrorKind::InvalidData, "cannot write a record larger than 4 GiB")
         })?;
         self.bytes(&[kind])?;
         self.bytes(&length.to_be_bytes())?;

@@ -1,30 +1,30 @@
-//! The bytes of a message as the fields they consist of, so that one can be changed without reading the others.
+//! Field-level access to encoded protobuf messages, for replacing one field without decoding the others.
 //!
-//! Knows no message. Relies on how prost writes: fields stand in the order of their numbers, and a list is a field for each of its
-//! entries.
+//! Independent of any schema. Relies on prost's encoding: fields are written in tag order, and a repeated field is
+//! written once per element.
 
 use prost::Message;
 use prost::encoding::{self, WireType};
 use tepui_proto::json::packed::fields;
 
-/// The messages in the fields of this number.
+/// Returns the encoded messages in the fields with tag `wanted`.
 pub(super) fn messages(message: &[u8], wanted: u32) -> impl Iterator<Item = &[u8]> {
     fields(message).filter(move |(number, _)| *number == wanted).map(|(_, value)| value.bytes)
 }
 
-/// The fields of a message but those of these numbers.
+/// Returns the encoded fields of a message, except those with these tags.
 pub(super) fn without<'a>(message: &'a [u8], left_out: &[u32]) -> Vec<&'a [u8]> {
     fields(message).filter(|(number, _)| !left_out.contains(number)).map(|(_, value)| value.field).collect()
 }
 
-/// The field of this number that holds a message.
+/// Encodes `message` as a field with this tag.
 pub(super) fn field(number: u32, message: &impl Message) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(encoding::message::encoded_len(number, message));
     encoding::message::encode(number, message, &mut bytes);
     bytes
 }
 
-/// What stands before a message of this length in the field of this number.
+/// Returns the key and length prefix of a message field with this tag and length.
 pub(super) fn head(number: u32, length: usize) -> Vec<u8> {
     let mut bytes = Vec::new();
     encoding::encode_key(number, WireType::LengthDelimited, &mut bytes);

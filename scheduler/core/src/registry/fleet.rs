@@ -1,6 +1,8 @@
-//! What operators want of agents and machines: the operations, and the rows that remember them.
+//! Operations and records for agent and machine administration: draining, deactivation, maintenance, pruning and fast
+//! re-registration.
 //!
-//! Rules about them stand in `apply/fleet.rs` and `apply/machines.rs`; the questions answered here need only the records.
+//! The operations are applied in `apply/fleet.rs`, `apply/machines.rs` and `apply/attach.rs`. The queries here only
+//! read the records.
 
 use std::sync::Arc;
 
@@ -11,28 +13,28 @@ use super::records::AgentRecord;
 use super::tables::Registry;
 use crate::ids::{DRIVERS_FRAMEWORK, FrameworkId};
 
-/// Most machines in a maintenance schedule.
+/// Maximum number of machines in a maintenance schedule.
 pub const MAX_MACHINES: usize = 20_000;
 
-/// An agent that is being emptied, or was.
+/// The drain state of an agent that is draining or drained.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct DrainRecord {
-    /// Milliseconds that a task gets at most between being asked and being forced; absent: its own grace.
+    /// Upper bound on a task's kill grace period, in milliseconds. If absent, each task's own grace period applies.
     #[prost(uint64, optional, tag = "50")]
     pub max_grace_ms: Option<u64>,
-    /// The agent is marked gone as soon as it is empty.
+    /// Mark the agent as gone as soon as it is empty.
     #[prost(bool, tag = "51")]
     pub mark_gone: bool,
-    /// Nothing is left on it.
+    /// No tasks remain on the agent.
     #[prost(bool, tag = "52")]
     pub drained: bool,
-    /// Wall clock, milliseconds since 1970.
+    /// Wall-clock time at which the drain started, in Unix milliseconds.
     #[prost(uint64, tag = "53")]
     pub start_wall_ms: u64,
 }
 
 impl DrainRecord {
-    /// Returns it as the operator API shows it.
+    /// Converts the record to the operator API's `DrainInfo`.
     pub fn info(&self) -> v1::DrainInfo {
         let nanoseconds = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX).saturating_mul(1_000_000);
         let max_grace_period =
@@ -45,7 +47,7 @@ impl DrainRecord {
     }
 }
 
-/// The schedule, and which of its machines are down.
+/// The maintenance schedule and the machines in it that are down.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct MaintenanceRecord {
     #[prost(message, optional, tag = "50")]
@@ -54,7 +56,7 @@ pub struct MaintenanceRecord {
     pub down: Vec<v1::MachineId>,
 }
 
-/// A machine as the schedule names it: host name in lower case and address, of which one may be empty.
+/// Key of a machine in the schedule: lowercase hostname and IP address. One of them may be empty.
 pub type MachineKey = (Arc<str>, Arc<str>);
 
 /// Returns the key of a machine.
@@ -67,19 +69,19 @@ pub fn machine_key(id: &v1::MachineId) -> MachineKey {
 pub struct Machine {
     pub id: v1::MachineId,
     pub unavailability: v1::Unavailability,
-    /// Taken down: agents on it are refused.
+    /// The machine is down for maintenance, and agents on it are rejected.
     pub down: bool,
 }
 
 impl Registry {
-    /// Returns the entry of the schedule for this agent's machine: everything that the entry names must match. One that is down
-    /// counts before one that is not.
+    /// Returns the schedule entry for this agent's machine. Every field that an entry sets must match. If several
+    /// entries match, one that is down takes precedence.
     pub fn machine_of(&self, agent: &AgentRecord) -> Option<&Machine> {
         let hostname = agent.info.as_ref().map_or("", |info| info.hostname());
         self.machine_at(hostname, &agent.ip)
     }
 
-    /// Like [`Registry::machine_of`] for an agent that is not known yet.
+    /// Like [`Registry::machine_of`], for an agent that is not registered yet.
     pub fn machine_at(&self, hostname: &str, ip: &str) -> Option<&Machine> {
         if self.machines.is_empty() {
             return None;
@@ -91,7 +93,7 @@ impl Registry {
         found.reduce(|best, other| if other.down && !best.down { other } else { best })
     }
 
-    /// Computes the table of machines from the schedule.
+    /// Rebuilds the machine index from the schedule.
     pub(in crate::registry) fn index_machines(&mut self) {
         self.machines.clear();
         let record = self.maintenance.clone();
@@ -109,8 +111,10 @@ impl Registry {
         }
     }
 
-    /// Returns how the end of a task counts that an agent being drained reports: a kill there is the drain's work. A driver is
-    /// no worse for it, whatever is to become of its agent.
+    /// Maps a task state that an agent reports, attributing a KILLED on a draining agent to the drain.
+    ///
+    /// KILLED becomes GONE_BY_OPERATOR for a partition-aware framework if the agent will be marked gone. For a driver
+    /// it always does, so that the drain does not count against the driver.
     pub fn drained_state(&self, agent: &AgentRecord, framework: &FrameworkId, state: TaskState) -> TaskState {
         let Some(drain) = agent.drain.as_ref().filter(|_| state == TaskState::TaskKilled) else {
             return state;
@@ -123,7 +127,7 @@ impl Registry {
     }
 }
 
-/// Empties an agent: it is deactivated, takes no launches, and its tasks are killed. Replaces an earlier wish of the kind.
+/// Drains an agent: deactivates it, rejects new launches and kills its tasks. Replaces any earlier drain request.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct DrainAgent {
     #[prost(string, tag = "1")]
@@ -134,14 +138,15 @@ pub struct DrainAgent {
     pub mark_gone: bool,
 }
 
-/// An agent that is being drained is empty. Refused if it is not.
+/// Marks a draining agent as drained. Rejected if it still has tasks.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct DrainedAgent {
     #[prost(string, tag = "1")]
     pub agent_id: String,
 }
 
-/// Makes an agent offer nothing (again), or offer again. The latter ends a drain that is done, and is refused while it is not.
+/// Deactivates or reactivates an agent. Reactivation clears a completed drain and is rejected while a drain is in
+/// progress.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ActivateAgent {
     #[prost(string, tag = "1")]
@@ -150,7 +155,8 @@ pub struct ActivateAgent {
     pub active: bool,
 }
 
-/// The operator says that an agent will never come back: its tasks are GONE_BY_OPERATOR (LOST for those who do not know that state).
+/// Marks an agent as permanently gone, at an operator's request. Its tasks become GONE_BY_OPERATOR (LOST for frameworks
+/// that are not partition-aware).
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct MarkGone {
     #[prost(string, tag = "1")]
@@ -164,21 +170,21 @@ pub struct UpdateSchedule {
     pub schedule: Option<v1::maintenance::Schedule>,
 }
 
-/// Takes machines down: all must be in the schedule and up. Their agents are removed, their tasks LOST.
+/// Takes machines down. All must be in the schedule and up. Their agents are removed and their tasks become LOST.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct StartMaintenance {
     #[prost(message, repeated, tag = "1")]
     pub machines: Vec<v1::MachineId>,
 }
 
-/// Brings machines up: all must be down. They leave the schedule.
+/// Brings machines up and removes them from the schedule. All must be down.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct StopMaintenance {
     #[prost(message, repeated, tag = "1")]
     pub machines: Vec<v1::MachineId>,
 }
 
-/// Forgets agents that have been unreachable or gone for too long, or are too many. Those that are neither stay.
+/// Removes unreachable or gone agents that exceed the age or count limit. Listed agents that are neither are kept.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct PruneAgents {
     #[prost(string, repeated, tag = "1")]
@@ -187,19 +193,19 @@ pub struct PruneAgents {
     pub gone: Vec<String>,
 }
 
-/// Agents are back, and stand as the Registry knows them: many at once, with nothing to compare.
+/// Re-registers a batch of agents whose state digests match the registry, without comparing their tasks one by one.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct AttachAgents {
     #[prost(message, repeated, tag = "1")]
     pub agents: Vec<AttachAgent>,
 }
 
-/// One of them.
+/// One agent of an `AttachAgents` batch.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct AttachAgent {
     #[prost(string, tag = "1")]
     pub agent_id: String,
-    /// As the agent computed it.
+    /// The state digest that the agent computed.
     #[prost(bytes = "bytes", tag = "2")]
     pub standing: Bytes,
 }

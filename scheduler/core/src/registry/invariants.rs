@@ -1,7 +1,8 @@
-//! Laws of the tables: indexes equal what they are derived from, bounds hold.
+//! Invariant checks of the registry, for tests: indexes match the tables they are derived from, and all size limits
+//! hold.
 //!
-//! Reading every row is what costs, so a state that was checked is remembered: a later one is checked at the cost of the rows that
-//! differ, and of the sums in which they count.
+//! Decoding every row is the main cost, so the checker remembers the last state that it checked. For the next state it
+//! decodes only the rows that differ and recomputes only the sums that they affect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,18 +17,18 @@ use super::{AgentCharges, MAX_ATTEMPTS, MAX_COMPLETED_FRAMEWORKS, MAX_GONE_AGENT
 use crate::conversion;
 use crate::ids::{AgentId, TaskKey};
 
-/// A Registry that was found sound, for tests; nothing at first.
+/// Incremental invariant checker, for tests. Holds the last registry that passed, initially an empty one.
 #[derive(Clone, Debug, Default)]
 pub struct Checked {
     of: Registry,
-    /// Tasks that are charged.
+    /// The charged tasks.
     charged: BTreeMap<TaskKey, Charged>,
 }
 
 #[derive(Clone, Debug)]
 struct Charged {
     row: Arc<TaskRow>,
-    /// All of it that counts, beside the agent.
+    /// The task's resources. Together with the agent, they determine the charge.
     resources: Vec<v1::Resource>,
 }
 
@@ -38,7 +39,7 @@ impl PartialEq for Charged {
 }
 
 impl Checked {
-    /// Goes on to a later Registry, or to any other. Panics if its tables contradict each other.
+    /// Checks `registry`, usually a later state, and remembers it. Panics if its tables are inconsistent.
     pub fn advance(&mut self, registry: &Registry) {
         let before = std::mem::replace(&mut self.of, registry.clone());
         registry.check_tables();
@@ -51,11 +52,11 @@ impl Checked {
             }
             self.charged.extend(new.map(|new| (key.clone(), new)));
         }
-        // Rows of the past do not change, so the newest is enough.
+        // History rows are immutable, so checking the newest is enough.
         for (framework, rows) in &registry.history {
             let known = before.history.get(framework).and_then(|rows| rows.back());
             if let Some(row) = rows.back().filter(|row| Some(*row) != known) {
-                assert_eq!(**row, TaskRow::from(row.read()), "what a row of the past says");
+                assert_eq!(**row, TaskRow::from(row.read()), "a history row differs from its record");
             }
         }
         for id in changed(&before.agents, &registry.agents) {
@@ -68,7 +69,7 @@ impl Checked {
         recounted.iter().for_each(|agent| self.check_charges(agent));
     }
 
-    /// What is charged on an agent is what its tasks and executors hold.
+    /// Asserts that an agent's charges equal the resources of its tasks and executors.
     fn check_charges(&self, agent: &AgentId) {
         let mut charges = AgentCharges::default();
         for one in self.charged_on(agent) {
@@ -86,8 +87,8 @@ impl Checked {
         self.of.rows_on(agent).filter_map(|row| self.charged.get(&row.key))
     }
 
-    /// Panics if an agent is charged for more than it has, by the Registry's sums or counted anew by nothing but the CPUs of its tasks.
-    /// For tests with honest agents.
+    /// Panics if an agent is charged for more than it has, by the registry's sums or by an independent count of its
+    /// tasks' CPUs. For tests in which agents report truthfully.
     pub fn check_capacity(&self) {
         self.of.check_capacity();
         for (id, agent) in &self.of.agents {
@@ -98,12 +99,12 @@ impl Checked {
     }
 }
 
-/// Reads a row; returns what counts of it, if it is charged.
+/// Decodes and checks a row. Returns its charge, if it has one.
 fn check_row(key: &TaskKey, row: &Arc<TaskRow>) -> Option<Charged> {
     let read = row.read();
     assert_eq!((key, &row.key), (&read.key(), key), "key of a task");
     let resources = read.task.as_ref().map(|task| task.resources.clone()).unwrap_or_default();
-    assert_eq!(**row, TaskRow::from(read), "what a row says");
+    assert_eq!(**row, TaskRow::from(read), "a task row differs from its record");
     row.is_charged().then(|| Charged { row: row.clone(), resources })
 }
 
@@ -113,12 +114,12 @@ fn cpus(resources: &[v1::Resource]) -> f64 {
 }
 
 impl Registry {
-    /// Panics if the tables contradict each other. For tests.
+    /// Panics if the tables are inconsistent. For tests.
     pub fn check_invariants(&self) {
         Checked::default().advance(self);
     }
 
-    /// What can be told without reading tasks.
+    /// Checks the invariants that do not require decoding tasks.
     fn check_tables(&self) {
         let mut by_agent: BTreeMap<AgentId, Vec<(&TaskKey, *const TaskRow)>> = BTreeMap::new();
         let mut waiting = BTreeSet::new();
@@ -139,23 +140,23 @@ impl Registry {
             assert_eq!(*key, record.key(), "key of an executor");
         }
         assert_eq!(by_agent, indexed, "tasks by agent");
-        assert_eq!(waiting, self.untaken.iter().cloned().collect(), "launches that nobody has confirmed");
+        assert_eq!(waiting, self.untaken.iter().cloned().collect(), "undelivered launches");
         assert_eq!(unreachable, self.unreachable.iter().cloned().collect(), "unreachable tasks");
         let mut again = self.clone();
         again.index_machines();
         assert_eq!(again.machines, self.machines, "machines");
-        assert_eq!(self.agent_index_anew(), self.agent_index, "agents by what they are");
+        assert_eq!(self.agent_index_anew(), self.agent_index, "agent indexes");
         for (id, record) in &self.agents {
             assert_eq!(*id, record.id(), "key of an agent");
-            assert!(!self.is_gone(id), "agent {id} is gone and there");
+            assert!(!self.is_gone(id), "agent {id} is both gone and registered");
         }
         for (key, record) in &self.operations {
             assert_eq!(*key, record.key(), "key of an operation");
-            assert!(self.frameworks.contains_key(&key.framework), "operation {key:?} of nobody");
+            assert!(self.frameworks.contains_key(&key.framework), "operation {key:?} has no framework");
         }
         for (id, record) in &self.frameworks {
             assert_eq!(*id, record.id(), "key of a framework");
-            assert!(self.completed(id).is_none(), "framework {id} is completed and there");
+            assert!(self.completed(id).is_none(), "framework {id} is both completed and registered");
         }
         for (name, record) in &self.drivers {
             assert_eq!(**name, *record.name(), "key of a driver");
@@ -171,7 +172,7 @@ impl Registry {
         }
     }
 
-    /// What operations made of an agent's resources is as much as the agent has, and each volume is there once.
+    /// Asserts that conversions preserved the agent's total resources and that no volume is duplicated.
     fn check_resources(&self, id: &AgentId, record: &AgentRecord) {
         if record.resources_version == 0 {
             assert!(record.converted.is_empty() && record.destroyed.is_empty(), "resources of agent {id}");
@@ -179,9 +180,13 @@ impl Registry {
         }
         let own = record.info.as_ref().map(|info| info.resources.as_slice()).unwrap_or_default();
         let (total, own) = (super::unallocated(record.total()), super::unallocated(own));
-        assert_eq!(conversion::bases(&total), conversion::bases(&own), "agent {id}: something was made up");
+        assert_eq!(
+            conversion::bases(&total),
+            conversion::bases(&own),
+            "agent {id}: conversions changed its total"
+        );
         let volumes = conversion::volumes(&total);
-        assert!(volumes.values().all(|copies| *copies == 1), "agent {id}: a volume twice");
+        assert!(volumes.values().all(|copies| *copies == 1), "agent {id}: duplicate volume");
         for one in &record.orphaned {
             let name = conversion::volume_name(one).expect("only volumes are orphaned");
             assert!(!volumes.contains_key(&name), "agent {id}: volume {name:?} is known and orphaned");
@@ -189,7 +194,7 @@ impl Registry {
         assert!(record.destroyed.iter().all(|one| one.version() <= record.resources_version));
     }
 
-    /// Panics if an agent is charged for more than it has. For tests with honest agents.
+    /// Panics if an agent is charged for more than it has. For tests in which agents report truthfully.
     pub fn check_capacity(&self) {
         for (id, charges) in &self.charges {
             if let Some(agent) = self.agents.get(id).map(Arc::clone) {

@@ -1,41 +1,41 @@
-//! From which feature level on each operation may be written.
+//! Feature levels: the minimum cluster level at which each operation may be proposed.
 //!
-//! Owns the one table of it. A master of an earlier level would end at an operation that it does not know, so none is proposed before
-//! the cluster has its level; whoever adds an operation gives it one here, or nothing compiles.
+//! A master of an older level would exit on an operation that it does not know, so no operation is proposed before the
+//! cluster reaches its level. The `match` is exhaustive, so a new operation does not compile until it is given a level.
 
 use super::operation::Operation;
 
-/// What this build can do, as a number: it rises with every operation or field that an older build would not understand, and when the
-/// same operation comes to mean something else. A master proposes nothing of a higher level than its cluster's, see
-/// [`RaiseLevel`](super::RaiseLevel).
+/// The highest feature level that this build supports. It increases with every operation or field that an older build
+/// would not understand, and whenever the meaning of an operation changes. A master never proposes anything above its
+/// cluster's level; see [`RaiseLevel`](super::RaiseLevel).
 ///
 /// ```text
-/// 0   builds that tell no level
-/// 1   levels; clusters founded anew
-/// 2   checkpoints, at which masters compare their states; agents that come back by their digests, many in one entry
-/// 3   clusters founded anew count drivers' generations from further on
-/// 4   drivers are updated and restarted on request
-/// 5   the end of an executor releases no port that a task holds as well
+/// 0   builds that report no level
+/// 1   feature levels; bootstrapping a cluster from existing state
+/// 2   consistency checks between masters; batched agent re-registration by state digest
+/// 3   a cluster bootstrapped from existing state skips ahead in driver generations
+/// 4   drivers can be updated and restarted on request
+/// 5   an executor's exit does not release a port that a task also holds
 /// ```
 pub const FEATURE_LEVEL: u32 = 5;
 
-/// From which on masters compare their states.
+/// The level from which masters run consistency checks.
 pub const CHECKPOINTS_LEVEL: u32 = 2;
 
-/// From which on agents that stand as they are known are confirmed many at a time.
+/// The level from which agents can re-register by state digest, in batches.
 pub const ATTACH_LEVEL: u32 = 2;
 
-/// Of a cluster that is founded anew by this build.
+/// The minimum level of a cluster that this build bootstraps from existing state.
 pub const REFOUND_LEVEL: u32 = 3;
 
-/// From which on drivers can be replaced on request.
+/// The level from which drivers can be replaced on request.
 const REPLACE_LEVEL: u32 = 4;
 
-/// From which on the end of an executor leaves what somebody else holds as well.
+/// The level from which an executor's exit does not release resources that another task or executor also holds.
 pub(super) const SHARED_HOLDINGS_LEVEL: u32 = 5;
 
 impl Operation {
-    /// The first level whose builds can apply this.
+    /// Returns the lowest feature level whose builds can apply this operation.
     pub fn level(&self) -> u32 {
         match self {
             Operation::TakeLead(_)
@@ -78,8 +78,8 @@ impl Operation {
         }
     }
 
-    /// Whether a master may propose this in a cluster of this level. The level itself is raised from below: by then every voter has
-    /// said that it can do as much.
+    /// Returns whether a master may propose this operation in a cluster at this level. `RaiseLevel` is always allowed,
+    /// because it is proposed only after every voter has reported support for the new level.
     pub fn may_be_proposed(&self, cluster_level: u32) -> bool {
         matches!(self, Operation::RaiseLevel(_)) || self.level() <= cluster_level
     }

@@ -1,8 +1,8 @@
-//! The replicated tables: everything that must outlive a leading master.
+//! The registry: the Raft-replicated state of the masters, which must survive a leader change.
 //!
-//! Owns the tables, the operations that change them, and their bytes. Changes only by [`Registry::apply`] of committed
-//! envelopes, total and deterministic: any decodable envelope gives the same result on every replica. Knows no connections,
-//! offers or timers.
+//! Defines the tables, the operations that change them, and their encoding. The state changes only through
+//! [`Registry::apply`] of committed envelopes, which is total and deterministic: any decodable envelope gives the same
+//! result on every replica. Connections, offers and timers are not part of the registry.
 
 mod agent_index;
 mod amounts;

@@ -1,7 +1,7 @@
-//! What can be committed: the envelope and every operation that `apply` knows.
+//! Log entry types: the envelope and every operation that `apply` supports.
 //!
-//! Plain records with field numbers of our own (no `.proto` file): numbers are never reused. Decisions only; how they change
-//! the tables stands in `registry/apply/`.
+//! These are hand-written prost messages without a `.proto` file. Field numbers are never reused. An operation only
+//! records a decision; `registry/apply/` defines its effect on the tables.
 
 use bytes::Bytes;
 use tepui_proto::tepui::agent_link;
@@ -18,25 +18,25 @@ use super::fleet::{
     StopMaintenance, UpdateSchedule,
 };
 
-/// The format of envelopes and of snapshots that this version writes and reads.
+/// The version of the envelope and snapshot format that this build reads and writes.
 pub const FORMAT: u32 = 1;
 
-/// One entry of the log; its bytes begin with [`FORMAT`].
+/// One log entry. Its encoding begins with [`FORMAT`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Envelope {
-    /// The epoch of the leadership that proposed this; ignored for [`TakeLead`].
+    /// The epoch of the proposing leader; ignored for [`TakeLead`].
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// Cluster time, milliseconds.
+    /// Cluster time, in milliseconds.
     #[prost(uint64, tag = "3")]
     pub cluster_ms: u64,
-    /// Wall clock, milliseconds since 1970, for display only.
+    /// Wall-clock time in Unix milliseconds, for display only.
     #[prost(uint64, tag = "4")]
     pub wall_ms: u64,
-    /// The proposer's number for this entry.
+    /// The proposer's sequence number for this entry.
     #[prost(uint64, tag = "5")]
     pub proposal: u64,
-    /// The proposing master.
+    /// Node ID of the proposing master.
     #[prost(uint64, tag = "6")]
     pub node_id: u64,
     #[prost(
@@ -128,12 +128,12 @@ pub enum Operation {
     Checkpoint(Checkpoint),
 }
 
-/// Begins a leadership: raises the epoch by one, whatever the envelope's epoch.
+/// Starts a leadership: increments the epoch, regardless of the envelope's epoch.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct TakeLead {
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
-    /// Drawn anew for each leadership.
+    /// Generated for each leadership.
     #[prost(string, tag = "2")]
     pub master_id: String,
     #[prost(string, tag = "3")]
@@ -144,13 +144,13 @@ pub struct TakeLead {
     pub port: u32,
     #[prost(string, tag = "6")]
     pub version: String,
-    /// Taken over only if the Registry has none yet.
+    /// Used only if the registry has no cluster ID yet.
     #[prost(string, tag = "7")]
     pub cluster_id: String,
     /// Region and zone.
     #[prost(message, optional, tag = "40")]
     pub domain: Option<v1::DomainInfo>,
-    /// Of raft.
+    /// The Raft term.
     #[prost(uint64, tag = "41")]
     pub term: u64,
 }
@@ -159,10 +159,10 @@ pub struct TakeLead {
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Tick {}
 
-/// Adds a framework, connected. Refused if it exists or is completed.
+/// Adds a connected framework. Rejected if it exists or is completed.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct AdmitFramework {
-    /// With its id set.
+    /// The framework's info, with its ID set.
     #[prost(message, optional, tag = "1")]
     pub info: Option<v1::FrameworkInfo>,
     #[prost(string, repeated, tag = "2")]
@@ -171,22 +171,22 @@ pub struct AdmitFramework {
     pub offer_constraints: Option<OfferConstraints>,
 }
 
-/// Replaces what a framework may replace, and makes it connected unless it is `in_place`. Refused if it does not exist.
+/// Updates a framework's mutable fields and, unless `in_place`, marks it as connected. Rejected if it does not exist.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct UpdateFramework {
-    /// With its id set; user and checkpoint are kept from the record.
+    /// The framework's info, with its ID set. The stored `user` and `checkpoint` are kept.
     #[prost(message, optional, tag = "1")]
     pub info: Option<v1::FrameworkInfo>,
     #[prost(string, repeated, tag = "2")]
     pub suppressed_roles: Vec<String>,
     #[prost(message, optional, tag = "40")]
     pub offer_constraints: Option<OfferConstraints>,
-    /// UPDATE_FRAMEWORK: says nothing of its connection.
+    /// Set for an UPDATE_FRAMEWORK call, which leaves the connection state unchanged.
     #[prost(bool, tag = "70")]
     pub in_place: bool,
 }
 
-/// The framework wants no offers in these roles, or wants them again. Roles that it does not subscribe to are left out.
+/// Suppresses or revives offers to a framework in these roles. Roles that it does not subscribe to are ignored.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SuppressRoles {
     #[prost(string, tag = "1")]
@@ -197,7 +197,7 @@ pub struct SuppressRoles {
     pub suppressed: bool,
 }
 
-/// The framework's stream ended; at `deadline_ms` it will be removed.
+/// Records that a framework disconnected. It is removed at `deadline_ms` unless it subscribes again.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct DisconnectFramework {
     #[prost(string, tag = "1")]
@@ -207,7 +207,7 @@ pub struct DisconnectFramework {
     pub deadline_ms: u64,
 }
 
-/// Moves a framework to the completed ones; its tasks are killed and stay charged until their agent confirms.
+/// Moves a framework to the completed frameworks. Its tasks are killed and stay charged until their agent confirms it.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RemoveFramework {
     #[prost(string, tag = "1")]
@@ -216,25 +216,25 @@ pub struct RemoveFramework {
     pub reason: String,
 }
 
-/// Adds a new agent, connected.
+/// Adds a new, connected agent.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct AdmitAgent {
-    /// With its id set.
+    /// The agent's info, with its ID set.
     #[prost(message, optional, tag = "1")]
     pub info: Option<v1::AgentInfo>,
     #[prost(string, tag = "2")]
     pub version: String,
     #[prost(string, tag = "3")]
     pub boot_id: String,
-    /// Under which the agent's own endpoints are reached.
+    /// The IP address of the agent's endpoints.
     #[prost(string, tag = "4")]
     pub ip: String,
 }
 
-/// An agent is connected (again); its word about its tasks wins.
+/// Re-registers an agent. Its report of its tasks is authoritative.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ReregisterAgent {
-    /// With its id set.
+    /// The agent's info, with its ID set.
     #[prost(message, optional, tag = "1")]
     pub info: Option<v1::AgentInfo>,
     #[prost(string, tag = "2")]
@@ -245,32 +245,32 @@ pub struct ReregisterAgent {
     pub accepted_launch_seq: u64,
     #[prost(message, repeated, tag = "5")]
     pub tasks: Vec<agent_link::AgentTask>,
-    /// Frameworks of those tasks, adopted if unknown and not completed.
+    /// The frameworks of those tasks. Unknown ones are added unless they are completed.
     #[prost(message, repeated, tag = "6")]
     pub frameworks: Vec<v1::FrameworkInfo>,
     #[prost(string, tag = "7")]
     pub ip: String,
-    /// Least time that an adopted framework has to come back, milliseconds.
+    /// Minimum time that a framework added this way has to subscribe again, in milliseconds.
     #[prost(uint64, tag = "8")]
     pub framework_grace_ms: u64,
-    /// Dynamic reservations and volumes as the agent has them, their version, and volumes that no master told it of.
+    /// The agent's dynamic reservations and volumes, their version, and the volumes on it that no master sent it.
     #[prost(message, repeated, tag = "30")]
     pub resources: Vec<v1::Resource>,
     #[prost(uint64, tag = "31")]
     pub resources_version: u64,
     #[prost(message, repeated, tag = "32")]
     pub orphaned_volumes: Vec<v1::Resource>,
-    /// Every executor that has not ended.
+    /// All live executors.
     #[prost(message, repeated, tag = "60")]
     pub executors: Vec<agent_link::AgentExecutor>,
-    /// Tasks and executors that the agent has as well, and of which [`ReregisterMore`] tells.
+    /// IDs of further tasks and executors on the agent, whose details follow in [`ReregisterMore`].
     #[prost(message, repeated, tag = "75")]
     pub named_tasks: Vec<NamedTasks>,
     #[prost(message, repeated, tag = "76")]
     pub named_executors: Vec<NamedTasks>,
 }
 
-/// Tasks, or executors, of one framework.
+/// Task or executor IDs of one framework.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct NamedTasks {
     #[prost(string, tag = "1")]
@@ -279,7 +279,7 @@ pub struct NamedTasks {
     pub names: Vec<String>,
 }
 
-/// More of what an agent said when it registered: follows its [`ReregisterAgent`], which would be too long with it.
+/// Continuation of a [`ReregisterAgent`] that would be too large for one log entry.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ReregisterMore {
     #[prost(string, tag = "1")]
@@ -294,21 +294,22 @@ pub struct ReregisterMore {
     pub tasks: Vec<agent_link::AgentTask>,
 }
 
-/// The agent's stream ended.
+/// Records that an agent disconnected.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct DisconnectAgent {
     #[prost(string, tag = "1")]
     pub agent_id: String,
 }
 
-/// The agent did not come back in time: its tasks are UNREACHABLE (LOST for those who do not know that state).
+/// Marks an agent that did not reconnect in time. Its tasks become UNREACHABLE (LOST for frameworks that are not
+/// partition-aware).
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct MarkUnreachable {
     #[prost(string, tag = "1")]
     pub agent_id: String,
 }
 
-/// The agent left for good: its tasks are GONE (LOST for those who do not know that state).
+/// Removes an agent permanently. Its tasks become GONE (LOST for frameworks that are not partition-aware).
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RemoveAgent {
     #[prost(string, tag = "1")]
@@ -320,10 +321,11 @@ pub struct RemoveAgent {
 /// One task of a launch.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct LaunchItem {
-    /// What is kept while the task lives: ids, resources (with allocation), labels, discovery, checks. State is STAGING.
+    /// The part that is stored for the task's lifetime: IDs, resources (with allocation info), labels, discovery and
+    /// checks. Its state is STAGING.
     #[prost(message, optional, tag = "1")]
     pub task: Option<v1::Task>,
-    /// What the agent needs; absent if it is too large for the log and stays with the leader.
+    /// The full `TaskInfo` for the agent. Absent if it is too large for the log, in which case only the leader has it.
     #[prost(message, optional, tag = "2")]
     pub info: Option<v1::TaskInfo>,
     /// Size and SHA-256 of an absent `info`.
@@ -331,15 +333,15 @@ pub struct LaunchItem {
     pub info_bytes: u64,
     #[prost(bytes = "bytes", tag = "4")]
     pub info_sha256: Bytes,
-    /// The executor whose resources are charged with this task, unless it is live; without its data.
+    /// The task's executor, without its `data`. Its resources are charged with this task unless it is already live.
     #[prost(message, optional, tag = "5")]
     pub executor: Option<v1::ExecutorInfo>,
-    /// Neighbours with the same number other than 0 are launched all or none.
+    /// Adjacent items with the same nonzero number form a task group and are launched atomically.
     #[prost(uint32, tag = "60")]
     pub group: u32,
 }
 
-/// The tasks of one ACCEPT, all on one agent; each is accepted or refused by itself, or with its group.
+/// The tasks of one ACCEPT, all on one agent. Each task or task group is accepted or rejected independently.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Launch {
     #[prost(string, tag = "1")]
@@ -350,11 +352,11 @@ pub struct Launch {
     pub tasks: Vec<LaunchItem>,
 }
 
-/// The steps of one ACCEPT that changes resources, or of an operator's call, in their order on one agent; each is accepted or
-/// refused by itself, and what was made by one can be used by the next.
+/// The ordered steps, on one agent, of an ACCEPT that converts resources or of an operator call. Each step is accepted
+/// or rejected independently and can use the results of earlier steps.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Operate {
-    /// Empty for an operator's.
+    /// Empty for an operator call.
     #[prost(string, tag = "1")]
     pub framework_id: String,
     #[prost(string, tag = "2")]
@@ -369,33 +371,33 @@ pub struct OperateStep {
     pub step: Option<operate_step::Step>,
 }
 
-/// What a step does.
+/// The variants of an `OperateStep`.
 pub mod operate_step {
     #[derive(Clone, PartialEq, prost::Oneof)]
     pub enum Step {
         #[prost(message, tag = "1")]
         Convert(super::Convert),
-        /// Of the same framework and agent.
+        /// Must name the same framework and agent as the `Operate`.
         #[prost(message, tag = "2")]
         Launch(super::Launch),
     }
 }
 
-/// Resources that are free become others of the same base: reserved, a volume, or the way back.
+/// Converts free resources into others with the same base: creates or removes a reservation or a volume.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Convert {
-    /// With reservations as stacks and without allocation, like the next.
+    /// Like `converted`, has its reservations in the stack format and no allocation info.
     #[prost(message, repeated, tag = "1")]
     pub consumed: Vec<v1::Resource>,
     #[prost(message, repeated, tag = "2")]
     pub converted: Vec<v1::Resource>,
-    /// To be kept until the framework has acknowledged the status; only for one that gave the operation an id. The status is that of
-    /// success.
+    /// The record to store until the framework acknowledges the status, prefilled for success. Present only if the
+    /// framework set an operation ID.
     #[prost(message, optional, boxed, tag = "3")]
     pub operation: Option<Box<super::records::OperationRecord>>,
 }
 
-/// The framework wants this task killed; told to the agent again whenever it reregisters.
+/// Records a framework's request to kill a task. The kill is sent to the agent again whenever it re-registers.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct MarkKill {
     #[prost(string, tag = "1")]
@@ -406,7 +408,7 @@ pub struct MarkKill {
     pub kill_policy: Option<v1::KillPolicy>,
 }
 
-/// What agents reported since the last batch, in the order in which the leader saw it.
+/// The reports received since the last batch, in the order in which the leader received them.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Observe {
     #[prost(message, repeated, tag = "1")]
@@ -428,19 +430,19 @@ pub enum Observation {
     /// A status was forwarded to the framework.
     #[prost(message, tag = "1")]
     Status(ObservedStatus),
-    /// The framework acknowledged an update; a terminal one ends the task.
+    /// The framework acknowledged an update. Acknowledging a terminal update completes the task.
     #[prost(message, tag = "2")]
     Acknowledged(ObservedAcknowledgement),
     /// The agent has checkpointed its launches up to this one.
     #[prost(message, tag = "3")]
     Accepted(ObservedAccept),
-    /// The agent has its resources in this version, and what was destroyed until then is gone.
+    /// The agent has applied this version of its resources, and deleted the volumes destroyed up to it.
     #[prost(message, tag = "30")]
     Resources(ObservedResources),
-    /// The framework acknowledged what became of an operation.
+    /// The framework acknowledged an operation status.
     #[prost(message, tag = "31")]
     OperationAcknowledged(ObservedOperationAcknowledgement),
-    /// Nothing is left of an executor.
+    /// An executor has exited.
     #[prost(message, tag = "60")]
     ExecutorExited(ObservedExecutorExit),
 }
@@ -467,10 +469,10 @@ pub struct ObservedOperationAcknowledgement {
 pub struct ObservedStatus {
     #[prost(string, tag = "1")]
     pub framework_id: String,
-    /// Without `data`.
+    /// The status, without `data`.
     #[prost(message, optional, tag = "2")]
     pub status: Option<v1::TaskStatus>,
-    /// The newest state on the agent, which may be ahead of the status.
+    /// The latest state on the agent, which may be ahead of the status.
     #[prost(enumeration = "v1::TaskState", optional, tag = "3")]
     pub latest_state: Option<i32>,
 }
@@ -493,7 +495,8 @@ pub struct ObservedExecutorExit {
     pub framework_id: String,
     #[prost(string, tag = "3")]
     pub executor_id: String,
-    /// Launches of the agent up to this one had nothing but the executor that ended.
+    /// Launches up to this sequence number belong to the executor instance that exited. A later launch starts a new
+    /// one.
     #[prost(uint64, tag = "4")]
     pub accepted_launch_seq: u64,
 }

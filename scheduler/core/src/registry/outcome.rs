@@ -1,4 +1,5 @@
-//! What applying an envelope says: to its proposer (`Outcome`), and to every replica's listeners (`Change`).
+//! Results of applying an envelope: the `Outcome` for its proposer, and the `Change` notifications for listeners on
+//! every replica.
 
 use std::fmt;
 
@@ -6,56 +7,59 @@ use tepui_proto::v1;
 
 use crate::ids::{AgentId, FrameworkId, TaskKey};
 
-/// The answer of `apply` to the one who proposed.
+/// The result that `apply` returns to the proposer.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
-    /// Proposed under another epoch: nothing changed.
+    /// The envelope was proposed in another epoch; nothing changed.
     Stale { epoch: u64 },
     /// A leadership began with this epoch.
     TookLead { epoch: u64 },
-    /// Applied.
+    /// The operation was applied.
     Done,
-    /// A framework was updated: whether it describes itself in another way than before.
+    /// A framework was updated. `anew` is whether its `FrameworkInfo` changed.
     FrameworkUpdated { anew: bool },
-    /// The operation no longer fits the Registry: nothing changed but the time.
+    /// The operation is not valid in the current state; nothing changed except the time.
     Refused(Refusal),
-    /// One result for each task of a `Launch`, in its order; also of `LaunchDriver` (one).
+    /// One result per task of a `Launch`, in order, or the single result of a `LaunchDriver`.
     Launched(Vec<Result<u64, Refusal>>),
-    /// One result for each conversion and for each task of an `Operate`, in their order.
+    /// One result per conversion and per task of an `Operate`, in order.
     Operated { conversions: Vec<Result<(), Refusal>>, launches: Vec<Result<u64, Refusal>> },
-    /// An agent is back, and so are its tasks.
+    /// An agent re-registered with its tasks.
     Reregistered(Reregistered),
-    /// One result for each agent of an `AttachAgents`, in its order.
+    /// One result per agent of an `AttachAgents`, in order.
     Attached(Vec<Result<(), Refusal>>),
-    /// Machines were taken down: the agents that are gone with them, and what frameworks are to be told.
+    /// Machines were taken down: the removed agents, and the status updates to send to frameworks.
     MachinesDown { agents: Vec<AgentId>, lost: Vec<(FrameworkId, v1::TaskStatus)> },
-    /// What the frameworks of an agent that was lost or removed are to be told.
+    /// The status updates to send to frameworks for an agent that was lost or removed.
     Lost(Vec<(FrameworkId, v1::TaskStatus)>),
-    /// A driver was submitted, or had been before with the same spec.
+    /// A driver was submitted, or already existed with the same spec.
     Submitted { generation: u64, created: bool },
     /// The result of a compare-and-set.
     Cas { result: CasResult, version: u64, generation: u64 },
 }
 
 impl Outcome {
-    /// Whether agents have to hear of the framework's new description.
+    /// Returns whether the updated `FrameworkInfo` must be sent to agents.
     pub fn described_anew(&self) -> bool {
         *self == Self::FrameworkUpdated { anew: true }
     }
 }
 
-/// How an agent's word about its tasks differs from the Registry's.
+/// Differences between the tasks that a re-registering agent reported and those in the registry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reregistered {
-    /// Were unreachable and are not any more: their frameworks were told otherwise.
+    /// Tasks that are reachable again after being reported to their frameworks as unreachable or lost.
     pub returned: Vec<TaskKey>,
-    /// Live in the Registry, not named by the agent: never delivered, or gone.
+    /// Tasks that are live in the registry but that the agent did not report: never delivered, or gone.
     pub missing: Vec<TaskKey>,
-    /// Named by the agent, but running elsewhere under the same id: to be killed there.
+    /// Tasks that the agent reported but whose ID is in use on another agent. The reporting agent must kill them.
     pub foreign: Vec<TaskKey>,
 }
 
-/// Why `apply` refused an operation or one of its items.
+/// The reason why `apply` rejected an operation or one of its items.
+///
+/// The `Display` text of a rejected conversion is stored in its operation status and enters the state hash, so those
+/// texts must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
     Malformed,
@@ -116,9 +120,9 @@ impl fmt::Display for Refusal {
             Self::NotDeactivated => "agent is not deactivated",
             Self::StillDraining => "agent is still being drained",
             Self::MachineDown => "machine is down for maintenance",
-            Self::WrongMachineMode => "machine is not in the mode that this needs",
+            Self::WrongMachineMode => "machine is not in the required maintenance mode",
             Self::Overcommitted => "guarantees exceed what the cluster has",
-            Self::StandsOtherwise => "agent stands otherwise than it is known here",
+            Self::StandsOtherwise => "the agent's state digest does not match the registry",
         })
     }
 }
@@ -130,7 +134,8 @@ pub enum CasResult {
     Fenced,
 }
 
-/// One object that an applied envelope touched, for event streams: look it up in the Registry; absent means removed.
+/// An object that an applied envelope changed, for event streams. Look it up in the registry; if it is absent, it was
+/// removed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Change {
     Agent(AgentId),
@@ -143,7 +148,7 @@ pub enum Change {
         key: String,
     },
     Leadership,
-    /// Cluster id or other settings of the whole.
+    /// The cluster ID or another cluster-wide setting.
     Cluster,
 }
 

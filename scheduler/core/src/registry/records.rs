@@ -1,7 +1,7 @@
-//! The rows of the Registry's tables.
+//! Record types of the registry's tables.
 //!
-//! Each is a plain prost record, so that a snapshot is a list of them and replicas can be compared byte by byte. Rules about
-//! how they change stand in `apply/`; the few questions answered here need only the record itself.
+//! Each is a plain prost message, so that a snapshot is a list of records and replicas can be compared byte for byte.
+//! They are updated in `apply/`; the methods here only read a single record.
 
 use bytes::Bytes;
 use tepui_proto::tepui::{agent_link, operator};
@@ -11,7 +11,7 @@ use super::fleet::DrainRecord;
 use super::shared::Shared;
 use crate::ids::{self, AgentId, ExecutorKey, FrameworkId, TaskKey};
 
-/// Who leads, since when.
+/// The leading master and the time of its election.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct LeaderRecord {
     #[prost(uint64, tag = "1")]
@@ -26,16 +26,16 @@ pub struct LeaderRecord {
     pub port: u32,
     #[prost(string, tag = "6")]
     pub version: String,
-    /// Cluster time of its `TakeLead`: graces after a leader change count from here.
+    /// Cluster time of its `TakeLead`. Grace periods after a leader change start here.
     #[prost(uint64, tag = "7")]
     pub since_ms: u64,
-    /// Wall clock, milliseconds since 1970.
+    /// Wall-clock time, in Unix milliseconds.
     #[prost(uint64, tag = "8")]
     pub elected_wall_ms: u64,
     /// Region and zone.
     #[prost(message, optional, tag = "40")]
     pub domain: Option<v1::DomainInfo>,
-    /// Of raft, by which a reader can tell whether it is still in office.
+    /// The Raft term, which lets a reader check whether this master is still the leader.
     #[prost(uint64, tag = "41")]
     pub term: u64,
 }
@@ -43,61 +43,61 @@ pub struct LeaderRecord {
 /// An agent: connected, disconnected or unreachable.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct AgentRecord {
-    /// With its id. Each change of leader changes the records of all agents, and none of this.
+    /// The agent's info, with its ID. Shared because every leader change rewrites all agent records but not this field.
     #[prost(message, optional, tag = "1")]
     pub info: Option<Shared<v1::AgentInfo>>,
     #[prost(string, tag = "2")]
     pub version: String,
     #[prost(string, tag = "3")]
     pub boot_id: String,
-    /// The agent is connected iff this is the Registry's epoch; 0 after a disconnect.
+    /// The agent is connected if and only if this equals the registry's epoch; 0 after a disconnect.
     #[prost(uint64, tag = "4")]
     pub connected_epoch: u64,
     /// Cluster time of the disconnect; absent while connected, and also if only the leader changed.
     #[prost(uint64, optional, tag = "5")]
     pub disconnected_ms: Option<u64>,
-    /// Cluster time since when it is unreachable.
+    /// Cluster time at which the agent was marked unreachable.
     #[prost(uint64, optional, tag = "6")]
     pub unreachable_ms: Option<u64>,
-    /// Wall clock of the same, for `unreachable_time`.
+    /// The same instant in wall-clock time, for `unreachable_time`.
     #[prost(uint64, tag = "7")]
     pub unreachable_wall_ms: u64,
-    /// The next launch on this agent gets this plus one.
+    /// Sequence number of the last launch on this agent.
     #[prost(uint64, tag = "8")]
     pub launch_seq: u64,
-    /// Highest launch that the agent has said it accepted.
+    /// Highest launch sequence number that the agent has reported as accepted.
     #[prost(uint64, tag = "9")]
     pub accepted_launch_seq: u64,
-    /// Wall clock, milliseconds since 1970.
+    /// Wall-clock time, in Unix milliseconds.
     #[prost(uint64, tag = "10")]
     pub registered_wall_ms: u64,
     #[prost(uint64, tag = "11")]
     pub reregistered_wall_ms: u64,
-    /// Under which the agent's own endpoints are reached, with the port of `info`.
+    /// The IP address of the agent's endpoints. The port is in `info`.
     #[prost(string, tag = "12")]
     pub ip: String,
-    /// What the agent has in all since operations changed it: with the same bases as the resources in `info`.
+    /// The agent's total resources after conversions. They have the same bases as the resources in `info`.
     #[prost(message, repeated, tag = "30")]
     pub converted: Vec<v1::Resource>,
-    /// Rises with every change of that; 0 while there was none, and `converted` means nothing then.
+    /// Increases with every change of `converted`. While it is 0, `converted` is unused.
     #[prost(uint64, tag = "31")]
     pub resources_version: u64,
-    /// Volumes that the agent holds and this Registry did not make: kept there, given to nobody.
+    /// Volumes on the agent that this registry did not create. They are kept but never offered.
     #[prost(message, repeated, tag = "32")]
     pub orphaned: Vec<v1::Resource>,
-    /// Volumes whose end the agent has not confirmed yet.
+    /// Destroyed volumes whose deletion the agent has not confirmed yet.
     #[prost(message, repeated, tag = "33")]
     pub destroyed: Vec<agent_link::DestroyedVolume>,
-    /// Being emptied, or empty.
+    /// Set while the agent is draining or drained.
     #[prost(message, optional, tag = "50")]
     pub drain: Option<DrainRecord>,
-    /// Nothing of it is offered, by an operator's wish.
+    /// An operator deactivated the agent, so its resources are not offered.
     #[prost(bool, tag = "51")]
     pub deactivated: bool,
 }
 
 impl AgentRecord {
-    /// Whether it is being emptied: it takes no launches.
+    /// Returns whether the agent is draining or drained, and therefore rejects launches.
     pub fn draining(&self) -> bool {
         self.drain.is_some()
     }
@@ -106,7 +106,7 @@ impl AgentRecord {
         ids::of(self.info.as_ref().and_then(|info| info.id.as_ref()))
     }
 
-    /// Returns what the agent has in all.
+    /// Returns the agent's total resources, including conversions.
     pub fn total(&self) -> &[v1::Resource] {
         if self.resources_version > 0 {
             return &self.converted;
@@ -115,29 +115,29 @@ impl AgentRecord {
     }
 }
 
-/// A framework, connected or away.
+/// A framework, connected or disconnected.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct FrameworkRecord {
-    /// With its id.
+    /// The framework's info, with its ID.
     #[prost(message, optional, tag = "1")]
     pub info: Option<v1::FrameworkInfo>,
     #[prost(string, repeated, tag = "2")]
     pub suppressed_roles: Vec<String>,
-    /// The framework is connected iff this is the Registry's epoch; 0 after a disconnect.
+    /// The framework is connected if and only if this equals the registry's epoch; 0 after a disconnect.
     #[prost(uint64, tag = "3")]
     pub connected_epoch: u64,
-    /// Cluster time of the disconnect, and of the removal if it does not come back.
+    /// Cluster time of the disconnect, and the deadline at which the framework is removed unless it subscribes again.
     #[prost(uint64, optional, tag = "4")]
     pub disconnected_ms: Option<u64>,
     #[prost(uint64, optional, tag = "5")]
     pub deadline_ms: Option<u64>,
-    /// Learned from an agent, never subscribed here.
+    /// The framework is known from an agent's report and has not subscribed to this cluster.
     #[prost(bool, tag = "6")]
     pub recovered: bool,
-    /// A part of the masters: never connected, never timed out.
+    /// A built-in framework of the masters, which never connects and never times out.
     #[prost(bool, tag = "7")]
     pub internal: bool,
-    /// Wall clock, milliseconds since 1970.
+    /// Wall-clock time, in Unix milliseconds.
     #[prost(uint64, tag = "8")]
     pub registered_wall_ms: u64,
     #[prost(uint64, tag = "9")]
@@ -147,7 +147,7 @@ pub struct FrameworkRecord {
     pub unregistered_wall_ms: u64,
     #[prost(string, tag = "11")]
     pub removal_reason: String,
-    /// Which agents it wants offers of, by role.
+    /// The framework's offer constraints, by role.
     #[prost(message, optional, tag = "40")]
     pub offer_constraints: Option<v1::scheduler::OfferConstraints>,
 }
@@ -167,62 +167,64 @@ impl FrameworkRecord {
         }
     }
 
-    /// Whether the framework declared this capability.
+    /// Returns whether the framework declared this capability.
     pub fn can(&self, capability: v1::framework_info::capability::Type) -> bool {
         let declared = self.info.iter().flat_map(|info| &info.capabilities);
         declared.into_iter().any(|one| one.r#type == Some(capability as i32))
     }
 
-    /// Whether it knows DROPPED, UNREACHABLE, GONE, GONE_BY_OPERATOR and UNKNOWN.
+    /// Returns whether the framework understands DROPPED, UNREACHABLE, GONE, GONE_BY_OPERATOR and UNKNOWN.
     pub fn partition_aware(&self) -> bool {
         self.can(v1::framework_info::capability::Type::PartitionAware)
     }
 }
 
-/// A task from its launch until its terminal update is acknowledged; then a part of history.
+/// A task, from its launch until its terminal update is acknowledged. It then moves to history.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct TaskRecord {
-    /// `state` is the newest known, `status_update_state` and `status_update_uuid` the last forwarded.
+    /// `state` is the latest known state; `status_update_state` and `status_update_uuid` are from the last forwarded
+    /// update.
     #[prost(message, optional, tag = "1")]
     pub task: Option<v1::Task>,
-    /// The whole of it until the agent has it, so that a new leader can still deliver it. Boxed, like the next one: most tasks have
-    /// neither, and there are many of them.
+    /// The full `TaskInfo`, kept until the agent has it so that a new leader can still deliver it. Boxed, like
+    /// `executor`, because there are many tasks and most have neither.
     #[prost(message, optional, boxed, tag = "2")]
     pub info: Option<Box<v1::TaskInfo>>,
-    /// Per agent, rising; 0 for a task that an agent brought along and whose launch is not known here.
+    /// Launch sequence number, increasing per agent; 0 for a task that an agent reported and whose launch is unknown.
     #[prost(uint64, tag = "3")]
     pub launch_seq: u64,
-    /// Asked to be killed, with this policy.
+    /// Set if a kill was requested, with its kill policy.
     #[prost(message, optional, tag = "4")]
     pub kill: Option<KillMarker>,
-    /// Its agent is unreachable since this wall clock, milliseconds since 1970.
+    /// Wall-clock time at which its agent became unreachable, in Unix milliseconds.
     #[prost(uint64, optional, tag = "5")]
     pub unreachable_wall_ms: Option<u64>,
-    /// The custom executor of this task; its resources are charged once per agent, framework and executor id.
+    /// The task's custom executor. Its resources are charged once per agent, framework and executor ID.
     #[prost(message, optional, boxed, tag = "6")]
     pub executor: Option<Box<v1::ExecutorInfo>>,
     /// The last status that was forwarded, without `data`.
     #[prost(message, optional, tag = "7")]
     pub last_status: Option<v1::TaskStatus>,
-    /// The launch sequence of the first task of its group; 0 if it has none.
+    /// The launch sequence number of the first task of its task group; 0 if it is not in a group.
     #[prost(uint64, tag = "60")]
     pub group_seq: u64,
 }
 
-/// A custom executor from its first task until its agent says that it has ended; it may have no task meanwhile.
+/// A custom executor, from the launch of its first task until its agent reports its exit. It may have no tasks in
+/// between.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ExecutorRecord {
     #[prost(string, tag = "1")]
     pub agent_id: String,
     #[prost(string, tag = "2")]
     pub framework_id: String,
-    /// With its framework id and the allocation of its resources, without its data.
+    /// The executor's info, with its framework ID and allocation info but without its full `data`.
     #[prost(message, optional, tag = "3")]
     pub info: Option<v1::ExecutorInfo>,
-    /// Of the launch that brought it.
+    /// Sequence number of the launch that started the executor.
     #[prost(uint64, tag = "4")]
     pub launch_seq: u64,
-    /// Its agent has it: nothing but the agent's word ends it.
+    /// The agent has the executor, so only a report from the agent removes it.
     #[prost(bool, tag = "5")]
     pub confirmed: bool,
 }
@@ -237,7 +239,7 @@ impl ExecutorRecord {
     }
 }
 
-/// Returns an executor without its data: that may be large, and belongs to its agent.
+/// Returns an executor without its `data`, which may be large and which only its agent needs.
 pub fn without_data(info: &v1::ExecutorInfo) -> v1::ExecutorInfo {
     v1::ExecutorInfo { data: None, ..info.clone() }
 }
@@ -260,13 +262,13 @@ impl TaskRecord {
         ids::of(self.task.as_ref().and_then(|task| task.agent_id.as_ref()))
     }
 
-    /// Returns its custom executor.
+    /// Returns the key of the task's custom executor.
     pub fn executor_key(&self) -> Option<ExecutorKey> {
         let executor = ids::of(self.executor.as_ref()?.executor_id.as_ref());
         Some(ExecutorKey { agent: self.agent_id(), framework: self.key().framework, executor })
     }
 
-    /// Returns the newest known state.
+    /// Returns the latest known state.
     pub fn state(&self) -> v1::TaskState {
         self.task.as_ref().map_or(v1::TaskState::TaskStaging, |task| task.state())
     }
@@ -279,20 +281,20 @@ pub struct DriverRecord {
     pub spec: Option<operator::DriverSpec>,
     #[prost(enumeration = "operator::DriverState", tag = "2")]
     pub state: i32,
-    /// Rises with every launch; 0 before the first.
+    /// Increases with every launch; 0 before the first.
     #[prost(uint64, tag = "3")]
     pub generation: u64,
     #[prost(bytes = "bytes", tag = "4")]
     pub token_sha256: Bytes,
-    /// The framework id that the driver subscribes with.
+    /// The framework ID that the driver subscribes with.
     #[prost(string, tag = "5")]
     pub framework_id: String,
-    /// Of the current generation; empty before the first.
+    /// Task ID of the current generation; empty before the first launch.
     #[prost(string, tag = "6")]
     pub task_id: String,
     #[prost(string, tag = "7")]
     pub agent_id: String,
-    /// Newest last, at most 50.
+    /// Launch attempts, newest last; at most 50.
     #[prost(message, repeated, tag = "8")]
     pub attempts: Vec<operator::Attempt>,
     /// Cluster time of the next launch while in BACKOFF, else 0.
@@ -300,7 +302,7 @@ pub struct DriverRecord {
     pub next_launch_ms: u64,
     #[prost(uint64, tag = "10")]
     pub backoff_ms: u64,
-    /// Cluster times of the ends that count against the restart budget, newest last, at most `max_restarts` + 1.
+    /// Cluster times of the failures that count against the restart budget, newest last; at most `max_restarts` + 1.
     #[prost(uint64, repeated, tag = "11")]
     pub failed_at_ms: Vec<u64>,
     #[prost(string, tag = "12")]
@@ -308,12 +310,12 @@ pub struct DriverRecord {
     /// Cluster time of the current generation's launch.
     #[prost(uint64, tag = "13")]
     pub launched_ms: u64,
-    /// Wanted dead: grace in milliseconds.
+    /// Set if a kill was requested, with its grace period in milliseconds.
     #[prost(message, optional, tag = "14")]
     pub kill: Option<DriverKill>,
     #[prost(uint64, tag = "15")]
     pub submitted_wall_ms: u64,
-    /// The present run is to be ended and followed by another one, on request.
+    /// Set if a replacement was requested: the current run is stopped and a new one is launched.
     #[prost(message, optional, tag = "16")]
     pub replace: Option<DriverKill>,
 }
@@ -329,7 +331,7 @@ impl DriverRecord {
         self.spec.as_ref().and_then(|spec| spec.name.as_deref()).unwrap_or_default()
     }
 
-    /// Whether it is FINISHED, FAILED or KILLED.
+    /// Returns whether the driver is FINISHED, FAILED or KILLED.
     pub fn ended(&self) -> bool {
         use operator::DriverState::{DriverFailed, DriverFinished, DriverKilled};
         matches!(self.state(), DriverFinished | DriverFailed | DriverKilled)
@@ -354,7 +356,7 @@ pub struct RegisterRecord {
     /// The generation that wrote it.
     #[prost(uint64, tag = "4")]
     pub generation: u64,
-    /// SHA-256 of the value: with the generation, it tells a retried write.
+    /// SHA-256 of the value. Together with the generation, it identifies a retried write.
     #[prost(bytes = "bytes", tag = "5")]
     pub value_sha256: Bytes,
     #[prost(bytes = "bytes", tag = "6")]
@@ -363,20 +365,20 @@ pub struct RegisterRecord {
     pub written_wall_ms: u64,
 }
 
-/// What became of an operation that a framework named, until it acknowledges that.
+/// The status of an offer operation that has an ID, kept until the framework acknowledges it.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct OperationRecord {
     #[prost(string, tag = "1")]
     pub framework_id: String,
     #[prost(string, tag = "2")]
     pub agent_id: String,
-    /// With the id that the framework gave.
+    /// The operation, with the ID that the framework set.
     #[prost(message, optional, tag = "3")]
     pub info: Option<v1::offer::Operation>,
-    /// Of the operation itself.
+    /// UUID of the operation itself.
     #[prost(bytes = "bytes", tag = "4")]
     pub uuid: Bytes,
-    /// With the uuid to be acknowledged.
+    /// The status, with the UUID that the framework must acknowledge.
     #[prost(message, optional, tag = "5")]
     pub status: Option<v1::OperationStatus>,
 }
@@ -387,7 +389,7 @@ impl OperationRecord {
         super::tables::OperationKey::new(self.framework_id.as_str(), id.map_or("", v1::OperationId::value))
     }
 
-    /// Returns it as masters and agents show it.
+    /// Converts the record to the `Operation` message of the master and agent APIs.
     pub fn shown(&self) -> v1::Operation {
         v1::Operation {
             framework_id: Some(FrameworkId::from(self.framework_id.as_str()).to_proto()),
@@ -399,7 +401,7 @@ impl OperationRecord {
         }
     }
 
-    /// Returns what an acknowledgement has to name.
+    /// Returns the UUID that an acknowledgement must carry.
     pub fn status_uuid(&self) -> &[u8] {
         let uuid = self.status.as_ref().and_then(|status| status.uuid.as_ref());
         uuid.and_then(|uuid| uuid.value.as_deref()).unwrap_or_default()

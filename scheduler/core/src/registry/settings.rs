@@ -1,31 +1,32 @@
-//! What operators set for roles: weights and quotas. Owns their records, their operations, and the bounds that every replica
-//! checks again. Whether a quota fits what is used and promised is judged before it is proposed; only the sum of guarantees
-//! is compared here, with what the proposer counted.
+//! Role weights and quotas: their records, their operations, and the limits that every replica checks on apply.
+//!
+//! The leader checks a quota against current usage and guarantees before proposing it. On apply, only the sum of
+//! guarantees is compared, with the capacity that the proposer supplied.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use tepui_proto::role;
 
-/// Smallest and largest weight: beyond them shares could no longer be told apart.
+/// Valid range of a weight. Outside it, shares could no longer be distinguished.
 pub const WEIGHTS: std::ops::RangeInclusive<f64> = 1e-6..=1e9;
 
-/// Most roles with a weight, and most with a quota.
+/// Maximum number of roles with a weight, and of roles with a quota.
 pub const MAX_ROLES_SET: usize = 10_000;
 
-/// Longest role, bytes.
+/// Maximum length of a role name, in bytes.
 pub const MAX_ROLE_BYTES: usize = 1024;
 
-/// Largest amounts in a quota: 1 EiB of what is counted in megabytes, 10^12 of all else. In thousandths.
+/// Maximum amounts in a quota, in thousandths: 1 EiB for resources measured in megabytes, 10^12 for all others.
 const MAX_MEGABYTES_MILLI: u64 = (1 << 40) * 1000;
 const MAX_AMOUNT_MILLI: u64 = 1_000_000_000_000_000;
 
-/// Kinds of resources that quotas may name besides those that every agent has: the allocator keeps room for so many.
+/// Maximum number of resource kinds in quotas besides the standard ones. The allocator reserves this many slots.
 pub const MAX_OTHER_KINDS: usize = 4;
 
-/// Kinds of resources that every quota may name.
+/// The standard resource kinds, which every quota may name.
 pub const USUAL_KINDS: [&str; 4] = ["cpus", "mem", "disk", "gpus"];
 
-/// Longest name of a resource in a quota, bytes.
+/// Maximum length of a resource name in a quota, in bytes.
 const MAX_NAME_BYTES: usize = 128;
 
 /// The weight of a role.
@@ -37,36 +38,36 @@ pub struct WeightRecord {
     pub weight: f64,
 }
 
-/// The quota of a top-level role, in thousandths by name of resource.
+/// The quota of a top-level role, in thousandths by resource name.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct QuotaRecord {
     #[prost(string, tag = "1")]
     pub role: String,
     #[prost(btree_map = "string, uint64", tag = "2")]
     pub guarantees: BTreeMap<String, u64>,
-    /// What is not named is not limited.
+    /// Resources that are not listed are unlimited.
     #[prost(btree_map = "string, uint64", tag = "3")]
     pub limits: BTreeMap<String, u64>,
 }
 
-/// Sets weights, all of them or none.
+/// Sets weights atomically.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SetWeights {
     #[prost(message, repeated, tag = "1")]
     pub weights: Vec<WeightRecord>,
 }
 
-/// Sets quotas, all of them or none; one without amounts takes the role's quota away.
+/// Sets quotas atomically. A quota without amounts removes the role's quota.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SetQuotas {
     #[prost(message, repeated, tag = "1")]
     pub quotas: Vec<QuotaRecord>,
-    /// What the cluster has, if the guarantees of all roles together must not exceed it.
+    /// The cluster's capacity. If present, the sum of all guarantees must not exceed it.
     #[prost(message, optional, tag = "2")]
     pub capacity: Option<Capacity>,
 }
 
-/// Thousandths by name of resource.
+/// Cluster capacity, in thousandths by resource name.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Capacity {
     #[prost(btree_map = "string, uint64", tag = "1")]
@@ -74,15 +75,15 @@ pub struct Capacity {
 }
 
 impl QuotaRecord {
-    /// Whether it promises and limits nothing.
+    /// Returns whether the quota has no guarantees and no limits.
     pub fn is_default(&self) -> bool {
         self.guarantees.is_empty() && self.limits.is_empty()
     }
 
-    /// Says what is wrong with it, if anything is.
+    /// Validates the quota.
     ///
     /// # Errors
-    /// The first rule that is broken, as a fragment that names the field.
+    /// Returns a message fragment for the first violated rule, naming the field.
     pub fn check(&self) -> Result<(), String> {
         check_role(&self.role)?;
         if self.role == role::ANY {
@@ -95,7 +96,7 @@ impl QuotaRecord {
             for (name, amount) in amounts {
                 if name.is_empty() || name.len() > MAX_NAME_BYTES {
                     return Err(format!(
-                        "{what} of role '{}' name a resource of {} bytes",
+                        "{what} of role '{}' have an empty or too long resource name ({} bytes)",
                         self.role,
                         name.len()
                     ));
@@ -117,10 +118,10 @@ impl QuotaRecord {
 }
 
 impl WeightRecord {
-    /// Says what is wrong with it, if anything is.
+    /// Validates the role and its weight.
     ///
     /// # Errors
-    /// The first rule that is broken, as a fragment that names the field.
+    /// Returns a message fragment for the first violated rule, naming the field.
     pub fn check(&self) -> Result<(), String> {
         check_role(&self.role)?;
         if WEIGHTS.contains(&self.weight) {
@@ -136,7 +137,7 @@ impl WeightRecord {
     }
 }
 
-/// Thousandths that a quota may name of a resource.
+/// Returns the maximum amount of a resource in a quota, in thousandths.
 fn most_of(name: &str) -> u64 {
     if matches!(name, "mem" | "disk") { MAX_MEGABYTES_MILLI } else { MAX_AMOUNT_MILLI }
 }
@@ -148,7 +149,7 @@ fn check_role(name: &str) -> Result<(), String> {
     role::validate(name).map_err(|error| error.to_string())
 }
 
-/// Whether the unusual kinds of resources in these quotas are few enough to be counted.
+/// Returns whether these quotas name at most `MAX_OTHER_KINDS` non-standard resource kinds.
 pub(super) fn kinds_fit<'a>(quotas: impl Iterator<Item = &'a QuotaRecord>) -> bool {
     let names = quotas.flat_map(|quota| quota.guarantees.keys().chain(quota.limits.keys()));
     let other: BTreeSet<&str> =
@@ -197,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn unusual_kinds_are_few() {
+    fn non_standard_resource_kinds_are_limited() {
         let named = |name: String| QuotaRecord { limits: BTreeMap::from([(name, 1)]), ..quota("a", 1, 1) };
         let all: Vec<QuotaRecord> = (0..5).map(|kind| named(format!("k{kind}"))).collect();
         assert!(kinds_fit(all[..4].iter()));

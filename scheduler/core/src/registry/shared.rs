@@ -1,5 +1,7 @@
-//! A large part of a record that seldom changes. Owns that copies of the record have it in common: it is neither copied with them, nor
-//! read to compare them. On the wire it is the message itself.
+//! Copy-on-write wrapper for a large, rarely changed field of a record.
+//!
+//! Clones of the record share the field, so cloning does not copy it and comparing clones does not read it. It encodes
+//! exactly like the wrapped message.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -8,7 +10,7 @@ use bytes::{Buf, BufMut};
 use prost::encoding::{DecodeContext, WireType};
 use prost::{DecodeError, Message};
 
-/// See the module.
+/// A reference-counted, copy-on-write protobuf message.
 #[derive(Clone, Debug, Default)]
 pub struct Shared<T>(Arc<T>);
 
@@ -68,7 +70,7 @@ mod tests {
     use crate::testing::agent_info;
 
     #[test]
-    fn it_is_the_message_itself_and_a_change_leaves_its_copies_alone() {
+    fn encodes_like_the_message_and_copies_on_write() {
         let (info, other) = (agent_info("a", "cpus:1"), agent_info("b", "cpus:2"));
         let mut shared = Shared::from(info.clone());
         assert_eq!(shared.encode_to_vec(), info.encode_to_vec());

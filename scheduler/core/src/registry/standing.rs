@@ -1,4 +1,5 @@
-//! How an agent stands as far as the Registry knows: the same digest that the agent computes of itself, if it has nothing to tell.
+//! The registry's view of an agent's state digest. It equals the digest that the agent computes if the agent has
+//! nothing new to report.
 
 use bytes::Bytes;
 use tepui_proto::standing::{AgentFacts, Standing, TaskFacts};
@@ -7,8 +8,10 @@ use super::tables::Registry;
 use crate::ids::AgentId;
 
 impl Registry {
-    /// Returns the digest that an agent shows of which everything is known, or nothing if its registration has to tell everything
-    /// whatever it shows: it was given up, or something waits for its word.
+    /// Returns the state digest expected from an agent that is in sync with the registry.
+    ///
+    /// Returns `None` if the agent must send its full state regardless of its digest: it was marked unreachable, or the
+    /// registry has entries that await its report.
     pub fn standing(&self, id: &AgentId) -> Option<Bytes> {
         let agent = self.agents.get(id)?;
         if agent.unreachable_ms.is_some() || !agent.orphaned.is_empty() {

@@ -1,12 +1,14 @@
-//! One number for the whole of a Registry: equal on replicas whose tables are equal, another one on replicas that differ.
+//! Incremental hash of the whole registry, for comparing replicas: equal tables give equal hashes, and different tables
+//! different ones.
 //!
-//! Each row is hashed with its kind (SHA-256), and the hashes are added, lane by lane: so the order of rows does not matter, and a row
-//! that changed is taken out and put in again at the cost of that row. The construction is the multiset hash of Clarke et al. (2003),
-//! after Bellare and Micciancio (1997); nobody here chooses rows to make sums collide, so 256 bits are plenty. What is not a row
-//! (epoch, times, the leader, the schedule, frameworks that have ended) is hashed together with the sum.
+//! Each row is hashed together with its kind (SHA-256), and the hashes are added lane by lane. Row order therefore does
+//! not matter, and updating a row costs only one subtraction and one addition. This is the multiset hash of Clarke et
+//! al. (2003), after Bellare and Micciancio (1997). No adversary chooses rows to make sums collide, so 256 bits are
+//! enough. State that is not a row (epoch, times, the leader, the maintenance schedule, completed frameworks) is hashed
+//! together with the sum.
 //!
-//! Derived tables are left out: they follow from the others. So is the order of a framework's ended tasks: it shows as soon as the
-//! first one is forgotten.
+//! Derived tables are excluded, because they follow from the others. So is the order of a framework's completed tasks:
+//! a difference in it shows up as soon as the first one is evicted.
 
 use std::fmt;
 use std::sync::Arc;
@@ -21,17 +23,17 @@ use super::settings::WeightRecord;
 use super::tables::Registry;
 use super::task_row::TaskRow;
 
-/// The construction that this build computes. Hashes of different ones are never compared.
+/// Version of the hash algorithm in this build. Hashes of different versions are never compared.
 pub const STATE_HASH_VERSION: u32 = 1;
 
 const LANES: usize = 4;
 
-/// What is compared.
+/// The hash value that replicas compare.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StateDigest(pub [u8; 32]);
 
 impl StateDigest {
-    /// Reads what another replica sent.
+    /// Parses a hash from another replica. Returns `None` unless it has 32 bytes.
     pub fn from_slice(bytes: &[u8]) -> Option<StateDigest> {
         bytes.try_into().ok().map(StateDigest)
     }
@@ -49,7 +51,7 @@ impl fmt::Debug for StateDigest {
     }
 }
 
-/// The hash of a Registry, with the Registry, so that the hash of a later one costs only what differs.
+/// The hash of a registry, stored with that registry so that hashing a later state costs only the difference.
 #[derive(Clone, Debug, Default)]
 pub struct StateHash {
     of: Registry,
@@ -57,14 +59,14 @@ pub struct StateHash {
 }
 
 impl StateHash {
-    /// Counts everything.
+    /// Hashes a registry from scratch.
     pub fn of(registry: &Registry) -> StateHash {
         let mut hash = StateHash::default();
         hash.advance(registry);
         hash
     }
 
-    /// Goes on to a later Registry, or to any other.
+    /// Updates the hash to that of `registry`, which is usually a later state but may be any.
     pub fn advance(&mut self, registry: &Registry) {
         let before = std::mem::replace(&mut self.of, registry.clone());
         let (old, new) = (&before, registry);
@@ -88,12 +90,12 @@ impl StateHash {
         rows.histories(&old.history, &new.history);
     }
 
-    /// The Registry that this is the hash of.
+    /// Returns the registry that was hashed.
     pub fn registry(&self) -> &Registry {
         &self.of
     }
 
-    /// What is compared with other replicas.
+    /// Returns the value to compare with other replicas.
     pub fn digest(&self) -> StateDigest {
         let mut hash = Sha256::new();
         hash.update(STATE_HASH_VERSION.to_be_bytes());
@@ -113,18 +115,18 @@ impl StateHash {
     }
 }
 
-/// Sum of the hashes of rows, modulo 2^64 in each lane.
+/// Sum of the row hashes, modulo 2^64 in each lane.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Sum([u64; LANES]);
 
-/// What is hashed of a row: the bytes that a snapshot has of it.
+/// A hashable row. The hash input is its snapshot encoding.
 trait Row {
     fn put(&self, bytes: &mut Vec<u8>);
 }
 
 impl<M: Message> Row for M {
     fn put(&self, bytes: &mut Vec<u8>) {
-        // Writing into a vector cannot fail: it grows.
+        // Encoding into a `Vec` cannot fail.
         let _ = self.encode(bytes);
     }
 }
@@ -200,7 +202,8 @@ impl Rows<'_> {
         }
     }
 
-    /// Histories are long and there are few of them: those that lie in the same place are not looked into.
+    /// Updates the sum for all task histories. Histories are few but long, so those that share their storage are
+    /// skipped.
     fn histories<K: Ord>(
         &mut self,
         old: &OrdMap<K, Vector<Arc<TaskRow>>>,
@@ -215,8 +218,8 @@ impl Rows<'_> {
         }
     }
 
-    /// Ended tasks leave in front and come behind; what both have in common lies between. Rows that came with a snapshot lie elsewhere and
-    /// say the same.
+    /// Updates the sum for one history. Tasks are evicted at the front and appended at the back, so the common part
+    /// lies in between. Rows restored from a snapshot are separate allocations and are compared by value.
     fn history(&mut self, old: &Vector<Arc<TaskRow>>, new: &Vector<Arc<TaskRow>>) {
         if old.ptr_eq(new) {
             return;

@@ -1,4 +1,4 @@
-//! Operations about supervised drivers and their registers. What `operation.rs` says of numbers holds here as well.
+//! Operations on supervised drivers and their registers. As in `operation.rs`, field numbers are never reused.
 
 use bytes::Bytes;
 use tepui_proto::tepui::operator;
@@ -6,16 +6,18 @@ use tepui_proto::v1;
 
 use super::operation::LaunchItem;
 
-/// Adds a supervised driver (generation 0, QUEUED) and, with the first one, the framework of drivers.
-/// The spec of a live driver is answered with that driver, another one for its name is refused. One that has ended is run
-/// again, whatever its spec.
+/// Adds a supervised driver (generation 0, QUEUED), and the drivers' framework if this is the first one.
+///
+/// Submitting the spec of a live driver again returns that driver; a different spec for its name is rejected. A
+/// terminated driver is run again, regardless of its spec.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SubmitDriver {
     #[prost(message, optional, tag = "1")]
     pub spec: Option<operator::DriverSpec>,
 }
 
-/// Wants the driver stopped for good. Without a live task it is KILLED at once, otherwise when its task has ended.
+/// Stops a driver permanently. It becomes KILLED immediately if it has no live task, and otherwise when its task
+/// terminates.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct KillDriver {
     #[prost(string, tag = "1")]
@@ -24,7 +26,7 @@ pub struct KillDriver {
     pub grace_ms: Option<u64>,
 }
 
-/// Wants the present run ended and the next generation launched, with another spec if there is one.
+/// Stops the current run and launches the next generation, with a new spec if one is given.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ReplaceDriver {
     #[prost(string, tag = "1")]
@@ -40,7 +42,7 @@ pub struct ReplaceDriver {
 pub struct LaunchDriver {
     #[prost(string, tag = "1")]
     pub name: String,
-    /// The generation to be; refused unless it is the next one.
+    /// The generation to launch. Rejected unless it is the next one.
     #[prost(uint64, tag = "2")]
     pub generation: u64,
     #[prost(string, tag = "3")]
@@ -48,22 +50,23 @@ pub struct LaunchDriver {
     /// SHA-256 of the token that this generation gets.
     #[prost(bytes = "bytes", tag = "4")]
     pub token_sha256: Bytes,
-    /// The task `<name>.g<generation>` of the framework of drivers.
+    /// The task `<name>.g<generation>` of the drivers' framework.
     #[prost(message, optional, tag = "5")]
     pub item: Option<LaunchItem>,
-    /// The id that this generation subscribes with; the same as before unless that framework was removed.
+    /// The framework ID that this generation subscribes with. It changes only if the previous framework was removed.
     #[prost(string, tag = "6")]
     pub framework_id: String,
 }
 
-/// The supervisor's conclusion about a driver's current generation; refused (changes nothing) for another generation.
+/// Records a state transition that the supervisor decided for a driver's current generation. Rejected, with no effect,
+/// for any other generation.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ObserveDriver {
     #[prost(string, tag = "1")]
     pub name: String,
     #[prost(uint64, tag = "2")]
     pub generation: u64,
-    /// The state to be.
+    /// The new state.
     #[prost(enumeration = "operator::DriverState", tag = "3")]
     pub state: i32,
     #[prost(string, tag = "4")]
@@ -74,10 +77,10 @@ pub struct ObserveDriver {
     /// Cluster time of the next launch; kept for BACKOFF only.
     #[prost(uint64, tag = "6")]
     pub next_launch_ms: u64,
-    /// The back-off that `next_launch_ms` was computed with, so that the next one can double it; 0 resets it.
+    /// The backoff that `next_launch_ms` was computed with, so that the next one can double it; 0 resets it.
     #[prost(uint64, tag = "7")]
     pub backoff_ms: u64,
-    /// Whether this end counts against the restart budget (an agent's loss does not).
+    /// Whether this exit counts against the restart budget. The loss of an agent does not.
     #[prost(bool, tag = "8")]
     pub counted: bool,
 }
@@ -97,7 +100,7 @@ pub struct StateCas {
     pub generation: u64,
     #[prost(bytes = "bytes", tag = "5")]
     pub token_sha256: Bytes,
-    /// At most 64 KiB.
+    /// The new value, at most 64 KiB.
     #[prost(bytes = "bytes", tag = "6")]
     pub value: Bytes,
 }

@@ -1,4 +1,4 @@
-//! The Registry itself: structurally shared, ordered tables and their indexes, readable by everyone.
+//! The `Registry` struct: persistent (structurally shared) ordered tables, their indexes, and read-only queries.
 
 use std::sync::Arc;
 
@@ -18,14 +18,14 @@ use super::settings::QuotaRecord;
 use super::task_row::TaskRow;
 use crate::ids::{AgentId, ExecutorId, ExecutorKey, FrameworkId, TaskId, TaskKey};
 
-/// Name of a framework state register.
+/// Key of a framework state register.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RegisterKey {
     pub scope: Arc<str>,
     pub key: Arc<str>,
 }
 
-/// Name of an operation: its id is unique within its framework while it is not acknowledged.
+/// Key of an offer operation. Its ID is unique within its framework until it is acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OperationKey {
     pub framework: FrameworkId,
@@ -38,101 +38,104 @@ impl OperationKey {
     }
 }
 
-/// All replicated state. A clone costs constant time.
+/// All replicated state. Cloning takes constant time.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Registry {
     /// Empty before the first leadership.
     pub cluster_id: Arc<str>,
-    /// The clusters that this one continues, oldest first: their agents may come over. Bounded.
+    /// The clusters that this one was bootstrapped from, oldest first. Their agents may join this cluster. Bounded.
     pub former_clusters: Vector<Arc<FormerCluster>>,
-    /// What every master has to be able to do; 0 before it was ever raised.
+    /// The feature level that every master must support; 0 until it is first raised.
     pub feature_level: u32,
-    /// Generations of drivers up to this one may have been launched by a cluster that this one continues.
+    /// Driver generations up to this one may have been launched by a former cluster.
     pub generation_floor: u64,
-    /// Number of leaderships so far, and a million for each founding anew; every order to an agent carries it.
+    /// Number of leaderships so far, plus a million for each bootstrap from existing state. Every command to an agent
+    /// carries it.
     pub epoch: u64,
-    /// Cluster time, milliseconds; only `apply` advances it.
+    /// Cluster time, in milliseconds. Only `apply` advances it.
     pub cluster_ms: u64,
-    /// Wall clock of the last applied envelope, milliseconds since 1970, for display.
+    /// Wall-clock time of the last applied envelope, in Unix milliseconds, for display.
     pub wall_ms: u64,
-    /// Checkpoints so far, at which replicas compare their states.
+    /// Number of consistency checks so far.
     pub checkpoint: u64,
-    /// Of the current epoch.
+    /// The leader of the current epoch.
     pub leader: Option<Arc<LeaderRecord>>,
     pub agents: OrdMap<AgentId, Arc<AgentRecord>>,
-    /// Derived: agents by what a new leader asks for.
+    /// Derived: secondary indexes over `agents`.
     pub agent_index: AgentIndex,
-    /// Agents that left for good, with the cluster time of that. Bounded.
+    /// Agents that are permanently gone, with the cluster time of their removal. Bounded.
     pub gone_agents: OrdMap<AgentId, u64>,
     pub frameworks: OrdMap<FrameworkId, Arc<FrameworkRecord>>,
     /// Oldest first. Bounded.
     pub completed_frameworks: Vector<Arc<FrameworkRecord>>,
-    /// Tasks whose end is not yet acknowledged. Those of a framework that is gone are still running somewhere: charged,
-    /// being killed, shown nowhere.
+    /// Tasks whose terminal update is not acknowledged yet. This includes tasks of removed frameworks that still run:
+    /// they stay charged while they are being killed, but no API shows them.
     pub tasks: OrdMap<TaskKey, Arc<TaskRow>>,
-    /// Custom executors that have not ended, of agents that are not given up.
+    /// Live custom executors on agents that are not marked unreachable.
     pub executors: OrdMap<ExecutorKey, Arc<ExecutorRecord>>,
-    /// Ended tasks by framework, oldest first. Bounded.
+    /// Completed tasks by framework, oldest first. Bounded.
     pub history: OrdMap<FrameworkId, Vector<Arc<TaskRow>>>,
     pub drivers: OrdMap<Arc<str>, Arc<DriverRecord>>,
     pub registers: OrdMap<RegisterKey, Arc<RegisterRecord>>,
-    /// What became of operations, until their frameworks acknowledge it. Bounded for each framework.
+    /// Offer operation statuses that their frameworks have not acknowledged yet. Bounded per framework.
     pub operations: OrdMap<OperationKey, Arc<OperationRecord>>,
-    /// What operators have announced of machines.
+    /// The maintenance schedule and the machines that are down.
     pub maintenance: Arc<MaintenanceRecord>,
     /// Derived: the machines of the schedule.
     pub machines: OrdMap<MachineKey, Machine>,
-    /// Derived: unreachable tasks by framework and wall clock, milliseconds since 1970.
+    /// Derived: unreachable tasks by framework and wall-clock time, in Unix milliseconds.
     pub unreachable: OrdSet<(FrameworkId, u64, TaskKey)>,
     /// Weights that operators set, by role. Bounded.
     pub weights: OrdMap<Arc<str>, f64>,
     /// Quotas of top-level roles. Bounded.
     pub quotas: OrdMap<Arc<str>, Arc<QuotaRecord>>,
-    /// Derived: the rows of `tasks` by agent. To look each of them up was most of what an agent costs that comes back.
+    /// Derived: the rows of `tasks` by agent. Holds rows instead of keys, because looking up each task would dominate
+    /// the cost of an agent's re-registration.
     pub tasks_by_agent: OrdMap<AgentId, OrdMap<TaskKey, Arc<TaskRow>>>,
-    /// Derived: launches whose agent has not said that it has them, by agent and number.
+    /// Derived: launches that their agent has not confirmed, by agent and launch sequence number.
     pub untaken: OrdSet<(AgentId, u64, TaskKey)>,
-    /// Derived: what the live tasks of each agent hold.
+    /// Derived: the resources held by the live tasks and executors of each agent.
     pub charges: OrdMap<AgentId, Arc<AgentCharges>>,
 }
 
 impl Registry {
-    /// Whether this is the cluster of that id, or was founded anew from it.
+    /// Returns whether this cluster has that ID or was bootstrapped from the cluster that had it.
     pub fn continues(&self, cluster_id: &str) -> bool {
         *self.cluster_id == *cluster_id
             || self.former_clusters.iter().any(|former| former.cluster_id == cluster_id)
     }
 
-    /// Whether the agent is registered with the current leader.
+    /// Returns whether the agent is registered with the current leader.
     pub fn agent_connected(&self, agent: &AgentRecord) -> bool {
         self.epoch > 0 && agent.connected_epoch == self.epoch
     }
 
-    /// Whether more is charged on an agent than it has: it may have come back with less, or with a task whose place was given away.
+    /// Returns whether an agent is charged for more than it has. This happens if it re-registers with fewer resources,
+    /// or with a task whose resources were reallocated.
     pub fn is_overfull(&self, id: &AgentId) -> bool {
         let (Some(agent), Some(charges)) = (self.agents.get(id), self.charges.get(id)) else { return false };
         !amounts::unallocated(agent.total()).covers(&charges.total)
     }
 
-    /// Cluster time at which the current leader took the lead, in milliseconds; all that it logs is as late or later, all that is
-    /// older earlier.
+    /// Returns the cluster time at which the current leadership began, in milliseconds. Everything that this leader
+    /// logs has this time or a later one, and everything logged before has an earlier one.
     pub fn lead_since_ms(&self) -> u64 {
         self.leader.as_ref().map_or(0, |leader| leader.since_ms)
     }
 
-    /// Whether the agent is known from before this leadership and has not been heard of since: whether it still lives, nobody can
-    /// tell yet.
+    /// Returns whether the agent is known from an earlier leadership and has not contacted this leader yet, so that its
+    /// liveness is unknown.
     pub fn agent_awaited(&self, agent: &AgentRecord) -> bool {
         let left_since = agent.disconnected_ms.is_some_and(|left_ms| left_ms >= self.lead_since_ms());
         agent.unreachable_ms.is_none() && !self.agent_connected(agent) && !left_since
     }
 
-    /// Whether the framework is subscribed to the current leader.
+    /// Returns whether the framework is subscribed to the current leader.
     pub fn framework_connected(&self, framework: &FrameworkRecord) -> bool {
         self.epoch > 0 && framework.connected_epoch == self.epoch
     }
 
-    /// Returns a framework that has ended, if it is still remembered.
+    /// Returns a completed framework, if it is still kept.
     pub fn completed(&self, id: &FrameworkId) -> Option<&Arc<FrameworkRecord>> {
         self.completed_frameworks.iter().find(|record| {
             record
@@ -143,12 +146,12 @@ impl Registry {
         })
     }
 
-    /// Whether this agent left for good.
+    /// Returns whether this agent is permanently gone.
     pub fn is_gone(&self, id: &AgentId) -> bool {
         self.gone_agents.contains_key(id)
     }
 
-    /// Returns what is known of a task.
+    /// Returns the decoded record of a task.
     pub fn task(&self, key: &TaskKey) -> Option<TaskRecord> {
         self.tasks.get(key).map(|row| row.read())
     }
@@ -164,7 +167,7 @@ impl Registry {
             .collect()
     }
 
-    /// A framework's unreachable tasks, the longest unreachable first.
+    /// Returns a framework's unreachable tasks, the longest unreachable first.
     pub fn unreachable_of<'a>(&'a self, framework: &'a FrameworkId) -> impl Iterator<Item = &'a TaskKey> {
         let first = (framework.clone(), 0, TaskKey::new("", ""));
         let entries = self.unreachable.range(first..);
@@ -176,12 +179,12 @@ impl Registry {
         self.rows_on(agent).map(|row| row.key()).collect()
     }
 
-    /// An agent's tasks, in order.
+    /// Returns an agent's tasks, in order.
     pub fn rows_on(&self, agent: &AgentId) -> impl Iterator<Item = &Arc<TaskRow>> + use<'_> {
         self.tasks_by_agent.get(agent).into_iter().flat_map(OrdMap::values)
     }
 
-    /// A framework's tasks on one agent, in order.
+    /// Returns a framework's tasks on one agent, in order.
     pub fn tasks_between<'a>(
         &'a self,
         framework: &'a FrameworkId,
@@ -193,7 +196,7 @@ impl Registry {
         rows.take_while(|(key, _)| key.framework == *framework).map(|(_, row)| row)
     }
 
-    /// The operations of a framework that wait to be acknowledged, in order.
+    /// Returns a framework's unacknowledged operations, in order.
     pub fn operations_of<'a>(
         &'a self,
         framework: &'a FrameworkId,
@@ -202,7 +205,7 @@ impl Registry {
         self.operations.range(first..).take_while(move |(key, _)| key.framework == *framework)
     }
 
-    /// The executors of an agent, in order.
+    /// Returns an agent's executors, in order.
     pub fn executors_on(
         &self,
         agent: &AgentId,
@@ -216,12 +219,13 @@ impl Registry {
         self.executors.range(first..).take_while(move |(key, _)| key.agent == agent)
     }
 
-    /// Whether a task of this executor has not ended.
+    /// Returns whether this executor has a live task.
     pub fn executor_is_used(&self, key: &ExecutorKey) -> bool {
         self.tasks_between(&key.framework, &key.agent).any(|task| task.is_charged() && task.uses(key))
     }
 
-    /// Whether this task belongs to a framework that is gone: it is only waited for, and shown nowhere.
+    /// Returns whether this task belongs to a removed framework. Such a task is tracked only until it terminates, and
+    /// no API shows it.
     pub fn is_orphan(&self, key: &TaskKey) -> bool {
         !self.frameworks.contains_key(&key.framework)
     }
@@ -242,7 +246,7 @@ impl Registry {
         self.drivers.get(name)
     }
 
-    /// Returns the generation that a driver's next launch has: no one had it before, in this cluster or in those that it continues.
+    /// Returns the generation of a driver's next launch. It has never been used in this cluster or in a former one.
     pub fn next_generation(&self, driver: &DriverRecord) -> u64 {
         driver.generation.max(self.generation_floor).saturating_add(1)
     }
@@ -253,7 +257,7 @@ impl Registry {
     }
 }
 
-/// Keys whose values differ, at the cost of what the two tables do not share.
+/// Returns the keys whose values differ. The cost is proportional to the parts that the two maps do not share.
 pub(crate) fn changed<'a, K: Ord + Clone, V: Clone + PartialEq>(
     before: &'a OrdMap<K, V>,
     after: &'a OrdMap<K, V>,

@@ -1,9 +1,10 @@
-//! How a task lies in memory: its record as the bytes that a snapshot has of it, less what stands in them twice, and beside them what is
-//! asked for often.
+//! Compact in-memory form of a task: the snapshot encoding of its record, without the duplicate last status, plus
+//! decoded copies of frequently read fields.
 //!
-//! There are very many tasks, and a record taken apart has ten times the size of its bytes. Owns that both say the same. A row never
-//! changes: it is made of a record as a whole, or, for what happens to every task, of the bytes of the row before it. Knows no rules about
-//! tasks but how a status is written into one.
+//! There are very many tasks, and a decoded record is ten times the size of its encoding. The decoded fields always
+//! agree with the bytes. A row is immutable: it is built either from a whole record or, for the transitions that every
+//! task goes through, by splicing the bytes of the previous row. The only task logic here is how a status is written
+//! into a row.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -20,38 +21,39 @@ use super::operation::LaunchItem;
 use super::records::TaskRecord;
 use crate::ids::{self, AgentId, ExecutorId, ExecutorKey, TaskKey};
 
-/// See the module.
+/// An encoded `TaskRecord` with decoded copies of its frequently read fields.
 #[derive(PartialEq)]
 pub struct TaskRow {
     pub key: TaskKey,
-    /// On which it was launched.
+    /// The agent that the task was launched on.
     pub agent: AgentId,
-    /// As in the record.
+    /// Copy of `TaskRecord::launch_seq`.
     pub launch_seq: u64,
-    /// As in the record.
+    /// Copy of `TaskRecord::group_seq`.
     pub group_seq: u64,
-    /// As in the record.
+    /// Copy of `TaskRecord::unreachable_wall_ms`.
     pub unreachable_wall_ms: Option<u64>,
-    /// The record has the whole of the task, since its agent has not said yet that it has it.
+    /// The agent has not confirmed the launch yet, so the record still has the full `TaskInfo`.
     pub undelivered: bool,
-    /// Somebody wants it killed.
+    /// A kill was requested.
     pub kill_asked: bool,
-    /// Its custom executor.
+    /// The task's custom executor.
     pub executor: Option<ExecutorId>,
-    /// The state that its framework was told last, if the record has one.
+    /// The state last forwarded to the framework, if any.
     pub told: Option<TaskState>,
     state: TaskState,
     uuid: Uuid,
-    /// The bytes of the record, without its last status if that `is_last`.
+    /// The encoded record, without its `last_status` if `is_last`.
     packed: Box<[u8]>,
-    /// The last status of the record is the last of the task's statuses as well, and kept only there. It nearly always is.
+    /// The record's `last_status` equals the last of the task's statuses and is stored only there. This is nearly
+    /// always the case.
     is_last: bool,
-    /// How many resources and statuses the task has, if there is one: lists that grow while they are read take room for more, and
-    /// more than the allocator has at hand.
+    /// Number of resources and statuses, if the record has a task. Used to size the vectors for decoding: growing them
+    /// would over-allocate, beyond the sizes that the memory allocator has ready.
     lists: Option<(u16, u16)>,
 }
 
-/// Numbers of fields in a record.
+/// Field numbers of `TaskRecord`.
 mod of_record {
     pub(super) const TASK: u32 = 1;
     pub(super) const INFO: u32 = 2;
@@ -60,34 +62,34 @@ mod of_record {
     pub(super) const LAST_STATUS: u32 = 7;
 }
 
-/// Numbers of fields in a task.
+/// Field numbers of `Task`.
 mod of_task {
     pub(super) const STATE: u32 = 6;
     pub(super) const RESOURCES: u32 = 7;
     pub(super) const STATUSES: u32 = 8;
-    /// The first behind what was forwarded last.
+    /// The first field after `status_update_state` and `status_update_uuid`.
     pub(super) const LABELS: u32 = 11;
 }
 
-/// Number of the field in a status.
+/// Field number of `TaskStatus::state`.
 const STATE_OF_STATUS: u32 = 2;
 
-/// The bytes of the task in those of its record.
+/// Returns the encoded task within an encoded record.
 fn task_in(record: &[u8]) -> &[u8] {
     messages(record, of_record::TASK).next().unwrap_or_default()
 }
 
-/// The state in the bytes of a status.
+/// Returns the state of an encoded status.
 fn state_in(status: &[u8]) -> Option<i32> {
     fields(status).find(|(number, _)| *number == STATE_OF_STATUS).map(|(_, value)| value.int())
 }
 
-/// Of the update that the agent is known to have sent last.
+/// UUID of the last known update from the agent.
 #[derive(Clone, Copy, PartialEq)]
 enum Uuid {
     None,
     Short([u8; 16]),
-    /// Of another length than every agent's: only in the record.
+    /// Not the 16 bytes that agents use; stored only in the encoded record.
     Unusual,
 }
 
@@ -101,7 +103,7 @@ impl Uuid {
 }
 
 impl TaskRow {
-    /// Packs a record whose names are known already; they may be shared with others.
+    /// Encodes a record. The caller supplies the IDs, so that they can share allocations with other rows.
     pub(super) fn pack(key: TaskKey, agent: AgentId, record: &TaskRecord) -> TaskRow {
         let task = record.task.as_ref();
         let bytes = record.encode_to_vec();
@@ -126,7 +128,8 @@ impl TaskRow {
         }
     }
 
-    /// Packs the launch of `task`, which is that of the item in state STAGING and without statuses. Nothing is copied but into the bytes.
+    /// Builds the row for a launch. `task` is the item's task, in state STAGING and without statuses. Encodes the
+    /// messages directly, without cloning them.
     pub(super) fn launched(
         key: TaskKey,
         agent: AgentId,
@@ -159,8 +162,8 @@ impl TaskRow {
         }
     }
 
-    /// The same task after this status was forwarded, now in `state` and not unreachable; its agent has it, if it is `taken`. Makes the
-    /// row that `write_status` makes of the record.
+    /// Returns the row after `status` was forwarded: in `state`, no longer unreachable, and delivered if `taken`.
+    /// Equivalent to applying `write_status` to the record.
     pub(super) fn with_status(&self, status: &TaskStatus, state: TaskState, taken: bool) -> TaskRow {
         let status = match status.data {
             None => Cow::Borrowed(status),
@@ -211,19 +214,19 @@ impl TaskRow {
         }
     }
 
-    /// The same task once its agent has it.
+    /// Returns the row after the agent has confirmed the launch.
     pub(super) fn taken(&self) -> TaskRow {
         let parts = without(&self.packed, &[of_record::INFO]);
         TaskRow { undelivered: false, ..self.made_of(&parts) }
     }
 
-    /// What is kept of the task when it has ended: not what only its agent needed.
+    /// Returns the row for history, without the fields that only the agent needed.
     pub(super) fn ended(&self) -> TaskRow {
         let parts = without(&self.packed, &[of_record::INFO, of_record::EXECUTOR]);
         TaskRow { undelivered: false, executor: None, ..self.made_of(&parts) }
     }
 
-    /// Other bytes, and what this row says beside its own.
+    /// Returns a row with new bytes and this row's decoded fields.
     fn made_of(&self, parts: &[&[u8]]) -> TaskRow {
         TaskRow {
             key: self.key.clone(),
@@ -234,19 +237,19 @@ impl TaskRow {
         }
     }
 
-    /// Returns the record.
+    /// Decodes the record.
     pub fn read(&self) -> TaskRecord {
         let task = self.lists.map(|(resources, statuses)| Task {
             resources: Vec::with_capacity(resources.into()),
-            // One is often added.
+            // Callers often append one status.
             statuses: Vec::with_capacity(usize::from(statuses) + 1),
             ..Default::default()
         });
         let mut record = TaskRecord { task, ..Default::default() };
         let read = record.merge(&*self.packed);
-        debug_assert!(read.is_ok(), "they are the bytes of a record");
+        debug_assert!(read.is_ok(), "a row holds a valid encoded record");
         if read.is_err() {
-            // Rather nothing than a part.
+            // Return an empty record instead of a partial one.
             return TaskRecord::default();
         }
         if self.is_last {
@@ -255,7 +258,7 @@ impl TaskRow {
         record
     }
 
-    /// Returns the last status of the record without reading the rest.
+    /// Decodes only the record's last status.
     pub fn last_status(&self) -> Option<TaskStatus> {
         let status = if self.is_last {
             messages(task_in(&self.packed), of_task::STATUSES).last()
@@ -265,14 +268,15 @@ impl TaskRow {
         TaskStatus::decode(status?).ok()
     }
 
-    /// The bytes of the task, and of its last status if the task has none itself, for whoever shows them without reading them.
+    /// Returns the encoded task, and the encoded last status if the task has no statuses. For callers that render tasks
+    /// without decoding them.
     pub fn lying(&self) -> Option<(&[u8], Option<&[u8]>)> {
         let task = messages(&self.packed, of_record::TASK).next()?;
         let last = messages(&self.packed, of_record::LAST_STATUS).next();
         Some((task, last.filter(|_| messages(task, of_task::STATUSES).next().is_none())))
     }
 
-    /// The bytes of the record.
+    /// Returns the full encoding of the record.
     pub(super) fn packed(&self) -> Cow<'_, [u8]> {
         if !self.is_last {
             return Cow::Borrowed(&self.packed);
@@ -284,7 +288,7 @@ impl TaskRow {
         Cow::Owned([before, head.as_slice(), last, behind].concat())
     }
 
-    /// The bytes of each of the task's resources.
+    /// Returns the encoding of each of the task's resources.
     pub(super) fn resources(&self) -> impl Iterator<Item = &[u8]> {
         messages(task_in(&self.packed), of_task::RESOURCES)
     }
@@ -297,12 +301,12 @@ impl TaskRow {
         self.agent.clone()
     }
 
-    /// Returns the newest known state.
+    /// Returns the latest known state.
     pub fn state(&self) -> TaskState {
         self.state
     }
 
-    /// Returns the UUID of the update that its agent is known to have sent last, empty if none.
+    /// Returns the UUID of the last known update from the agent; empty if there is none.
     pub fn status_uuid(&self) -> Cow<'_, [u8]> {
         match &self.uuid {
             Uuid::None => Cow::default(),
@@ -314,18 +318,18 @@ impl TaskRow {
         }
     }
 
-    /// Whether its agent is known to have sent an update, the last one with this UUID.
+    /// Returns whether the last known update from the agent has this UUID.
     pub(super) fn sent_last(&self, uuid: &[u8]) -> bool {
         self.uuid != Uuid::None && *self.status_uuid() == *uuid
     }
 
-    /// Returns its custom executor.
+    /// Returns the key of the task's custom executor.
     pub fn executor_key(&self) -> Option<ExecutorKey> {
         let executor = self.executor.clone()?;
         Some(ExecutorKey { agent: self.agent.clone(), framework: self.key.framework.clone(), executor })
     }
 
-    /// Whether this is its executor.
+    /// Returns whether the task uses this executor.
     pub fn uses(&self, key: &ExecutorKey) -> bool {
         self.executor.as_ref() == Some(&key.executor)
     }
@@ -383,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_launch_is_packed_from_where_it_stands() {
+    fn a_launched_row_equals_the_row_of_its_record() {
         let info = testing::executor_task("t", "cpus:1;mem:32", "e", "cpus:1");
         let task = task_view(&info, &v1::FrameworkId { value: Some("f".into()) });
         let executor = info.executor.clone();
@@ -402,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_says_what_its_record_says() {
+    fn a_row_agrees_with_its_record() {
         let record = record();
         let row = TaskRow::from(record.clone());
         assert_eq!(row.read(), record);
@@ -410,12 +414,12 @@ mod tests {
         assert_eq!(*row.packed(), *record.encode_to_vec());
         assert!(row.packed.len() < row.packed().len(), "the last status is kept once");
         let task = row.read().task.unwrap_or_default();
-        assert_eq!((task.resources.capacity(), task.statuses.capacity()), (2, 2), "lists have their sizes");
+        assert_eq!((task.resources.capacity(), task.statuses.capacity()), (2, 2), "vectors are presized");
         assert_eq!((row.key(), row.agent_id()), (record.key(), record.agent_id()));
         assert_eq!((row.state(), row.launch_seq, row.group_seq), (record.state(), 4, 3));
         assert_eq!((row.unreachable_wall_ms, row.undelivered, row.kill_asked), (Some(9), true, false));
         assert_eq!(*row.status_uuid(), *testing::uuid(7));
-        let executor = record.executor_key().expect("it has one");
+        let executor = record.executor_key().expect("the task has an executor");
         assert!(row.uses(&executor) && row.executor_key() == Some(executor));
         assert_eq!(row.told, Some(TaskState::TaskRunning));
         let mut odd = record.clone();

@@ -1,4 +1,4 @@
-//! An agent as a test plays it.
+//! Fake agent for master tests.
 
 use bytes::Bytes;
 use tepui_proto::standing::{AgentFacts, Standing, TaskFacts};
@@ -10,7 +10,7 @@ use super::harness::Harness;
 use crate::ids::{AgentId, FrameworkId};
 use crate::master::{ConnectionId, Input, Reply};
 
-/// One run of an agent, with its stream and what it has taken.
+/// One run of a fake agent: its stream and the launches that it has accepted.
 #[derive(Clone, Debug)]
 pub struct AgentPeer {
     pub id: AgentId,
@@ -21,19 +21,19 @@ pub struct AgentPeer {
     pub accepted_launch_seq: u64,
     pub tasks: Vec<AgentTask>,
     pub frameworks: Vec<v1::FrameworkInfo>,
-    /// Reservations and volumes as last told, and what it holds beyond them.
+    /// The reservations and volumes last received from the master, their version, and the agent's other volumes.
     pub resources: Vec<v1::Resource>,
     pub resources_version: u64,
     pub orphaned: Vec<v1::Resource>,
     pub executors: Vec<AgentExecutor>,
 }
 
-/// What every agent of a test says of its build and its host.
+/// The version and IP address that every fake agent reports.
 const VERSION: &str = "0.1.0";
 const IP: &str = "10.0.0.9";
 
 impl AgentPeer {
-    /// Returns the digest of what it has.
+    /// Returns the agent's state digest.
     pub fn standing(&self) -> Bytes {
         let mut info = self.info.clone();
         info.id = Some(self.id.to_proto());
@@ -85,7 +85,7 @@ impl AgentPeer {
 }
 
 impl Harness {
-    /// Registers a new agent and takes the answer.
+    /// Registers a new agent and consumes the response.
     pub fn agent(&mut self, text: &str) -> AgentPeer {
         let number = self.next_id();
         let mut peer = AgentPeer {
@@ -106,7 +106,7 @@ impl Harness {
         peer
     }
 
-    /// Registers an agent (again) and takes the answer.
+    /// Registers or re-registers an agent and consumes the response.
     pub fn register(&mut self, peer: &mut AgentPeer) {
         self.send_register(peer);
         let event = self.order(peer);
@@ -114,7 +114,7 @@ impl Harness {
         peer.id = AgentId::from(&event.registered.unwrap().agent_id.unwrap());
     }
 
-    /// Opens a stream with REGISTER and looks at nothing.
+    /// Opens a stream with REGISTER without reading any event.
     pub fn send_register(&mut self, peer: &mut AgentPeer) {
         peer.connection = self.next_id();
         peer.stream_id = format!("agent-stream-{}", peer.connection);
@@ -131,7 +131,7 @@ impl Harness {
         });
     }
 
-    /// Opens a stream with ATTACH and this digest, and looks at nothing.
+    /// Opens a stream with ATTACH and this state digest without reading any event.
     pub fn attach(&mut self, peer: &mut AgentPeer, standing: Bytes) {
         peer.connection = self.next_id();
         peer.stream_id = format!("agent-stream-{}", peer.connection);
@@ -149,7 +149,7 @@ impl Harness {
         });
     }
 
-    /// Answers TELL_ALL; returns the status.
+    /// Responds to TELL_ALL with the agent's full state. Returns the HTTP status.
     pub fn tell(&mut self, peer: &AgentPeer) -> u16 {
         let kind = Some(call::Type::Tell as i32);
         self.agent_call(peer, Call { r#type: kind, register: Some(peer.word()), ..Default::default() })
@@ -164,7 +164,7 @@ impl Harness {
         }
     }
 
-    /// Makes a call on the agent's stream; returns its status.
+    /// Sends a call on the agent's stream and returns its HTTP status.
     pub fn agent_call(&mut self, peer: &AgentPeer, call: Call) -> u16 {
         let request = self.next_id();
         let call = Call {
@@ -183,20 +183,20 @@ impl Harness {
         match self.reply(request) {
             Some(Reply::Accepted | Reply::Warned(_)) => 202,
             Some(Reply::Rejected { status, .. }) => status,
-            other => panic!("no plain reply: {other:?}"),
+            other => panic!("unexpected reply: {other:?}"),
         }
     }
 
-    /// Takes the next order.
+    /// Pops the next event for the agent.
     pub fn order(&mut self, peer: &AgentPeer) -> Event {
-        self.try_order(peer).expect("an order for the agent")
+        self.try_order(peer).expect("an event for the agent")
     }
 
     pub fn try_order(&mut self, peer: &AgentPeer) -> Option<Event> {
         self.to_agents.get_mut(&peer.connection)?.pop_front()
     }
 
-    /// Takes all orders that are there, without pings.
+    /// Pops all pending events for the agent, skipping pings.
     pub fn orders(&mut self, peer: &AgentPeer) -> Vec<Event> {
         let mut orders = Vec::new();
         while let Some(order) = self.try_order(peer) {
@@ -207,12 +207,12 @@ impl Harness {
         orders
     }
 
-    /// Takes the types of all orders that are there, without pings.
+    /// Pops all pending events for the agent, skipping pings, and returns their types.
     pub fn order_types(&mut self, peer: &AgentPeer) -> Vec<event::Type> {
         self.orders(peer).iter().map(Event::r#type).collect()
     }
 
-    /// Takes the next order, which must be a RUN_TASK, and accepts it.
+    /// Pops the next event, which must be a RUN_TASK, and accepts the launch.
     pub fn take_launch(&mut self, peer: &mut AgentPeer) -> event::RunTask {
         let order = self.order(peer);
         assert_eq!(order.r#type(), event::Type::RunTask, "{order:?}");
@@ -248,7 +248,7 @@ impl Harness {
         run
     }
 
-    /// Takes the next order, which must be an UPDATE_RESOURCES, and confirms it.
+    /// Pops the next event, which must be an UPDATE_RESOURCES, and confirms it.
     pub fn take_resources(&mut self, peer: &mut AgentPeer) -> event::UpdateResources {
         let order = self.order(peer);
         assert_eq!(order.r#type(), event::Type::UpdateResources, "{order:?}");
@@ -264,7 +264,7 @@ impl Harness {
         update
     }
 
-    /// Reports the state of a task that the agent has; the uuid asks for an acknowledgement.
+    /// Reports the state of one of the agent's tasks. A non-empty `uuid` requests an acknowledgement.
     pub fn report(&mut self, peer: &mut AgentPeer, task: &str, state: TaskState, uuid: Bytes) -> u16 {
         let own = peer.tasks.iter_mut().find(|own| id_of(own) == task).expect("a task of the agent");
         let status = v1::TaskStatus {
@@ -280,7 +280,7 @@ impl Harness {
         self.report_status(peer, framework, status, state)
     }
 
-    /// Reports any status.
+    /// Reports an arbitrary status.
     pub fn report_status(
         &mut self,
         peer: &AgentPeer,
@@ -295,12 +295,12 @@ impl Harness {
         )
     }
 
-    /// The agent forgets a task.
+    /// Removes a task from the agent's state.
     pub fn forget(&mut self, peer: &mut AgentPeer, task: &str) {
         peer.tasks.retain(|own| id_of(own) != task);
     }
 
-    /// An executor ended with this wait status.
+    /// Reports that an executor exited with this wait status.
     pub fn executor_exits(
         &mut self,
         peer: &mut AgentPeer,
@@ -321,7 +321,7 @@ impl Harness {
         self.agent_call(peer, Call { r#type: kind, executor_exited: Some(exited), ..Default::default() });
     }
 
-    /// Answers all pings that are there.
+    /// Sends a PONG, which covers all pending pings.
     pub fn pong(&mut self, peer: &AgentPeer) {
         self.agent_call(peer, Call { r#type: Some(call::Type::Pong as i32), ..Default::default() });
     }

@@ -1,4 +1,4 @@
-//! Messages as tests need them, in one line each.
+//! One-line builders of protobuf messages for tests.
 
 use bytes::Bytes;
 use tepui_proto::resources::Resources;
@@ -10,13 +10,13 @@ pub fn resources(text: &str) -> Vec<v1::Resource> {
     Resources::parse(text).expect("resources of a test").to_proto()
 }
 
-/// Whether these are the amounts of `text`, however reservations are written.
+/// Returns whether `list` equals the resources in `text`, in either reservation format.
 pub fn amount_to(list: &[v1::Resource], text: &str) -> bool {
     let read = Resources::from_proto(list).expect("resources of a message").unallocated();
     read == Resources::parse(text).expect("resources of a test")
 }
 
-/// A framework of the role `*` that waits an hour for its scheduler.
+/// Builds a framework in role `*` with a failover timeout of one hour.
 pub fn framework_info(name: &str) -> v1::FrameworkInfo {
     v1::FrameworkInfo {
         user: Some("nobody".to_owned()),
@@ -36,7 +36,7 @@ pub fn agent_info(hostname: &str, text: &str) -> v1::AgentInfo {
     }
 }
 
-/// A command task without an agent yet.
+/// Builds a command task without an agent ID.
 pub fn task(id: &str, text: &str) -> v1::TaskInfo {
     v1::TaskInfo {
         name: Some(id.to_owned()),
@@ -51,7 +51,7 @@ pub fn task(id: &str, text: &str) -> v1::TaskInfo {
     }
 }
 
-/// A task of a custom executor with resources of its own.
+/// Builds a task whose custom executor has its own resources.
 pub fn executor_task(id: &str, text: &str, executor: &str, executor_text: &str) -> v1::TaskInfo {
     let mut info = task(id, text);
     info.executor = Some(v1::ExecutorInfo {
@@ -65,7 +65,7 @@ pub fn executor_task(id: &str, text: &str, executor: &str, executor_text: &str) 
     info
 }
 
-/// A LAUNCH_GROUP of tasks that have an executor, for which the first one's stands.
+/// Builds a LAUNCH_GROUP that uses the first task's executor.
 pub fn launch_group(tasks: Vec<v1::TaskInfo>) -> offer::Operation {
     let executor = tasks.first().and_then(|task| task.executor.clone());
     offer::Operation {
@@ -78,7 +78,7 @@ pub fn launch_group(tasks: Vec<v1::TaskInfo>) -> offer::Operation {
     }
 }
 
-/// A LAUNCH of these tasks.
+/// Builds a LAUNCH of these tasks.
 pub fn launch(task_infos: Vec<v1::TaskInfo>) -> offer::Operation {
     offer::Operation {
         r#type: Some(offer::operation::Type::Launch as i32),
@@ -96,7 +96,7 @@ pub fn driver_spec(name: &str, text: &str) -> DriverSpec {
     }
 }
 
-/// A uuid that is easy to recognise.
+/// Returns a UUID that is easy to recognize.
 pub fn uuid(number: u8) -> Bytes {
     Bytes::copy_from_slice(&[number; 16])
 }

@@ -1,4 +1,4 @@
-//! A framework as a test plays it.
+//! Fake framework scheduler for master tests.
 
 use tepui_proto::v1::scheduler::{Call, Event, call, event};
 use tepui_proto::v1::{self, TaskState};
@@ -18,12 +18,12 @@ pub struct FrameworkPeer {
 }
 
 impl Harness {
-    /// Subscribes a new framework and takes its first two events.
+    /// Subscribes a new framework and consumes its first two events.
     pub fn framework(&mut self, name: &str) -> FrameworkPeer {
         self.framework_with(framework_info(name))
     }
 
-    /// Subscribes and takes the first two events.
+    /// Subscribes with `info` and consumes the first two events.
     pub fn framework_with(&mut self, info: v1::FrameworkInfo) -> FrameworkPeer {
         let mut peer = self.subscribe(info, None);
         let subscribed = self.event(&peer);
@@ -35,7 +35,7 @@ impl Harness {
         peer
     }
 
-    /// Opens a stream and looks at nothing.
+    /// Opens a stream with SUBSCRIBE without reading any event.
     pub fn subscribe(&mut self, info: v1::FrameworkInfo, driver_token: Option<&str>) -> FrameworkPeer {
         let connection = self.next_id();
         let stream_id = format!("stream-{connection}");
@@ -57,12 +57,12 @@ impl Harness {
         FrameworkPeer { id, connection, stream_id, info }
     }
 
-    /// Subscribes another time with the same id.
+    /// Subscribes again with the same framework ID.
     pub fn resubscribe(&mut self, peer: &FrameworkPeer) -> FrameworkPeer {
         self.framework_with(peer.info.clone())
     }
 
-    /// Makes a call; returns the reply, unless it waits for a held log.
+    /// Sends a call and returns the reply, or `None` if it is waiting for a commit while the log is held.
     pub fn ask(&mut self, peer: &FrameworkPeer, mut call: Call) -> Option<Reply> {
         call.framework_id = Some(peer.id.to_proto());
         let request = self.next_id();
@@ -71,17 +71,17 @@ impl Harness {
         self.reply(request)
     }
 
-    /// Makes a call; returns its status.
+    /// Sends a call and returns its HTTP status.
     pub fn call(&mut self, peer: &FrameworkPeer, call: Call) -> u16 {
         match self.ask(peer, call) {
             Some(Reply::Accepted | Reply::Warned(_)) => 202,
             Some(Reply::Ok) => 200,
             Some(Reply::Rejected { status, .. }) => status,
-            other => panic!("no plain reply: {other:?}"),
+            other => panic!("unexpected reply: {other:?}"),
         }
     }
 
-    /// Takes the next event.
+    /// Pops the next event.
     pub fn event(&mut self, peer: &FrameworkPeer) -> Event {
         self.try_event(peer).expect("an event for the framework")
     }
@@ -90,7 +90,7 @@ impl Harness {
         self.to_frameworks.get_mut(&peer.connection)?.pop_front()
     }
 
-    /// Takes all events that are there, without heartbeats.
+    /// Pops all pending events, skipping heartbeats.
     pub fn events(&mut self, peer: &FrameworkPeer) -> Vec<Event> {
         let mut events = Vec::new();
         while let Some(event) = self.try_event(peer) {
@@ -101,14 +101,14 @@ impl Harness {
         events
     }
 
-    /// Takes the next event, which must be an ERROR, and returns its text.
+    /// Pops the next event, which must be an ERROR, and returns its message.
     pub fn error(&mut self, peer: &FrameworkPeer) -> String {
         let event = self.event(peer);
         assert_eq!(event.r#type(), event::Type::Error, "{event:?}");
         event.error.unwrap().message.unwrap()
     }
 
-    /// Lets the allocator run and takes all offers; nothing else may have come.
+    /// Runs the allocator and pops all offers. Panics on any other event.
     pub fn offers(&mut self, peer: &FrameworkPeer) -> Vec<v1::Offer> {
         self.advance(self.config.allocation_delay_ms);
         let mut offers = Vec::new();
@@ -119,28 +119,28 @@ impl Harness {
         offers
     }
 
-    /// Like [`Harness::offers`] for exactly one.
+    /// Like [`Harness::offers`], but expects exactly one offer.
     pub fn offer(&mut self, peer: &FrameworkPeer) -> v1::Offer {
         let mut offers = self.offers(peer);
         assert_eq!(offers.len(), 1, "one offer: {offers:?}");
         offers.remove(0)
     }
 
-    /// Takes the only update that is there; nothing but offers may have come besides.
+    /// Pops the only pending update. Skips offers and panics on any other event.
     pub fn update(&mut self, peer: &FrameworkPeer) -> v1::TaskStatus {
         let mut statuses = self.statuses(peer);
         assert_eq!(statuses.len(), 1, "one update: {statuses:?}");
         statuses.remove(0)
     }
 
-    /// Takes all updates that are there as (task, state); nothing but offers may have come besides.
+    /// Pops all pending updates as (task, state). Skips offers and panics on any other event.
     pub fn updates(&mut self, peer: &FrameworkPeer) -> Vec<(String, TaskState)> {
         let statuses = self.statuses(peer);
         let told = statuses.iter().map(|one| (one.task_id.as_ref().unwrap().value().to_owned(), one.state()));
         told.collect()
     }
 
-    /// Takes all updates that are there; nothing but offers may have come besides.
+    /// Pops all pending updates. Skips offers and panics on any other event.
     pub fn statuses(&mut self, peer: &FrameworkPeer) -> Vec<v1::TaskStatus> {
         let mut statuses = Vec::new();
         for event in self.events(peer) {
@@ -153,7 +153,7 @@ impl Harness {
         statuses
     }
 
-    /// Launches tasks on the agent of these offers; nothing of the rest is refused.
+    /// Launches tasks on the agent of these offers, without a decline filter for the unused resources.
     pub fn accept(&mut self, peer: &FrameworkPeer, offers: &[&v1::Offer], tasks: Vec<v1::TaskInfo>) -> u16 {
         let agent_id = offers.first().and_then(|offer| offer.agent_id.clone());
         let tasks = tasks.into_iter().map(|mut task| {
@@ -220,7 +220,7 @@ impl Harness {
         )
     }
 
-    /// Asks for these tasks (with or without an agent), or for all if none is named.
+    /// Reconciles these tasks (each with an optional agent), or all tasks if none is given.
     pub fn reconcile(&mut self, peer: &FrameworkPeer, tasks: &[(&str, Option<&str>)]) -> u16 {
         let tasks = tasks.iter().map(|(task, agent)| call::reconcile::Task {
             task_id: Some(v1::TaskId { value: Some((*task).to_owned()) }),
@@ -237,7 +237,7 @@ impl Harness {
         )
     }
 
-    /// Makes a call that needs nothing but its type.
+    /// Sends a call that has only a type.
     pub fn bare(&mut self, peer: &FrameworkPeer, kind: call::Type) -> u16 {
         self.call(peer, Call { r#type: Some(kind as i32), ..Default::default() })
     }

@@ -1,4 +1,4 @@
-//! A master with a log that commits at once, unless a test holds it.
+//! Test harness: a `Master` with an in-memory log that commits proposals immediately, unless the test holds them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -16,32 +16,32 @@ use crate::registry::{
     Envelope, FEATURE_LEVEL, Operation, RaiseLevel, Registry, decode_envelope, encode_envelope,
 };
 
-/// What a real log takes in one piece.
+/// Maximum size of one entry in the real log, in bytes.
 pub const LONGEST_COMMAND: usize = 16 << 20;
 
-/// See the module.
+/// A leading master, a standby and their in-memory log, with the events and replies that the leader produced.
 #[derive(Debug)]
 pub struct Harness {
     pub config: Config,
     pub master: Master,
-    /// Follows the log, to be elected next.
+    /// A standby that follows the log and can be elected next.
     pub standby: Master,
-    /// What is committed.
+    /// The committed state.
     pub registry: Registry,
     pub now: Now,
-    /// Everything committed so far, as bytes.
+    /// All committed entries, encoded.
     pub log: Vec<Bytes>,
     /// While true, proposals wait for [`Harness::commit`].
     pub held: bool,
     pub queue: VecDeque<(ProposalId, Envelope)>,
     pub notes: Vec<Note>,
-    /// Region and zone of masters elected from now on.
+    /// Region and zone of the masters elected from now on.
     pub domain: Option<v1::DomainInfo>,
     pub(super) to_frameworks: BTreeMap<ConnectionId, VecDeque<v1::scheduler::Event>>,
     pub(super) to_agents: BTreeMap<ConnectionId, VecDeque<agent_link::Event>>,
     pub(super) shown: Shown,
     pub(super) closed: BTreeSet<ConnectionId>,
-    /// Proposals that are too long for the log.
+    /// Proposals that exceed the log's entry size limit.
     too_long: Vec<(ProposalId, usize)>,
     replies: BTreeMap<RequestId, Reply>,
     wake_ms: Option<u64>,
@@ -56,17 +56,17 @@ impl Default for Harness {
 }
 
 impl Harness {
-    /// A serving master with default settings.
+    /// Creates a serving master with the default configuration.
     pub fn new() -> Self {
         Self::with(Config::default())
     }
 
-    /// A serving master with these settings.
+    /// Creates a serving master with this configuration.
     pub fn with(config: Config) -> Self {
         Self::of_level(config, FEATURE_LEVEL)
     }
 
-    /// A serving master of a cluster in which not everybody can do more than this.
+    /// Creates a serving master in a cluster at this feature level.
     pub fn of_level(config: Config, level: u32) -> Self {
         let mut harness = Self {
             master: Master::new(config.clone()),
@@ -96,14 +96,14 @@ impl Harness {
         harness
     }
 
-    /// A number that was not used before: for connections, requests and names.
+    /// Returns a new unique number, for connections, requests and names.
     pub fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
     }
 
-    /// Elects another master on what is committed: the old one is dead, and so are all streams and open proposals. By turns it is
-    /// one that followed the log, and one that was just started.
+    /// Fails over to another master with the committed state. The old master dies, along with all streams and
+    /// uncommitted proposals. The new leader is alternately the standby and a freshly started master.
     pub fn elect(&mut self) {
         let fresh = Master::new(self.config.clone());
         self.master = match self.leaderships % 2 {
@@ -113,7 +113,7 @@ impl Harness {
         self.lead();
     }
 
-    /// Deposes the master and elects the same one again.
+    /// Deposes the master and re-elects it.
     pub fn reelect(&mut self) {
         self.input(Input::Deposed);
         self.lead();
@@ -140,7 +140,7 @@ impl Harness {
         self.input(Input::Elected { registry, identity, seed: [self.leaderships; 32] });
     }
 
-    /// Feeds one input and performs what comes out, commits included.
+    /// Feeds one input to the master and performs the resulting effects, including commits.
     pub fn input(&mut self, input: Input) {
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
@@ -178,8 +178,8 @@ impl Harness {
                 }
             }
             Effect::ToAgent { connection, event } => {
-                assert_eq!(event.format, Some(1), "an order without format");
-                assert!(event.epoch.is_some_and(|epoch| epoch > 0), "an order without epoch");
+                assert_eq!(event.format, Some(1), "an agent event has no format");
+                assert!(event.epoch.is_some_and(|epoch| epoch > 0), "an agent event has no epoch");
                 if !self.closed.contains(&connection) && !self.shown.take(connection, &event) {
                     self.to_agents.entry(connection).or_default().push_back(event);
                 }
@@ -204,9 +204,9 @@ impl Harness {
         let mut outcomes = Vec::new();
         let first: Vec<_> = self.queue.drain(..count.min(self.queue.len())).collect();
         for (proposal, envelope) in first {
-            // Through its bytes, as in a real log.
+            // Round-trip through the encoding, as a real log does.
             let bytes = encode_envelope(&envelope);
-            let envelope = decode_envelope(bytes.clone()).expect("an envelope of our own");
+            let envelope = decode_envelope(bytes.clone()).expect("an encoded envelope decodes");
             self.log.push(bytes);
             outcomes.push((proposal, self.registry.apply(&envelope).0));
             self.registry.check_invariants();
@@ -221,7 +221,7 @@ impl Harness {
             self.standby.handle(self.now, Input::Follow { registry }, &mut effects);
             assert!(
                 effects.iter().all(|effect| matches!(effect, Effect::Log(_))),
-                "a standby acts: {effects:?}"
+                "a standby produced effects: {effects:?}"
             );
             self.standby.check_invariants();
             if !self.standby.behind() {
@@ -230,30 +230,30 @@ impl Harness {
         }
     }
 
-    /// From now on proposals wait.
+    /// Holds all proposals from now on.
     pub fn hold(&mut self) {
         self.held = true;
     }
 
-    /// Commits what waits; proposals commit at once again.
+    /// Commits the held proposals and stops holding.
     pub fn commit(&mut self) {
         self.held = false;
         let input = self.apply_all();
         self.input(input);
     }
 
-    /// Commits the first so many that wait, and goes on holding.
+    /// Commits the first `count` held proposals and keeps holding.
     pub fn commit_first(&mut self, count: usize) {
         let input = self.apply_first(count);
         self.input(input);
     }
 
-    /// Commits the first so many that wait, but nobody lives to tell the master.
+    /// Commits the first `count` held proposals without notifying the master.
     pub fn commit_unheard(&mut self, count: usize) {
         self.apply_first(count);
     }
 
-    /// Fails what waits, and goes on holding.
+    /// Fails the held proposals and keeps holding.
     pub fn fail(&mut self, unknown: bool) {
         let failed: Vec<_> = self.queue.drain(..).map(|(proposal, _)| proposal).collect();
         for proposal in failed {
@@ -261,13 +261,13 @@ impl Harness {
         }
     }
 
-    /// Loses what waits; `unknown` tells the master that nobody knows.
+    /// Fails the held proposals and stops holding. `unknown` reports their commit outcome as unknown.
     pub fn lose(&mut self, unknown: bool) {
         self.fail(unknown);
         self.commit();
     }
 
-    /// Lets time pass, with a tick whenever the master wants one and at least each second.
+    /// Advances time, with a tick whenever the master requested one and at least once per second.
     pub fn advance(&mut self, ms: u64) {
         let end_ms = self.now.cluster_ms + ms;
         loop {
@@ -288,12 +288,12 @@ impl Harness {
         self.now.wall_ms += ms;
     }
 
-    /// Takes the reply to a request.
+    /// Removes and returns the reply to a request.
     pub fn reply(&mut self, request: RequestId) -> Option<Reply> {
         self.replies.remove(&request)
     }
 
-    /// Makes an operator call; nothing while its reply waits for a held log.
+    /// Sends an operator call. Returns `None` if the reply is waiting for a commit while the log is held.
     pub fn operator(&mut self, call: OperatorCall, driver_token: Option<&str>) -> Option<Reply> {
         let request = self.next_id();
         let driver_token = driver_token.map(str::to_owned);
@@ -301,20 +301,20 @@ impl Harness {
         self.reply(request)
     }
 
-    /// Makes an operator call and returns the body of its answer.
+    /// Sends an operator call and returns the response body.
     pub fn operate(&mut self, call: OperatorCall, driver_token: Option<&str>) -> operator::Response {
         match self.operator(call, driver_token) {
             Some(Reply::Operator(response)) => response,
-            other => panic!("expected an answer with a body, got {other:?}"),
+            other => panic!("expected a response with a body, got {other:?}"),
         }
     }
 
-    /// Whether the master has closed this stream, or died.
+    /// Returns whether this stream was closed, including by a failover.
     pub fn is_closed(&self, connection: ConnectionId) -> bool {
         self.closed.contains(&connection)
     }
 
-    /// Ends a stream from the other side.
+    /// Closes a stream from the client side.
     pub fn break_stream(&mut self, connection: ConnectionId) {
         if self.closed.insert(connection) {
             self.input(Input::ConnectionClosed { connection });
@@ -323,7 +323,7 @@ impl Harness {
 }
 
 impl Harness {
-    /// How many tasks each committed launch has.
+    /// Returns the number of tasks in each committed launch.
     pub fn log_of_launches(&self) -> Vec<usize> {
         let envelopes = self.log.iter().filter_map(|bytes| decode_envelope(bytes.clone()).ok());
         let launches = envelopes.filter_map(|envelope| match envelope.operation {

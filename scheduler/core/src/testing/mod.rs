@@ -1,7 +1,8 @@
-//! Helps tests to tell a story: a `Master` whose log commits at once, and the words to speak to it.
+//! Test support for the master core: a harness around a `Master` with an in-memory log, fake agents and frameworks, and
+//! message builders.
 //!
-//! Owns the harness, builders of messages and accessors of what came out. Only for tests, ours and others' (package
-//! `tepui-scheduler-testing`); panics freely.
+//! For tests only, in this crate and in others (as the package `tepui-scheduler-testing`). The helpers panic on
+//! anything unexpected.
 
 mod agents;
 mod builders;

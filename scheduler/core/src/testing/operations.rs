@@ -1,4 +1,4 @@
-//! Operations on resources, in one line each.
+//! One-line builders of offer operations, reservations and volumes for tests.
 
 use tepui_proto::v1::offer::Operation;
 use tepui_proto::v1::offer::operation::{
@@ -11,7 +11,7 @@ use tepui_proto::v1::{OperationId, Resource, Volume, volume as mount};
 
 use super::builders::resources;
 
-/// These amounts, dynamically reserved for the roles one on top of the other.
+/// Returns these resources with a stack of dynamic reservations, one per role.
 pub fn reserved(text: &str, roles: &[&str]) -> Vec<Resource> {
     let mut list = resources(text);
     for one in &mut list {
@@ -24,7 +24,7 @@ pub fn reserved(text: &str, roles: &[&str]) -> Vec<Resource> {
     list
 }
 
-/// A volume of so many megabytes, reserved for a role.
+/// Builds a persistent volume of this size, reserved for a role.
 pub fn volume(megabytes: u32, role: &str, id: &str) -> Resource {
     let mut disk = reserved(&format!("disk:{megabytes}"), &[role]).remove(0);
     disk.disk = Some(Box::new(DiskInfo {
@@ -39,12 +39,12 @@ pub fn volume(megabytes: u32, role: &str, id: &str) -> Resource {
     disk
 }
 
-/// The same volume for several users at a time.
+/// Marks a volume as shared.
 pub fn shared(volume: Resource) -> Resource {
     Resource { shared: Some(SharedInfo {}), ..volume }
 }
 
-/// An operation with only a type.
+/// Builds an operation that has only a type.
 pub fn operation(kind: Type) -> Operation {
     Operation { r#type: Some(kind as i32), ..Default::default() }
 }
@@ -75,7 +75,7 @@ pub fn shrink(volume: Resource, subtract: f64) -> Operation {
     Operation { shrink_volume: Some(shrink), ..operation(Type::ShrinkVolume) }
 }
 
-/// The same with an id, so that its end is reported.
+/// Sets an operation's ID, which requests operation feedback.
 pub fn named(id: &str, operation: Operation) -> Operation {
     Operation { id: Some(OperationId { value: Some(id.to_owned()) }), ..operation }
 }

@@ -1,5 +1,8 @@
-//! What agents were told only to show it: kept for them, apart from their orders, and held against what the master knows after every
-//! input.
+//! Tracks the informational events (drain state and operation statuses) that the master sends to agents only for their
+//! API.
+//!
+//! The harness keeps these events apart from other agent events, and compares the resulting state with the master's
+//! after every input.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,10 +15,10 @@ use crate::ids::{AgentId, FrameworkId};
 use crate::master::ConnectionId;
 use crate::registry::OperationKey;
 
-/// With more agents than this nothing is compared: it would take most of a test's time.
+/// The comparison is skipped above this many agents, because it would dominate a test's run time.
 const COMPARED_AGENTS: usize = 50;
 
-/// Of all agents; an agent keeps it when its stream ends.
+/// The informational state of all agents. It survives the end of an agent's stream.
 #[derive(Debug, Default)]
 pub(super) struct Shown {
     agents: BTreeMap<AgentId, AgentShown>,
@@ -23,11 +26,11 @@ pub(super) struct Shown {
     events: BTreeMap<ConnectionId, VecDeque<Event>>,
 }
 
-/// What one agent shows.
+/// The drain state and operations that one agent exposes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AgentShown {
     pub drain: Option<v1::DrainConfig>,
-    /// Milliseconds since 1970.
+    /// Start of the drain, in Unix milliseconds.
     pub drain_start_ms: Option<u64>,
     pub operations: BTreeMap<OperationKey, v1::Operation>,
 }
@@ -55,7 +58,7 @@ impl AgentShown {
 }
 
 impl Shown {
-    /// Takes an event that is no order; returns whether it was none.
+    /// Consumes an event if it is informational, and returns whether it was.
     pub(super) fn take(&mut self, connection: ConnectionId, event: &Event) -> bool {
         if let Some(id) = event.registered.as_ref().and_then(|registered| registered.agent_id.as_ref()) {
             let id = AgentId::from(id);
@@ -73,24 +76,24 @@ impl Shown {
 }
 
 impl Harness {
-    /// Takes the events that are no orders.
+    /// Pops the agent's informational events.
     pub fn news(&mut self, peer: &AgentPeer) -> Vec<Event> {
         self.shown.events.remove(&peer.connection).unwrap_or_default().into()
     }
 
-    /// Returns what an agent shows by now.
+    /// Returns the agent's current informational state.
     pub fn shown(&self, peer: &AgentPeer) -> AgentShown {
         self.shown.agents.get(&peer.id).cloned().unwrap_or_default()
     }
 
-    /// The agent's process is a new one: it knows the drain from its disk, and no operation.
+    /// Simulates an agent restart, which recovers the drain state from disk but loses the operations.
     pub fn forget_shown(&mut self, peer: &AgentPeer) {
         if let Some(shown) = self.shown.agents.get_mut(&peer.id) {
             shown.operations.clear();
         }
     }
 
-    /// Panics if a registered agent shows anything but what the leader knows.
+    /// Panics if a registered agent's informational state differs from the leader's.
     pub(super) fn check_shown(&self) {
         if !self.master.serving() || self.shown.agents.len() > COMPARED_AGENTS {
             return;
@@ -106,7 +109,7 @@ impl Harness {
                 drain_start_ms: drain.map(|drain| drain.start_wall_ms),
                 operations: on.map(|(key, record)| (key.clone(), record.shown())).collect(),
             };
-            assert_eq!(self.shown.agents.get(id), Some(&expected), "what agent {id} shows");
+            assert_eq!(self.shown.agents.get(id), Some(&expected), "informational state of agent {id}");
         }
     }
 }

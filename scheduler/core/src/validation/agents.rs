@@ -1,7 +1,6 @@
-//! The shape of what agents say.
+//! Stateless validation of agent calls: protocol format, required fields, IDs and resources.
 //!
-//! Owns format, required members, identifiers and resources of agent calls. An agent belongs to us, but an old, broken or
-//! strange one must not be able to do harm.
+//! Agents are part of Tepui, but an outdated, faulty or foreign agent must not be able to do harm.
 
 use std::collections::BTreeSet;
 
@@ -13,15 +12,15 @@ use tepui_proto::wire::WireMessage;
 use super::Rejection;
 use super::calls::{id, uuid};
 
-/// The version of the conversation with agents that this master speaks.
+/// The version of the agent protocol that this master supports.
 pub const AGENT_LINK_FORMAT: u32 = 1;
-/// Calls that an agent may make in one request: a turn of the master takes all of them.
+/// Maximum number of calls that an agent may batch in one request. The master handles all of them in one step.
 pub const AGENT_CALLS_TOGETHER: u32 = 64;
 
-/// Checks what can be told from an agent's call alone.
+/// Validates an agent call without reference to cluster state.
 ///
 /// # Errors
-/// Names the first field that is wrong.
+/// Names the first invalid field.
 pub fn agent_call(call: &Call) -> Result<(), Rejection> {
     if call.more.len() >= AGENT_CALLS_TOGETHER as usize {
         return Err(Rejection::new(format!("'more' has more than {} calls", AGENT_CALLS_TOGETHER - 1)));
@@ -29,7 +28,7 @@ pub fn agent_call(call: &Call) -> Result<(), Rejection> {
     let alone = |call: &Call| matches!(call.r#type(), Type::Register | Type::Attach | Type::Tell);
     for (index, next) in call.more.iter().enumerate() {
         if alone(call) || alone(next) || !next.more.is_empty() || next.agent_id != call.agent_id {
-            return Err(Rejection::new(format!("'more[{index}]' cannot travel with the call before it")));
+            return Err(Rejection::new(format!("'more[{index}]' cannot be batched with the preceding call")));
         }
         one_call(next)?;
     }
@@ -41,7 +40,7 @@ fn one_call(call: &Call) -> Result<(), Rejection> {
         Some(AGENT_LINK_FORMAT) => {}
         Some(other) => {
             return Err(Rejection::new(format!(
-                "'format' is {other}; this master speaks format {AGENT_LINK_FORMAT}"
+                "'format' is {other}; this master supports format {AGENT_LINK_FORMAT}"
             )));
         }
         None => return Err(Rejection::new("'format' is not set")),
@@ -187,14 +186,14 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_format_is_refused_with_its_number() {
+    fn an_unknown_format_is_rejected_with_its_number() {
         assert_eq!(agent_call(&registration()), Ok(()));
         let reason = reason(&Call { format: Some(7), ..registration() });
         assert!(reason.contains('7') && reason.contains("format 1"), "{reason}");
     }
 
     #[test]
-    fn registrations_are_whole() {
+    fn incomplete_or_invalid_registrations_are_rejected() {
         let mut call = registration();
         let edit = |change: &dyn Fn(&mut Register)| {
             let mut call = registration();
@@ -219,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn updates_name_their_task() {
+    fn updates_need_an_agent_id_and_a_valid_uuid() {
         let status = v1::TaskStatus {
             task_id: Some(v1::TaskId { value: Some("t".into()) }),
             state: Some(1),
@@ -246,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_that_travel_together_are_of_one_agent_and_each_is_checked() {
+    fn batched_calls_must_be_from_one_agent_and_are_each_validated() {
         let pong = Call {
             format: Some(1),
             r#type: Some(Type::Pong as i32),

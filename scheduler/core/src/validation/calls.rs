@@ -1,6 +1,6 @@
-//! The shape of scheduler calls: what can be told from the call alone.
+//! Stateless validation of scheduler API calls: type, required fields and IDs.
 //!
-//! Owns row 9 of the admission table. Whether offers, tasks or frameworks exist is not its business.
+//! The master checks whether the offers, tasks and frameworks that a call names exist.
 
 use tepui_proto::ids::validate_id;
 use tepui_proto::v1;
@@ -10,13 +10,13 @@ use tepui_proto::wire::WireMessage;
 
 use super::Rejection;
 
-/// Bytes of a UUID on the wire: raw, not text.
+/// Length of a UUID on the wire, in raw bytes (not text).
 const UUID_BYTES: usize = 16;
 
-/// Checks that the call has a known type, the member of that type, all required fields, and well-formed identifiers.
+/// Checks that the call has a known type, the payload field for that type, all required fields and well-formed IDs.
 ///
 /// # Errors
-/// Names the first field that is wrong: status 400, or 501 for a type that this version does not know.
+/// Names the first invalid field, with status 400, or 501 for a type that this version does not know.
 pub fn call(call: &Call) -> Result<(), Rejection> {
     let Some(number) = call.r#type else { return Err(Rejection::new("'type' is not set")) };
     let known = Type::try_from(number).unwrap_or(Type::Unknown);
@@ -34,7 +34,7 @@ pub fn call(call: &Call) -> Result<(), Rejection> {
     members(call, known)
 }
 
-/// The member of the union that `type` announces must be there.
+/// Checks that the payload field for the call's `type` is set.
 fn member(call: &Call, known: Type) -> Result<(), Rejection> {
     let (name, present) = match known {
         Type::Subscribe => ("subscribe", call.subscribe.is_some()),
@@ -53,7 +53,7 @@ fn member(call: &Call, known: Type) -> Result<(), Rejection> {
         Type::Message => ("message", call.message.is_some()),
         Type::Request => ("request", call.request.is_some()),
         Type::UpdateFramework => ("update_framework", call.update_framework.is_some()),
-        // These three say enough by their type.
+        // These types need no payload.
         Type::Teardown | Type::Revive | Type::Suppress | Type::Unknown => return Ok(()),
     };
     if present { Ok(()) } else { Err(Rejection::new(format!("'{name}' is not set"))) }
@@ -92,7 +92,7 @@ fn members(call: &Call, known: Type) -> Result<(), Rejection> {
             }
             Ok(())
         }
-        // Ids in these name things that may or may not exist: an ill-formed one simply names nothing.
+        // IDs in these calls may refer to objects that do not exist. A malformed ID simply matches nothing.
         Type::Accept
         | Type::Decline
         | Type::AcceptInverseOffers
@@ -111,13 +111,13 @@ fn members(call: &Call, known: Type) -> Result<(), Rejection> {
     }
 }
 
-/// Checks an identifier, naming its field.
+/// Validates an ID. The error names `field`.
 pub(crate) fn id(field: &str, value: Option<&str>) -> Result<(), Rejection> {
     let value = value.ok_or_else(|| Rejection::new(format!("'{field}' is not set")))?;
     validate_id(value).map_err(|error| Rejection::new(format!("'{field}' is not valid: {error}")))
 }
 
-/// Checks that a UUID has its 16 raw bytes, naming its field.
+/// Checks that a UUID has 16 raw bytes. The error names `field`.
 pub(crate) fn uuid(field: &str, value: Option<&[u8]>) -> Result<(), Rejection> {
     match value.map(<[u8]>::len) {
         Some(UUID_BYTES) => Ok(()),
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn every_member_is_asked_for_by_name() {
+    fn a_missing_payload_field_is_named() {
         let table = [
             (Type::Subscribe, "subscribe"),
             (Type::Accept, "accept"),
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn subscribe_names_the_same_framework_twice_or_never() {
+    fn both_framework_ids_of_a_subscribe_must_match() {
         let info = v1::FrameworkInfo {
             user: Some("u".into()),
             name: Some("n".into()),
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledged_operation_has_an_agent() {
+    fn an_operation_acknowledgement_needs_an_agent_id_and_a_valid_uuid() {
         let mut acknowledge = of(Type::AcknowledgeOperationStatus);
         let body = v1::scheduler::call::AcknowledgeOperationStatus {
             agent_id: Some(v1::AgentId { value: Some("a".into()) }),

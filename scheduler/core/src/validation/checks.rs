@@ -1,4 +1,5 @@
-//! Commands, checks, health checks and kill policies: parts that tasks, executors and drivers share.
+//! Validation of the parts that tasks, executors and drivers share: commands, containers, checks, health checks and
+//! durations.
 
 use tepui_proto::v1::{
     self, CheckInfo, CommandInfo, ContainerInfo, HealthCheck, check_info, container_info, health_check,
@@ -6,7 +7,7 @@ use tepui_proto::v1::{
 
 use super::Rejection;
 
-/// Checks a command: something to run, URIs that say what to fetch, variables that say their value.
+/// Validates a command: it needs a `value`, and valid URIs and environment variables.
 pub(crate) fn command(field: &str, command: &CommandInfo) -> Result<(), Rejection> {
     if command.value().is_empty() {
         return Err(Rejection::new(format!("'{field}.value' is not set")));
@@ -14,10 +15,10 @@ pub(crate) fn command(field: &str, command: &CommandInfo) -> Result<(), Rejectio
     command_parts(field, command)
 }
 
-/// Like [`command`], but there may be nothing to run: an image may bring its own.
+/// Like [`command`], but `value` is optional, because an image may supply the command.
 pub(crate) fn command_parts(field: &str, command: &CommandInfo) -> Result<(), Rejection> {
     if command.uris.iter().any(|uri| uri.value().is_empty()) {
-        return Err(Rejection::new(format!("'{field}.uris' has one without 'value'")));
+        return Err(Rejection::new(format!("'{field}.uris' has a URI without 'value'")));
     }
     let escapes = |file: &str| file.starts_with('/') || file.split('/').any(|part| part == "..");
     if let Some(uri) = command.uris.iter().find(|uri| escapes(uri.output_file())) {
@@ -34,7 +35,7 @@ pub(crate) fn command_parts(field: &str, command: &CommandInfo) -> Result<(), Re
         let secret = variable.r#type() == v1::environment::variable::Type::Secret;
         if secret != variable.secret.is_some() || secret == variable.value.is_some() {
             return Err(Rejection::new(format!(
-                "'{field}.environment' has variable '{name}' whose type and content differ"
+                "'{field}.environment' has variable '{name}' whose content does not match its type"
             )));
         }
         if variable.value().contains('\0') {
@@ -44,7 +45,7 @@ pub(crate) fn command_parts(field: &str, command: &CommandInfo) -> Result<(), Re
     Ok(())
 }
 
-/// Checks that a span is not negative, naming its field.
+/// Checks that a duration is not negative. The error names `field`.
 pub(crate) fn not_negative(field: &str, span: Option<&v1::DurationInfo>) -> Result<(), Rejection> {
     match span.map(v1::DurationInfo::nanoseconds) {
         Some(nanoseconds) if nanoseconds < 0 => {
@@ -58,7 +59,7 @@ fn seconds(field: &str, name: &str, value: f64) -> Result<(), Rejection> {
     if value >= 0.0 && value.is_finite() {
         return Ok(());
     }
-    Err(Rejection::new(format!("'{field}.{name}' is {value}, not a span of time")))
+    Err(Rejection::new(format!("'{field}.{name}' is {value}, not a valid duration")))
 }
 
 fn port(field: &str, number: u32) -> Result<(), Rejection> {
@@ -68,14 +69,14 @@ fn port(field: &str, number: u32) -> Result<(), Rejection> {
     Err(Rejection::new(format!("'{field}.port' is {number}, not a port")))
 }
 
-/// Checks that a container has what its type asks for, and that each of its volumes comes from one place.
+/// Checks that a container has the fields that its type requires, and that each volume has exactly one source.
 pub(crate) fn container(field: &str, container: &ContainerInfo) -> Result<(), Rejection> {
     use container_info::Type;
     for volume in &container.volumes {
         let places = [volume.host_path.is_some(), volume.image.is_some(), volume.source.is_some()];
         if places.iter().filter(|place| **place).count() != 1 {
             return Err(Rejection::new(format!(
-                "'{field}.volumes' has one with none or several of host_path, image and source"
+                "'{field}.volumes' has a volume with none or several of host_path, image and source"
             )));
         }
     }
@@ -87,12 +88,12 @@ pub(crate) fn container(field: &str, container: &ContainerInfo) -> Result<(), Re
     }
 }
 
-/// Whether a container says how cgroups are shared with its parent; the default is to share them.
+/// Returns a container's `share_cgroups` setting, if set. By default it shares its parent's cgroups.
 pub(crate) fn share_cgroups(container: Option<&ContainerInfo>) -> Option<bool> {
     container?.linux_info.as_ref()?.share_cgroups
 }
 
-/// Checks a check and its spans.
+/// Validates a `CheckInfo`, including its durations.
 pub(crate) fn check(field: &str, check: &CheckInfo) -> Result<(), Rejection> {
     use check_info::Type;
     let missing = |member: &str| Rejection::new(format!("'{field}.{member}' is not set"));
@@ -117,7 +118,7 @@ pub(crate) fn check(field: &str, check: &CheckInfo) -> Result<(), Rejection> {
     seconds(field, "timeout_seconds", check.timeout_seconds())
 }
 
-/// Checks a health check and its spans; its type is already there or inferred.
+/// Validates a health check, including its durations. Its type must already be set or inferred.
 pub(crate) fn health_check(field: &str, health: &HealthCheck) -> Result<(), Rejection> {
     use health_check::Type;
     let missing = |member: &str| Rejection::new(format!("'{field}.{member}' is not set"));
@@ -146,7 +147,7 @@ pub(crate) fn health_check(field: &str, health: &HealthCheck) -> Result<(), Reje
     seconds(field, "grace_period_seconds", health.grace_period_seconds())
 }
 
-/// Returns what a health check without type must be, from the member that it has.
+/// Infers the type of a health check that has none from the field that is set.
 pub(crate) fn inferred_type(health: &HealthCheck) -> Option<health_check::Type> {
     if health.r#type.is_some() {
         return None;
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_need_something_to_run_and_whole_parts() {
+    fn commands_need_a_value_and_valid_uris_and_variables() {
         let good = CommandInfo { value: Some("true".into()), ..Default::default() };
         assert_eq!(command("command", &good), Ok(()));
         assert!(reason(command("command", &CommandInfo::default())).contains("command.value"));
@@ -211,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_of_containers_come_from_one_place() {
+    fn container_volumes_need_exactly_one_source() {
         let of = |volume: v1::Volume| ContainerInfo {
             r#type: Some(container_info::Type::Mesos as i32),
             volumes: vec![volume],

@@ -1,4 +1,4 @@
-//! Disks as tasks and operations name them: what a persistent volume must say, whoever uses it and for whatever.
+//! Validation of disk resources and persistent volumes, shared by tasks and offer operations.
 
 use tepui_proto::ids::validate_id;
 use tepui_proto::v1::resource::reservation_info;
@@ -6,13 +6,13 @@ use tepui_proto::v1::{Resource, volume};
 
 use super::Rejection;
 
-/// Longest name of a folder, as file systems have it.
+/// Maximum length of a path component on common file systems, in bytes.
 const MAX_PART_BYTES: usize = 255;
 
-/// Checks the disks of a list, in either form of reservations.
+/// Validates the disk resources of a list, in either reservation format.
 ///
 /// # Errors
-/// Names the field and what is wrong.
+/// Names the field and the problem.
 pub(super) fn disks(field: &str, list: &[Resource]) -> Result<(), Rejection> {
     for one in list {
         let bad = |problem: &str| Err(Rejection::new(format!("'{field}' has '{}' {problem}", one.name())));
@@ -46,15 +46,15 @@ pub(super) fn disks(field: &str, list: &[Resource]) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks that all are persistent volumes that can be written.
+/// Checks that every resource is a writable persistent volume.
 ///
 /// # Errors
-/// Names the field and what is wrong.
+/// Names the field and the problem.
 pub(super) fn volumes(field: &str, list: &[Resource]) -> Result<(), Rejection> {
     for one in list {
         let bad = |problem: &str| Err(Rejection::new(format!("'{field}' has '{}' {problem}", one.name())));
         let disk = one.disk.as_ref().filter(|disk| disk.persistence.is_some());
-        let Some(disk) = disk else { return bad("that is no volume: it has no 'disk.persistence'") };
+        let Some(disk) = disk else { return bad("that is not a volume: it has no 'disk.persistence'") };
         if disk.volume.as_ref().is_none_or(|mount| mount.mode() != volume::Mode::Rw) {
             return bad("whose 'disk.volume.mode' is not RW");
         }
@@ -62,23 +62,23 @@ pub(super) fn volumes(field: &str, list: &[Resource]) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks where a new volume is to appear: in a sandbox and below its top, or no task could ever use it.
+/// Checks that a new volume's `container_path` is strictly inside the sandbox. Otherwise no task could use the volume.
 ///
 /// # Errors
-/// Says what is wrong with it.
+/// Returns a message fragment that describes the problem.
 pub(super) fn place(container_path: &str) -> Result<(), &'static str> {
     if container_path.starts_with('/') {
         return Err("is absolute: it must be relative to the sandbox");
     }
     let parts = || container_path.split('/').filter(|part| !part.is_empty() && *part != ".");
     if parts().next().is_none() {
-        return Err("names nothing in the sandbox");
+        return Err("is empty or refers to the sandbox itself");
     }
     if parts().any(|part| part == "..") {
-        return Err("has a '..'");
+        return Err("contains '..'");
     }
     if container_path.contains('\0') || parts().any(|part| part.len() > MAX_PART_BYTES) {
-        return Err("is no path: it has a zero byte or a part of more than 255 bytes");
+        return Err("is not a valid path: it has a zero byte or a component over 255 bytes");
     }
     Ok(())
 }
@@ -100,7 +100,7 @@ mod tests {
     use crate::testing::{reserved, resources, volume};
 
     #[test]
-    fn a_volume_says_all_that_it_must() {
+    fn incomplete_or_invalid_volumes_are_rejected() {
         let with = |change: &dyn Fn(&mut Resource)| {
             let mut one = volume(10, "web", "v");
             change(&mut one);
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_is_inside_the_sandbox() {
+    fn a_container_path_must_be_inside_the_sandbox() {
         for good in ["data", "./data", "a/b/", "a//b", "..a/b..", "a/./b", "..."] {
             assert_eq!(place(good), Ok(()), "{good}");
         }
@@ -175,11 +175,11 @@ mod tests {
     }
 
     #[test]
-    fn volumes_are_written_to() {
+    fn volumes_must_be_persistent_and_writable() {
         assert_eq!(volumes("f", &[volume(10, "web", "v")]), Ok(()));
         let mut read_only = volume(10, "web", "v");
         read_only.disk.as_mut().unwrap().volume.as_mut().unwrap().mode = Some(volume::Mode::Ro as i32);
         assert!(volumes("f", &[read_only]).unwrap_err().reason.contains("not RW"));
-        assert!(volumes("f", &reserved("disk:1", &["web"])).unwrap_err().reason.contains("no volume"));
+        assert!(volumes("f", &reserved("disk:1", &["web"])).unwrap_err().reason.contains("not a volume"));
     }
 }

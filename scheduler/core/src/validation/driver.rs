@@ -1,4 +1,4 @@
-//! What a supervised driver may look like, and the defaults of what its spec leaves open.
+//! Validation of supervised driver specs, and the defaults for unset fields.
 
 use tepui_proto::ids::validate_id;
 use tepui_proto::resources::Resources;
@@ -8,19 +8,19 @@ use tepui_proto::wire::WireMessage;
 use super::Rejection;
 use super::framework::check_role;
 
-/// Longest name in bytes: ids of tasks and of the framework are made of it, and must stay ids.
+/// Maximum length of a name, in bytes. Task and framework IDs are derived from it and must remain valid IDs.
 const MAX_NAME_BYTES: usize = 200;
 
-/// Largest spec in bytes: it stays in memory and in snapshots.
+/// Maximum size of a spec, in bytes. Specs are kept in memory and in snapshots.
 const MAX_SPEC_BYTES: usize = 256 * 1024;
 
-/// Longest span that a spec may name, milliseconds: 365 days.
+/// Maximum duration in a spec, in milliseconds: 365 days.
 const MAX_SPAN_MS: u64 = 365 * 24 * 3600 * 1000;
 
-/// Most restarts within one window: each is remembered.
+/// Maximum number of restarts within one window. The time of each is stored.
 const MAX_RESTARTS: u32 = 1000;
 
-/// Shortest lease, milliseconds; 0 means that there is none.
+/// Minimum lease duration, in milliseconds. A lease of 0 disables leases.
 const MIN_LEASE_MS: u64 = 100;
 
 const DEFAULT_RESTARTS: u32 = 10;
@@ -31,10 +31,10 @@ const DEFAULT_HEALTHY_AFTER_MS: u64 = 60_000;
 const DEFAULT_FAILOVER_MS: u64 = 3_600_000;
 const DEFAULT_LEASE_MS: u64 = 10_000;
 
-/// Checks a driver and fills in what it leaves open, so that every master reads the same numbers.
+/// Validates a driver spec and fills in the defaults, so that every master uses the same values.
 ///
 /// # Errors
-/// Names the first field that is wrong.
+/// Names the first invalid field.
 pub fn driver(spec: DriverSpec) -> Result<DriverSpec, Rejection> {
     if let Some(field) = spec.missing() {
         return Err(Rejection::new(format!("'spec.{field}' is not set")));
@@ -71,10 +71,10 @@ fn name(name: &str) -> Result<(), Rejection> {
             name.len()
         )));
     }
-    // `a.g1` would be the first task of a driver `a`.
+    // `a.g1` would collide with the first task of driver `a`.
     let generation = name.rsplit_once(".g").map_or("", |(_, digits)| digits);
     if !generation.is_empty() && generation.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(Rejection::new("'spec.name' ends like a generation ('.g' and digits)"));
+        return Err(Rejection::new("'spec.name' must not end in a generation suffix ('.g' and digits)"));
     }
     Ok(())
 }
@@ -110,7 +110,7 @@ fn supervise(mut supervise: Supervise) -> Result<Supervise, Rejection> {
     }
     span("supervise.within_ms", *supervise.within_ms.get_or_insert(DEFAULT_WITHIN_MS), 1)?;
     let initial = *supervise.backoff_initial_ms.get_or_insert(DEFAULT_BACKOFF_INITIAL_MS);
-    // An initial back-off above the default longest one is the longest one as well, unless both are named.
+    // If only the initial backoff is set and it exceeds the default maximum, it is also the maximum.
     let longest = *supervise.backoff_max_ms.get_or_insert(DEFAULT_BACKOFF_MAX_MS.max(initial));
     span("supervise.backoff_initial_ms", initial, 0)?;
     span("supervise.backoff_max_ms", longest, 0)?;
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_are_filled_in_and_checking_twice_changes_nothing() {
+    fn defaults_are_filled_in_and_validation_is_idempotent() {
         let checked = driver(good()).unwrap();
         assert_eq!(checked.role(), "*");
         assert_eq!(checked.lease_ms(), 10_000);
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn every_refusal_names_its_field() {
+    fn every_rejection_names_its_field() {
         let policy = |supervise: Supervise| DriverSpec { supervise: Some(supervise), ..good() };
         let table = [
             (DriverSpec { name: None, ..good() }, "spec.name"),
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_can_be_switched_off() {
+    fn a_lease_can_be_disabled() {
         assert_eq!(driver(DriverSpec { lease_ms: Some(0), ..good() }).unwrap().lease_ms(), 0);
     }
 }

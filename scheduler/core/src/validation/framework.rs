@@ -1,6 +1,7 @@
-//! What a framework may say of itself: roles, capabilities, timeouts, filters.
+//! Validation of `FrameworkInfo` (roles, capabilities, failover timeout, offer filters), suppressed roles and offer
+//! constraints.
 //!
-//! Owns the rules for FrameworkInfo, suppressed roles and offer constraints, and which roles a REVIVE or SUPPRESS means.
+//! Also resolves the roles that a REVIVE or SUPPRESS applies to.
 
 use std::collections::BTreeSet;
 
@@ -15,31 +16,31 @@ use super::Rejection;
 use crate::allocator::constraints;
 use crate::registry::FrameworkRecord;
 
-/// Longest role in bytes: the tree of roles has a level for each slash in it.
+/// Maximum length of a role, in bytes. This also bounds the depth of the role tree, which has a level for each slash.
 const MAX_ROLE_BYTES: usize = 1024;
 
-/// Roles of one framework.
+/// Maximum number of roles of one framework.
 const MAX_ROLES: usize = 10_000;
 
-/// Longest description of a framework, constraints included, bytes: it is written to the log as a whole.
+/// Maximum size of a `FrameworkInfo` plus its offer constraints, in bytes. Both are written to the log as one entry.
 const MAX_FRAMEWORK_BYTES: usize = 4 << 20;
 
-/// Longest representable duration, seconds: what fits a signed count of nanoseconds.
+/// Maximum representable duration, in seconds: the range of a signed 64-bit count of nanoseconds.
 const MAX_SECONDS: f64 = 9_223_372_036.0;
 
-/// A framework whose word can be taken.
+/// A validated framework.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CheckedFramework {
-    /// As given, with the authenticated principal filled in.
+    /// The info as received, with the authenticated principal filled in.
     pub info: FrameworkInfo,
     pub suppressed_roles: Vec<String>,
     pub roles: Vec<String>,
 }
 
-/// Checks a framework that wants to subscribe or to change; `principal` is the authenticated one.
+/// Validates a framework's subscription or update. `principal` is the authenticated principal.
 ///
 /// # Errors
-/// Names the first field that is wrong.
+/// Names the first invalid field.
 pub fn framework(
     info: &FrameworkInfo,
     suppressed_roles: &[String],
@@ -80,10 +81,10 @@ pub fn framework(
     Ok(CheckedFramework { info, suppressed_roles: suppressed_roles.to_vec(), roles })
 }
 
-/// Returns the roles that a REVIVE or SUPPRESS means: those named, or all if none is.
+/// Returns the roles that a REVIVE or SUPPRESS applies to: those listed, or all subscribed roles if none is.
 ///
 /// # Errors
-/// One role that is not subscribed spoils the whole call.
+/// Rejects the whole call if the framework does not subscribe to one of the roles.
 pub fn roles(framework: &FrameworkRecord, asked: &[String]) -> Result<Vec<String>, Rejection> {
     let subscribed = framework.roles();
     if asked.is_empty() {
@@ -106,7 +107,7 @@ fn roles_of(info: &FrameworkInfo) -> Result<Vec<String>, Rejection> {
     }
     if info.role.is_some() {
         return Err(Rejection::new(
-            "'framework_info.role' must not be set with the capability MULTI_ROLE, but 'roles'",
+            "'framework_info.role' must not be set with the capability MULTI_ROLE; use 'roles'",
         ));
     }
     if info.roles.len() > MAX_ROLES {
@@ -122,7 +123,7 @@ fn roles_of(info: &FrameworkInfo) -> Result<Vec<String>, Rejection> {
     Ok(info.roles.clone())
 }
 
-/// Checks the syntax of a role, naming its field.
+/// Checks the syntax of a role. The error names `field`.
 pub(crate) fn check_role(field: &str, name: &str) -> Result<(), Rejection> {
     if name.len() > MAX_ROLE_BYTES {
         return Err(Rejection::new(format!(
@@ -135,7 +136,7 @@ pub(crate) fn check_role(field: &str, name: &str) -> Result<(), Rejection> {
 
 fn failover_timeout(info: &FrameworkInfo) -> Result<(), Rejection> {
     let seconds = info.failover_timeout();
-    // Written so that NaN is refused.
+    // The range check also rejects NaN.
     if (-MAX_SECONDS..=MAX_SECONDS).contains(&seconds) {
         return Ok(());
     }
@@ -215,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_description_fits_the_log() {
+    fn a_framework_info_too_large_for_the_log_is_rejected() {
         let long = FrameworkInfo { webui_url: Some("x".repeat(5 << 20)), ..with(&[], false) };
         let reason = check(&long).unwrap_err();
         assert!(reason.contains("framework_info") && reason.contains("bytes"), "{reason}");
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn minimums_are_amounts() {
+    fn negative_minimum_offer_sizes_are_rejected() {
         let mut info = with(&[], false);
         let mut quantities = v1::offer_filters::ResourceQuantities::default();
         quantities.quantities.insert("cpus".into(), v1::value::Scalar { value: Some(-1.0) });

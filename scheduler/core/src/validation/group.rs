@@ -1,6 +1,7 @@
-//! Whether a group of tasks can be launched: each member, the executor that they share, and what they ask of the offer together.
+//! Validation of a LAUNCH_GROUP: each task, the shared executor, and their combined resources against the offers.
 //!
-//! One refusal refuses all of them; it becomes TASK_ERROR with reason TASK_GROUP_INVALID and this text for every member.
+//! Any error rejects the whole task group: every task gets TASK_ERROR with reason TASK_GROUP_INVALID and the error
+//! text.
 
 use std::collections::BTreeSet;
 
@@ -12,23 +13,23 @@ use super::task::{self, CheckedTask, TaskContext};
 use super::{Rejection, checks};
 use crate::abridged::same_executor;
 
-/// What a group is judged against.
+/// The state that a task group is validated against.
 #[derive(Clone, Debug)]
 pub struct GroupContext<'a> {
-    /// As for a single task; its `id_in_use` is not looked at.
+    /// The same context as for a single task. Its `id_in_use` is ignored.
     pub task: TaskContext<'a>,
-    /// Of the LAUNCH_GROUP.
+    /// The executor of the LAUNCH_GROUP.
     pub executor: Option<&'a ExecutorInfo>,
-    /// For each task whether the framework has an active or unreachable one of its id.
+    /// For each task, whether the framework has an active or unreachable task with its ID.
     pub id_in_use: &'a [bool],
-    /// Whether the tasks that the executor has already share their cgroups with it; nothing if it has none.
+    /// Whether the executor's existing tasks share its cgroups; `None` if it has no tasks.
     pub share_cgroups: Option<bool>,
 }
 
-/// Checks the tasks of a LAUNCH_GROUP, which carry its executor unless they have one of their own.
+/// Validates the tasks of a LAUNCH_GROUP. The caller has set the group's executor on each task that had none.
 ///
 /// # Errors
-/// Names the first task and field that is wrong.
+/// Names the first invalid task and field.
 pub fn group(tasks: &[TaskInfo], context: &GroupContext<'_>) -> Result<Vec<CheckedTask>, Rejection> {
     let executor = context.executor.ok_or_else(|| Rejection::new("'launch_group.executor' is not set"))?;
     if tasks.is_empty() {
@@ -48,7 +49,7 @@ pub fn group(tasks: &[TaskInfo], context: &GroupContext<'_>) -> Result<Vec<Check
     alike(tasks, context.share_cgroups)?;
     let sum = checked.iter().map(|task| &task.resources).sum::<Resources>() + &needs;
     task::unmixed("resources' of the tasks and 'executor.resources", &sum)?;
-    // The executor is paid for with the first task.
+    // The executor is charged with the first task.
     if let Some(first) = checked.first_mut().filter(|_| context.task.live_executor.is_none()) {
         first.resources += &needs;
     }
@@ -59,7 +60,7 @@ pub fn group(tasks: &[TaskInfo], context: &GroupContext<'_>) -> Result<Vec<Check
             context.task.remaining
         )));
     }
-    // One after the other: a sum hides that two ask for the same port.
+    // Subtract task by task, because a sum would hide two tasks that request the same port.
     let mut left = context.task.remaining.clone();
     for task in &checked {
         if !left.covers(&task.resources) {
@@ -70,7 +71,7 @@ pub fn group(tasks: &[TaskInfo], context: &GroupContext<'_>) -> Result<Vec<Check
     Ok(checked)
 }
 
-/// All tasks of one executor share their cgroups with it, or none does.
+/// Checks that either all tasks of one executor share its cgroups or none does.
 fn alike(tasks: &[TaskInfo], before: Option<bool>) -> Result<(), Rejection> {
     let shares = |task: &TaskInfo| checks::share_cgroups(task.container.as_ref()).unwrap_or(true);
     let mut all = before.into_iter().chain(tasks.iter().map(shares));
@@ -152,7 +153,9 @@ fn member(
         let health = info.health_check.as_ref().map(v1::HealthCheck::r#type);
         let remote = [v1::health_check::Type::Http, v1::health_check::Type::Tcp];
         if !container.network_infos.is_empty() && health.is_some_and(|kind| remote.contains(&kind)) {
-            return Err(Rejection::new("'health_check' cannot reach into the network of 'container'"));
+            return Err(Rejection::new(
+                "'health_check' cannot use HTTP or TCP if 'container' has its own network",
+            ));
         }
     }
     task::separate(&own, needs)?;

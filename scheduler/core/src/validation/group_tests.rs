@@ -1,4 +1,4 @@
-//! The rules for groups, one by one: what spoils a group spoils all of it.
+//! Tests of the task group validation rules. Any violation rejects the whole group.
 
 use tepui_proto::v1::container_info::{self, DockerInfo, MesosInfo};
 use tepui_proto::v1::{
@@ -38,7 +38,7 @@ fn judge(
     executor: Option<&ExecutorInfo>,
     left: &Resources,
 ) -> Result<Vec<CheckedTask>, String> {
-    // As the master does before it asks.
+    // Fill in the executor, as the master does before validating.
     let with_executor = |task: &TaskInfo| TaskInfo {
         executor: task.executor.clone().or_else(|| executor.cloned()),
         ..task.clone()
@@ -83,7 +83,7 @@ fn docker() -> ContainerInfo {
 }
 
 #[test]
-fn the_executor_is_paid_for_once_and_given_to_every_member() {
+fn the_executor_is_charged_once_and_set_on_every_task() {
     let checked = judge(&[member("x"), member("y")], Some(&default_executor()), &left()).unwrap();
     assert_eq!(checked[0].resources.scalar("cpus"), Millis(1_100));
     assert_eq!(checked[1].resources.scalar("cpus"), Millis(1_000));
@@ -95,7 +95,7 @@ fn the_executor_is_paid_for_once_and_given_to_every_member() {
 }
 
 #[test]
-fn what_is_wrong_with_the_executor_is_named() {
+fn an_executor_error_names_the_field() {
     let good = default_executor();
     let command = CommandInfo { value: Some("run".into()), ..Default::default() };
     let table = [
@@ -130,7 +130,7 @@ fn what_is_wrong_with_the_executor_is_named() {
 }
 
 #[test]
-fn what_is_wrong_with_one_member_is_named_with_its_id() {
+fn an_invalid_task_rejects_the_group_and_names_the_problem() {
     let own_network = ContainerInfo { network_infos: vec![NetworkInfo::default()], ..mesos(None) };
     let check = |kind: health_check::Type| HealthCheck {
         r#type: Some(kind as i32),
@@ -163,7 +163,7 @@ fn what_is_wrong_with_one_member_is_named_with_its_id() {
         (limited(None), "'limits' need"),
         (limited(Some(mesos(None))), "'limits' need"),
         (limited(Some(cgroups(true))), "'limits' need"),
-        // The other member shares them.
+        // The other task shares the executor's cgroups.
         (limited(Some(cgroups(false))), "share_cgroups' differs"),
         (TaskInfo { executor: Some(with_data("other")), ..member("y") }, "differs from that of the group"),
         (TaskInfo { name: None, ..member("y") }, "'name'"),
@@ -234,7 +234,7 @@ fn members_may_share_a_volume() {
 }
 
 #[test]
-fn a_group_shares_cgroups_as_the_tasks_do_that_its_executor_has_already() {
+fn share_cgroups_must_match_the_existing_tasks_of_the_executor() {
     let executor = default_executor();
     let task = TaskInfo { executor: Some(executor.clone()), ..member("x") };
     let info = FrameworkInfo { id: Some(v1::FrameworkId { value: Some("f".into()) }), ..Default::default() };

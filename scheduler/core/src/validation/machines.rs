@@ -1,6 +1,6 @@
-//! The shape of maintenance schedules and of lists of machines.
+//! Stateless validation of maintenance schedules and machine lists.
 //!
-//! Owns what can be told from the call alone. Whether a machine is up, draining or down is not its business.
+//! The machines' current modes (up, draining or down) are checked elsewhere.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -10,10 +10,10 @@ use tepui_proto::v1::{MachineId, maintenance::Schedule};
 use super::Rejection;
 use crate::registry::{MAX_MACHINES, MachineKey, machine_key};
 
-/// Checks a schedule: every window has machines and a time, no machine is named twice.
+/// Validates a schedule: every window has machines and an unavailability, and no machine appears twice.
 ///
 /// # Errors
-/// 400, naming the machine or the field.
+/// Status 400, naming the machine or the field.
 pub fn schedule(schedule: &Schedule) -> Result<(), Rejection> {
     let mut seen = BTreeSet::new();
     for (place, window) in schedule.windows.iter().enumerate() {
@@ -33,10 +33,10 @@ pub fn schedule(schedule: &Schedule) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks a list of machines: not empty, each named by host name or address, none twice.
+/// Validates a machine list: it is not empty, each machine has a hostname or an IP address, and none appears twice.
 ///
 /// # Errors
-/// 400, naming the machine or the field.
+/// Status 400, naming the machine or the field.
 pub fn machines(ids: &[MachineId]) -> Result<(), Rejection> {
     list("machines", ids, &mut BTreeSet::new())
 }
@@ -47,13 +47,13 @@ fn list(field: &str, ids: &[MachineId], seen: &mut BTreeSet<MachineKey>) -> Resu
     }
     for id in ids {
         if id.hostname().is_empty() && id.ip().is_empty() {
-            return Err(Rejection::new(format!("'{field}' holds a machine with neither hostname nor ip")));
+            return Err(Rejection::new(format!("'{field}' has a machine with neither hostname nor ip")));
         }
         if id.hostname().len() > 255 {
-            return Err(Rejection::new(format!("'{field}' holds a hostname of more than 255 bytes")));
+            return Err(Rejection::new(format!("'{field}' has a hostname of more than 255 bytes")));
         }
         if !id.ip().is_empty() && id.ip().parse::<IpAddr>().is_err() {
-            return Err(Rejection::new(format!("'{field}' holds the ip '{}', which is no address", id.ip())));
+            return Err(Rejection::new(format!("'{field}' has the ip '{}', which is not valid", id.ip())));
         }
         if !seen.insert(machine_key(id)) {
             return Err(Rejection::new(format!("machine {} is named twice", name(id))));
@@ -65,7 +65,7 @@ fn list(field: &str, ids: &[MachineId], seen: &mut BTreeSet<MachineKey>) -> Resu
     Ok(())
 }
 
-/// Returns a machine as people write it.
+/// Formats a machine ID for messages.
 pub(crate) fn name(id: &MachineId) -> String {
     match (id.hostname(), id.ip()) {
         (hostname, "") => hostname.to_owned(),
@@ -100,8 +100,8 @@ mod tests {
     }
 
     #[test]
-    fn good_schedules_pass() {
-        assert_eq!(verdict(Vec::new()), Ok(()), "an empty one ends all maintenance");
+    fn valid_schedules_are_accepted() {
+        assert_eq!(verdict(Vec::new()), Ok(()), "an empty schedule cancels all maintenance");
         assert_eq!(
             verdict(vec![window(&[("a", ""), ("", "10.0.0.1")]), window(&[("a", "10.0.0.1")])]),
             Ok(())
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_ones_are_refused_with_the_place() {
+    fn invalid_schedules_are_rejected_with_the_field_or_machine() {
         let mut late = window(&[("a", "")]);
         late.unavailability = None;
         let mut negative = window(&[("a", "")]);
@@ -121,7 +121,7 @@ mod tests {
             (vec![window(&[("", "")])], "neither hostname nor ip"),
             (vec![window(&[("a", ""), ("A", "")])], "machine A is named twice"),
             (vec![window(&[("a", "")]), window(&[("a", "")])], "machine a is named twice"),
-            (vec![window(&[("", "ten")])], "the ip 'ten', which is no address"),
+            (vec![window(&[("", "ten")])], "the ip 'ten', which is not valid"),
             (vec![late], "'schedule.windows[0].unavailability' is not set"),
             (vec![negative], "'schedule.windows[0].unavailability.duration' is negative"),
         ];

@@ -1,7 +1,7 @@
-//! Every semantic check on a call, as `Result<Checked…, Rejection>`; no check changes anything.
+//! Semantic validation of calls from frameworks, agents and operators.
 //!
-//! Owns what peers may say, and the words in which they are told what is wrong: each names the field. Whether the things
-//! that a call names exist is decided by the master.
+//! Validators have no side effects and return `Result<Checked…, Rejection>`, where the rejection names the invalid
+//! field. The master checks whether the objects that a call refers to exist.
 
 mod agents;
 mod calls;
@@ -32,17 +32,17 @@ pub use register::{MAX_VALUE_BYTES, state_cas};
 pub use roles::{quota_request, quotas, weights};
 pub use task::{CheckedTask, TaskContext, is_small, task};
 
-/// Why a call was refused: the caller's fault.
+/// A call rejected because of a client error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct Rejection {
-    /// Of the HTTP answer, where there is one.
+    /// The status code, if the rejection is returned as an HTTP response.
     pub status: u16,
-    /// Lowercase fragment that names the field.
+    /// A lowercase message fragment that names the field.
     pub reason: String,
 }
 
 impl Rejection {
-    /// A plain bad request.
+    /// Creates a rejection with status 400.
     pub fn new(reason: impl Into<String>) -> Self {
         Self { status: 400, reason: reason.into() }
     }

@@ -1,8 +1,8 @@
-//! Whether an operation on resources makes sense, and what it turns into what. Whether those resources are there to be changed is
-//! decided by whoever asks.
+//! Validation of offer operations on resources, and the conversion that each one performs. The caller checks that the
+//! consumed resources are available.
 //!
-//! A refusal becomes OPERATION_ERROR for a framework, and a 400 for an operator. All resources leave here with reservations as stacks
-//! and without allocation.
+//! A rejection becomes OPERATION_ERROR for a framework and status 400 for an operator. All returned resources have
+//! their reservations in the stack format and no allocation info.
 
 use std::collections::BTreeSet;
 
@@ -17,12 +17,12 @@ use super::{Rejection, disks};
 use crate::conversion::{self, less_reserved, without_volume};
 use crate::registry::FrameworkRecord;
 
-/// Who wants it.
+/// The requester of an operation.
 #[derive(Clone, Copy, Debug)]
 pub enum Asker<'a> {
-    /// A framework that uses offers for this role.
+    /// A framework, using offers allocated to `role`.
     Framework { record: &'a FrameworkRecord, role: &'a str },
-    /// An operator, as authenticated.
+    /// An operator, with the authenticated principal.
     Operator { principal: Option<&'a str> },
 }
 
@@ -39,19 +39,19 @@ impl Asker<'_> {
     }
 }
 
-/// An operation that can be tried.
+/// A validated operation: the resources that it consumes and produces.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CheckedOperation {
     pub consumed: Vec<Resource>,
     pub converted: Vec<Resource>,
-    /// The result can be used by later operations of the same call.
+    /// Whether later operations of the same call can use the result.
     pub usable: bool,
 }
 
-/// Checks RESERVE, UNRESERVE, CREATE, DESTROY, GROW_VOLUME and SHRINK_VOLUME.
+/// Validates RESERVE, UNRESERVE, CREATE, DESTROY, GROW_VOLUME and SHRINK_VOLUME.
 ///
 /// # Errors
-/// Names the first field that is wrong.
+/// Names the first invalid field.
 pub fn operation(operation: &Operation, asker: Asker<'_>) -> Result<CheckedOperation, Rejection> {
     use operation::Type;
     match operation.r#type() {
@@ -87,7 +87,7 @@ pub fn operation(operation: &Operation, asker: Asker<'_>) -> Result<CheckedOpera
             operation.r#type().as_str_name()
         ))),
         Type::Launch | Type::LaunchGroup | Type::Unknown => {
-            Err(Rejection::new("'type' is not that of an operation on resources"))
+            Err(Rejection::new("'type' is not an operation on resources"))
         }
     }
 }
@@ -128,7 +128,7 @@ fn reserve(list: &[Resource], source: &[Resource], asker: Asker<'_>) -> Result<C
     }
     let source = read("reserve.source", source, asker)?;
     if source.iter().any(|one| conversion::volume_name(one).is_some() || one.revocable.is_some()) {
-        return Err(Rejection::new("'reserve.source' has a volume or something revocable"));
+        return Err(Rejection::new("'reserve.source' has a volume or a revocable resource"));
     }
     let sums = (count("reserve.source", &source)?, count(field, &resources)?);
     if conversion::bases(&sums.0) != conversion::bases(&sums.1) {
@@ -177,7 +177,7 @@ fn create(list: &[Resource], asker: Asker<'_>) -> Result<CheckedOperation, Rejec
             return bad("that is shared, for a framework without SHARED_RESOURCES");
         }
         if !seen.insert(conversion::volume_name(one)) {
-            return bad("with one 'disk.persistence.id' twice");
+            return bad("with the same 'disk.persistence.id' twice");
         }
         principal(field, asker, persistence.principal.as_deref())?;
     }
@@ -203,7 +203,9 @@ fn grow(volume: Resource, addition: Resource) -> Result<CheckedOperation, Reject
         ));
     }
     if addition.shared.is_some() || addition.revocable.is_some() || addition.provider_id.is_some() {
-        return Err(Rejection::new("'grow_volume.addition' is shared, revocable or of a resource provider"));
+        return Err(Rejection::new(
+            "'grow_volume.addition' is shared, revocable or from a resource provider",
+        ));
     }
     let size = size("grow_volume.volume", &volume)? + size("grow_volume.addition", &addition)?;
     let grown = sized(&volume, size);
@@ -231,7 +233,7 @@ fn resizable(field: &str, volume: &Resource) -> Result<(), Rejection> {
         return bad("is shared");
     }
     if volume.provider_id.is_some() {
-        return bad("is of a resource provider");
+        return bad("is from a resource provider");
     }
     let source = volume.disk.as_ref().and_then(|disk| disk.source.as_ref());
     match source.map(disk_info::Source::r#type) {
@@ -255,7 +257,8 @@ fn one(field: &str, resource: Option<&Resource>, asker: Asker<'_>) -> Result<Res
     list.pop().ok_or_else(|| Rejection::new(format!("'{field}' is empty")))
 }
 
-/// Reads resources in either form; for a framework they must be of the offers' role.
+/// Validates resources in either reservation format and converts them to the stack format. For a framework, any
+/// allocation info must name the offers' role.
 fn read(field: &str, list: &[Resource], asker: Asker<'_>) -> Result<Vec<Resource>, Rejection> {
     let invalid = |error| Rejection::new(format!("'{field}' is not valid: {error}"));
     let modern = conversion::modern(list).map_err(invalid)?;
@@ -284,7 +287,7 @@ fn read(field: &str, list: &[Resource], asker: Asker<'_>) -> Result<Vec<Resource
             )));
         }
         if one.provider_id.is_some() {
-            return Err(Rejection::new(format!("'{field}' is of a resource provider, and there is none")));
+            return Err(Rejection::new(format!("'{field}' is from a resource provider, and there is none")));
         }
     }
     Ok(modern)
@@ -294,7 +297,7 @@ fn count(field: &str, list: &[Resource]) -> Result<Resources, Rejection> {
     Resources::from_proto(list).map_err(|error| Rejection::new(format!("'{field}' is not valid: {error}")))
 }
 
-/// Whoever is known by name must sign with it.
+/// Checks that a requester with a principal sets that principal on the reservation or volume.
 fn principal(field: &str, asker: Asker<'_>, signed: Option<&str>) -> Result<(), Rejection> {
     match (asker.principal(), signed) {
         (None, _) => Ok(()),
@@ -308,7 +311,7 @@ fn principal(field: &str, asker: Asker<'_>, signed: Option<&str>) -> Result<(), 
     }
 }
 
-/// Whether the resources that an agent has by itself are free of what only operations make.
+/// Checks that an agent's own resources include no dynamic reservations or volumes, which only operations may create.
 ///
 /// # Errors
 /// Names the field.
@@ -321,7 +324,7 @@ pub fn own_resources(field: &str, list: &[Resource]) -> Result<(), Rejection> {
     match made {
         None => Ok(()),
         Some((identity, _)) => Err(Rejection::new(format!(
-            "'{field}' has '{}' that is dynamically reserved or a volume: those are made by operations",
+            "'{field}' has '{}' that is dynamically reserved or a volume: only operations create those",
             identity.name()
         ))),
     }

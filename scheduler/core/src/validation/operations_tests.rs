@@ -1,4 +1,4 @@
-//! Flaws of operations, one by one.
+//! Tests of the validation rules for offer operations.
 
 use super::*;
 use crate::testing::{create, destroy, grow, reserve, reserved, resources, shared, shrink, volume};
@@ -8,7 +8,7 @@ fn operator(operation: &Operation) -> Result<CheckedOperation, String> {
 }
 
 #[test]
-fn volumes_are_refused_for_every_flaw() {
+fn invalid_volumes_are_rejected() {
     let with = |change: &dyn Fn(&mut Resource)| {
         let mut one = volume(10, "web", "v");
         change(&mut one);
@@ -52,7 +52,7 @@ fn volumes_are_refused_for_every_flaw() {
         }));
         assert!(refused.contains("volume.container_path"), "{place}: {refused}");
     }
-    // One that was made when this was not checked can be destroyed.
+    // A volume with an invalid path, created by an older version, can still be destroyed.
     let mut old = volume(10, "web", "v");
     old.disk.as_mut().unwrap().volume.as_mut().unwrap().container_path = Some("/etc/x".to_owned());
     assert!(operator(&destroy(vec![old])).is_ok());
@@ -60,7 +60,7 @@ fn volumes_are_refused_for_every_flaw() {
     assert!(reason(operator(&twice)).contains("twice"));
 }
 
-/// A volume of ten megabytes on a disk of this kind, and five more of that disk.
+/// Returns a 10 MB volume on a disk of this source type, and 5 MB more of that disk.
 fn on_source(kind: disk_info::source::Type) -> (Resource, Resource) {
     use disk_info::{Source, source};
     let mut volume = volume(10, "web", "v");
@@ -73,12 +73,12 @@ fn on_source(kind: disk_info::source::Type) -> (Resource, Resource) {
 }
 
 #[test]
-fn volumes_are_made_on_any_disk_and_resized_on_those_that_are_divided() {
+fn volumes_can_be_created_on_any_disk_but_resized_only_on_divisible_ones() {
     use disk_info::source::Type;
     for kind in [Type::Path, Type::Mount, Type::Block, Type::Raw] {
         let (volume, more) = on_source(kind);
         let made = operator(&create(vec![volume.clone()])).unwrap();
-        assert_eq!(made.consumed[0].disk, more.disk, "the disk that it is made on stays");
+        assert_eq!(made.consumed[0].disk, more.disk, "the disk source is preserved");
         assert!(operator(&destroy(vec![volume.clone()])).is_ok());
         let results = [operator(&grow(volume.clone(), more)), operator(&shrink(volume, 1.0))];
         for result in results {
@@ -89,11 +89,11 @@ fn volumes_are_made_on_any_disk_and_resized_on_those_that_are_divided() {
 }
 
 #[test]
-fn what_is_resized_is_a_volume_of_one_user_and_the_rest_of_its_disk() {
+fn resizing_needs_an_unshared_volume_and_a_matching_disk() {
     let data = volume(10, "web", "v");
     let more = |text: &str, roles: &[&str]| reserved(text, roles).remove(0);
     let grown = operator(&grow(data.clone(), more("disk:5", &["web"]))).unwrap();
-    assert!(!grown.usable, "later operations of the call cannot have it");
+    assert!(!grown.usable, "later operations of the call cannot use it");
     assert_eq!(grown.converted, [volume(15, "web", "v")]);
     let shrunk = operator(&shrink(data.clone(), 4.0)).unwrap();
     assert!(!shrunk.usable);
@@ -111,7 +111,7 @@ fn what_is_resized_is_a_volume_of_one_user_and_the_rest_of_its_disk() {
         (grow(data.clone(), more("disk:5", &["web", "web/a"])), "kind and reservation"),
         (grow(data.clone(), more("mem:5", &["web"])), "kind and reservation"),
         (grow(data.clone(), revocable), "kind and reservation"),
-        (grow(more("disk:5", &["web"]), more("disk:5", &["web"])), "no volume"),
+        (grow(more("disk:5", &["web"]), more("disk:5", &["web"])), "not a volume"),
         (grow(both.clone(), more("disk:5", &["web"])), "shared"),
         (grow(provided.clone(), more("disk:5", &["web"])), "resource provider"),
         (shrink(data.clone(), 0.0), "not positive"),
@@ -130,7 +130,7 @@ fn what_is_resized_is_a_volume_of_one_user_and_the_rest_of_its_disk() {
     }
 }
 
-/// A framework of role `web` and this principal.
+/// Builds a framework with this principal and these capabilities. `by` uses it with role `web`.
 fn framework(principal: Option<&str>, capabilities: &[Capability]) -> FrameworkRecord {
     let mut info = crate::testing::framework_info("f");
     info.principal = principal.map(str::to_owned);
@@ -145,7 +145,7 @@ fn by(record: &FrameworkRecord, operation: &Operation) -> Result<CheckedOperatio
 }
 
 #[test]
-fn frameworks_reserve_for_their_role_and_sign_with_their_name() {
+fn frameworks_reserve_for_their_role_and_with_their_principal() {
     let all = [Capability::ReservationRefinement, Capability::SharedResources];
     let (nobody, me) = (framework(None, &all), framework(Some("me"), &all));
     let signed = |roles: &[&str], principal: Option<&str>| {
@@ -154,7 +154,7 @@ fn frameworks_reserve_for_their_role_and_sign_with_their_name() {
         reserve(list)
     };
     assert!(by(&nobody, &signed(&["web"], None)).is_ok());
-    assert!(by(&nobody, &signed(&["web"], Some("anybody"))).is_ok(), "nobody to compare with");
+    assert!(by(&nobody, &signed(&["web"], Some("anybody"))).is_ok(), "no principal to compare with");
     assert!(by(&me, &signed(&["web"], Some("me"))).is_ok());
     assert!(by(&me, &signed(&["web"], None)).unwrap_err().contains("principal 'me'"));
     assert!(by(&me, &signed(&["web"], Some("you"))).unwrap_err().contains("'you'"));
@@ -173,7 +173,7 @@ fn frameworks_reserve_for_their_role_and_sign_with_their_name() {
     assert!(by(&nobody, &reserve(vec![volume(1, "web", "v")])).unwrap_err().contains("is a volume"));
     let fixed = resources("cpus(web):1");
     assert!(by(&nobody, &reserve(fixed.clone())).unwrap_err().contains("not dynamically reserved"));
-    // Unreserved is what was dynamically reserved, whoever did it, and not a volume.
+    // Any dynamic reservation can be unreserved, regardless of its principal, unless it is a volume.
     let of_you = signed(&["web"], Some("you")).reserve.unwrap().resources;
     assert!(by(&me, &crate::testing::unreserve(of_you)).is_ok());
     for (list, words) in [
@@ -185,7 +185,7 @@ fn frameworks_reserve_for_their_role_and_sign_with_their_name() {
         let reason = by(&me, &crate::testing::unreserve(list)).unwrap_err();
         assert!(reason.contains(words), "{words}: {reason}");
     }
-    // Without the capability nobody writes what he could not read.
+    // A framework without the capability cannot use refined reservations.
     let old = framework(None, &[]);
     let refined = crate::testing::unreserve(reserved("cpus:1", &["a", "web"]));
     assert!(by(&old, &refined).is_err());
@@ -195,7 +195,7 @@ fn frameworks_reserve_for_their_role_and_sign_with_their_name() {
 }
 
 #[test]
-fn frameworks_sign_their_volumes_and_share_those_that_they_may() {
+fn volumes_need_the_frameworks_principal_and_sharing_needs_the_capability() {
     let all = [Capability::SharedResources];
     let (me, old) = (framework(Some("me"), &all), framework(None, &[]));
     let signed = |principal: Option<&str>| {
@@ -217,7 +217,7 @@ fn frameworks_sign_their_volumes_and_share_those_that_they_may() {
 }
 
 #[test]
-fn agents_bring_nothing_that_operations_make() {
+fn agent_resources_must_not_include_dynamic_reservations_or_volumes() {
     assert!(own_resources("r", &resources("cpus:1;cpus(web):2")).is_ok());
     assert!(own_resources("r", &reserved("cpus:1", &["web"])).unwrap_err().reason.contains("'r'"));
     assert!(own_resources("r", &[volume(1, "web", "v")]).is_err());

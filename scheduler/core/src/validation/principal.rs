@@ -1,13 +1,14 @@
-//! Who a framework says it is, compared with who it has proven to be.
+//! Checks the principal in a `FrameworkInfo` against the authenticated principal.
 
 use tepui_proto::v1::scheduler::Call;
 
 use super::Rejection;
 
-/// Refuses a subscription that names another principal than the authenticated one; naming none is right, it is filled in.
+/// Rejects a subscription whose principal differs from the authenticated one. An unset principal is allowed and is
+/// filled in later.
 ///
 /// # Errors
-/// 400 that names both.
+/// Status 400, naming both principals.
 pub fn principal(call: &Call, authenticated: Option<&str>) -> Result<(), Rejection> {
     let Some(authenticated) = authenticated else { return Ok(()) };
     let info = call.subscribe.as_ref().and_then(|subscribe| subscribe.framework_info.as_ref());

@@ -1,17 +1,17 @@
-//! Limits of framework state registers: how they are named and how large they are.
+//! Validation of writes to framework state registers: names, required fields and value size.
 
 use tepui_proto::ids::validate_id;
 use tepui_proto::tepui::operator::call::StateCas;
 
 use super::Rejection;
 
-/// Largest value of a register: it lives in every master's memory and in every snapshot.
+/// Maximum size of a register value, in bytes. Values are kept in every master's memory and in every snapshot.
 pub const MAX_VALUE_BYTES: usize = 64 * 1024;
 
-/// Checks a compare-and-set before it is proposed.
+/// Validates a compare-and-set before it is proposed.
 ///
 /// # Errors
-/// Names the field; a value that is too large is answered with 413.
+/// Names the invalid field. A value that is too large gets status 413.
 pub fn state_cas(call: &StateCas) -> Result<(), Rejection> {
     name("state_cas.scope", call.scope.as_deref())?;
     name("state_cas.key", call.key.as_deref())?;
@@ -32,7 +32,7 @@ pub fn state_cas(call: &StateCas) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Scopes and keys obey the rules of ids.
+/// Validates a scope or a key, which follow the rules for IDs.
 fn name(field: &str, value: Option<&str>) -> Result<(), Rejection> {
     let value = value.ok_or_else(|| Rejection::new(format!("'{field}' is not set")))?;
     validate_id(value).map_err(|error| Rejection::new(format!("'{field}' is not valid: {error}")))
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn registers_have_names_and_a_size() {
+    fn register_names_required_fields_and_size_are_validated() {
         let good = StateCas {
             scope: Some("flights".into()),
             key: Some("stream".into()),

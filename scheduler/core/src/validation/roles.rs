@@ -1,4 +1,4 @@
-//! Weights and quotas as operators send them: what can be read becomes a record, and what is wrong is named.
+//! Validation of operator weight and quota requests, and their conversion to registry records.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,13 +8,13 @@ use tepui_proto::v1::{WeightInfo, quota, value};
 use super::Rejection;
 use crate::registry::{QuotaRecord, WeightRecord};
 
-/// Amounts of more units than this do not fit the arithmetic.
+/// Maximum amount, in whole units. Larger amounts do not fit the fixed-point arithmetic.
 const MAX_UNITS: f64 = 4e15;
 
-/// Checks the weights of one call.
+/// Validates the weights of one call.
 ///
 /// # Errors
-/// Names the first one that is wrong.
+/// Names the first invalid weight.
 pub fn weights(infos: &[WeightInfo]) -> Result<Vec<WeightRecord>, Rejection> {
     let mut seen = BTreeSet::new();
     let mut records = Vec::new();
@@ -30,10 +30,10 @@ pub fn weights(infos: &[WeightInfo]) -> Result<Vec<WeightRecord>, Rejection> {
     Ok(records)
 }
 
-/// Checks the quotas of one UPDATE_QUOTA.
+/// Validates the quotas of one UPDATE_QUOTA.
 ///
 /// # Errors
-/// Names the first one that is wrong.
+/// Names the first invalid quota.
 pub fn quotas(configs: &[quota::QuotaConfig]) -> Result<Vec<QuotaRecord>, Rejection> {
     let mut seen = BTreeSet::new();
     let mut records = Vec::new();
@@ -41,7 +41,7 @@ pub fn quotas(configs: &[quota::QuotaConfig]) -> Result<Vec<QuotaRecord>, Reject
         let role = config.role.clone().unwrap_or_default();
         let guarantees = amounts(&config.guarantees, "guarantees", &role)?;
         let record = QuotaRecord {
-            // Nothing guaranteed is no guarantee, while a limit of nothing is a limit.
+            // A guarantee of zero is no guarantee, but a limit of zero is a limit.
             guarantees: guarantees.into_iter().filter(|(_, amount)| *amount > 0).collect(),
             limits: amounts(&config.limits, "limits", &role)?,
             role,
@@ -55,10 +55,10 @@ pub fn quotas(configs: &[quota::QuotaConfig]) -> Result<Vec<QuotaRecord>, Reject
     Ok(records)
 }
 
-/// Checks the older form of a quota, which guarantees exactly what it limits.
+/// Validates a legacy `QuotaRequest`, whose guarantees are also its limits.
 ///
 /// # Errors
-/// Names the first thing that is wrong.
+/// Names the first problem.
 pub fn quota_request(asked: &quota::QuotaRequest) -> Result<QuotaRecord, Rejection> {
     let wrong = |text: String| Rejection::new(format!("'quota_request' is not valid: {text}"));
     let role = asked.role.clone().ok_or_else(|| wrong("'role' is not set".to_owned()))?;
@@ -99,11 +99,11 @@ fn amounts(
     let mut amounts = BTreeMap::new();
     for (name, scalar) in given {
         let units = scalar.value.unwrap_or_default();
-        // Written so that NaN is refused.
+        // The range check also rejects NaN.
         if !(0.0..=MAX_UNITS).contains(&units) {
             let text = format!(
                 "'quota_configs' is not valid: {what} of role '{role}' have {units} of '{name}', \
-                 not a number from 0 to the largest that can be counted"
+                 not a number from 0 to the supported maximum"
             );
             return Err(Rejection::new(text));
         }
@@ -135,14 +135,14 @@ mod tests {
         let read = read.unwrap().remove(0);
         assert_eq!(read.guarantees, BTreeMap::from([("cpus".to_owned(), 1_500)]));
         assert_eq!(read.limits, BTreeMap::from([("cpus".to_owned(), 2_000), ("disk".to_owned(), 0)]));
-        // 1 EiB in megabytes is the most.
+        // The maximum is 1 EiB, given in megabytes.
         let most = (1_u64 << 40) as f64;
         assert!(quotas(&[config("a", &[], &[("mem", most)])]).is_ok());
         assert!(quotas(&[config("a", &[], &[("mem", most + 1.0)])]).is_err());
     }
 
     #[test]
-    fn bad_quotas_are_named() {
+    fn invalid_quotas_are_rejected_with_the_reason() {
         for (bad, says) in [
             (config("a", &[("cpus", -1.0)], &[]), "guarantees of role 'a'"),
             (config("a", &[], &[("cpus", f64::NAN)]), "limits of role 'a'"),
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn the_older_form_guarantees_what_it_limits() {
+    fn a_legacy_quota_request_sets_equal_guarantees_and_limits() {
         let request = |text: &str| quota::QuotaRequest {
             force: None,
             role: Some("a".to_owned()),

@@ -1,6 +1,7 @@
-//! Whether a task can be launched: its own parts, and what it asks of the offer.
+//! Validation of a task in a LAUNCH: its fields, its executor, and its resources against the offers.
 //!
-//! A refusal becomes TASK_ERROR with reason TASK_INVALID and this text. One bad task stops no other.
+//! A rejection becomes TASK_ERROR with reason TASK_INVALID and the error text. An invalid task does not affect the
+//! other tasks of the call.
 
 use std::collections::BTreeSet;
 
@@ -14,35 +15,36 @@ use crate::abridged::same_executor;
 use crate::ids::AgentId;
 use crate::registry::FrameworkRecord;
 
-/// What a task is judged against.
+/// The state that a task is validated against.
 #[derive(Clone, Debug)]
 pub struct TaskContext<'a> {
     pub framework: &'a FrameworkRecord,
-    /// Of the offers.
+    /// The offers' agent.
     pub agent_id: &'a AgentId,
     /// The offers' role.
     pub role: &'a str,
-    /// What earlier tasks and operations of the same call left, allocated to the role.
+    /// The resources left by earlier tasks and operations of the same call, allocated to the role.
     pub remaining: &'a Resources,
-    /// Whether the framework has an active or unreachable task of this id.
+    /// Whether the framework has an active or unreachable task with this ID.
     pub id_in_use: bool,
-    /// The live executor of the task's executor id on this agent, or one that an earlier task of the same call brings.
+    /// The executor with the task's executor ID, if it is live on this agent or an earlier task of the same call
+    /// launches it.
     pub live_executor: Option<&'a ExecutorInfo>,
 }
 
-/// A task that can be launched.
+/// A validated task.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CheckedTask {
-    /// With allocations, the executor's framework id and type, and the health check's type filled in.
+    /// The task with its allocation info, the executor's framework ID and type, and the health check's type filled in.
     pub info: TaskInfo,
-    /// Of the task, and of its executor unless that is live; allocated to the role.
+    /// The resources of the task, plus those of its executor unless that is live; allocated to the role.
     pub resources: Resources,
 }
 
-/// Checks a task of a LAUNCH.
+/// Validates a task of a LAUNCH.
 ///
 /// # Errors
-/// Names the first field that is wrong.
+/// Names the first invalid field.
 pub fn task(task: &TaskInfo, context: &TaskContext<'_>) -> Result<CheckedTask, Rejection> {
     let mut info = task.clone();
     identity(&info, context)?;
@@ -61,7 +63,7 @@ pub fn task(task: &TaskInfo, context: &TaskContext<'_>) -> Result<CheckedTask, R
         (Some(_), Some(_)) => return Err(Rejection::new("both 'command' and 'executor' are set")),
         (None, None) => return Err(Rejection::new("neither 'command' nor 'executor' is set")),
         (Some(command), None) => {
-            // An image may bring its own command.
+            // An image may supply the command.
             if info.container.is_some() {
                 checks::command_parts("command", command)?;
             } else {
@@ -101,7 +103,7 @@ pub(super) fn identity(info: &TaskInfo, context: &TaskContext<'_>) -> Result<(),
     let agent_id = info.agent_id.as_ref().map_or("", v1::AgentId::value);
     if agent_id != context.agent_id.as_str() {
         return Err(Rejection::new(format!(
-            "'agent_id' is '{agent_id}' but the offers are of agent '{}'",
+            "'agent_id' is '{agent_id}' but the offers are for agent '{}'",
             context.agent_id
         )));
     }
@@ -127,7 +129,7 @@ pub(super) fn parts(info: &mut TaskInfo) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Fills in the role wherever none is named; another one is refused.
+/// Sets the allocation role on resources that have none, and rejects any other role.
 pub(super) fn allocate(field: &str, resources: &mut [v1::Resource], role: &str) -> Result<(), Rejection> {
     for resource in resources {
         let allocation = resource.allocation_info.get_or_insert_default();
@@ -164,7 +166,7 @@ pub(super) fn resources(field: &str, list: &[v1::Resource]) -> Result<Resources,
     Ok(parsed)
 }
 
-/// Of one name, either all is revocable or nothing.
+/// Checks that no resource name appears as both revocable and non-revocable.
 pub(super) fn unmixed(field: &str, sum: &Resources) -> Result<(), Rejection> {
     let revocable: BTreeSet<&str> =
         sum.iter().filter(|(one, _)| one.is_revocable()).map(|(one, _)| one.name()).collect();
@@ -172,7 +174,7 @@ pub(super) fn unmixed(field: &str, sum: &Resources) -> Result<(), Rejection> {
     match mixed {
         None => Ok(()),
         Some((one, _)) => {
-            Err(Rejection::new(format!("'{field}' mixes revocable and other '{}'", one.name())))
+            Err(Rejection::new(format!("'{field}' mixes revocable and non-revocable '{}'", one.name())))
         }
     }
 }
@@ -187,7 +189,7 @@ pub(super) fn limits(info: &TaskInfo, own: &Resources) -> Result<(), Rejection> 
             return Err(Rejection::new(format!("'limits' has '{name}' but 'resources' has none of it")));
         }
         let limit = limit.value();
-        // What is beyond counting is beyond what is asked for, and infinity is no limit at all.
+        // A limit too large to represent exceeds any request, and infinity means unlimited.
         let enough = Millis::from_f64(limit).map_or(limit > 0.0, |limit| limit >= asked);
         if !enough {
             return Err(Rejection::new(format!(
@@ -256,14 +258,14 @@ pub(super) fn executor(
     Ok(needs)
 }
 
-/// Whether an executor has less than any executor needs: 0.01 CPUs, 32 MB of memory. A LAUNCH may have it all the same.
+/// Returns whether an executor has less than the minimum of 0.01 CPUs or 32 MB of memory. A LAUNCH may still use it.
 pub fn is_small(executor: &ExecutorInfo) -> bool {
     let needs = Resources::from_proto(&executor.resources).unwrap_or_default();
     let short = |name: &str, least: f64| needs.scalar(name) < Millis::from_f64(least).unwrap_or_default();
     short("cpus", 0.01) || short("mem", 32.0)
 }
 
-/// A task and its executor cannot both have the same port or member of a set.
+/// Checks that a task and its executor do not share a port or a set item.
 pub(super) fn separate(own: &Resources, executor: &Resources) -> Result<(), Rejection> {
     for (identity, amount) in own.iter() {
         let other = executor.iter().find(|(other, _)| *other == identity).map(|(_, amount)| amount);

@@ -1,4 +1,4 @@
-//! The rules for tasks, one by one.
+//! Tests of the task validation rules.
 
 use tepui_proto::v1::{CommandInfo, DurationInfo, FrameworkInfo};
 use tepui_proto::{MediaType, wire};
@@ -60,7 +60,7 @@ fn judge(info: &TaskInfo) -> Result<CheckedTask, String> {
 }
 
 #[test]
-fn a_good_task_is_completed_and_counted() {
+fn a_valid_task_gets_its_allocation_role_and_its_resources_are_summed() {
     let checked = judge(&good()).unwrap();
     let roles: Vec<_> =
         checked.info.resources.iter().map(|one| one.allocation_info.as_ref().unwrap().role()).collect();
@@ -69,7 +69,7 @@ fn a_good_task_is_completed_and_counted() {
 }
 
 #[test]
-fn zero_gpus_are_nothing_rather_than_wrong() {
+fn zero_gpus_are_accepted() {
     let mut info = good();
     info.resources.push(v1::Resource {
         name: Some("gpus".into()),
@@ -81,7 +81,7 @@ fn zero_gpus_are_nothing_rather_than_wrong() {
 }
 
 #[test]
-fn every_refusal_names_its_field() {
+fn every_rejection_names_its_field() {
     let negative = Some(DurationInfo { nanoseconds: Some(-1) });
     let elsewhere = v1::resource::AllocationInfo { role: Some("other".into()) };
     let mut allocated = good();
@@ -202,12 +202,12 @@ fn every_refusal_names_its_field() {
 }
 
 #[test]
-fn an_id_in_use_is_refused() {
+fn a_task_id_in_use_is_rejected() {
     assert!(judge_against(&good(), "cpus:4;mem:64;ports:[1-99]", None, true).unwrap_err().contains("in use"));
 }
 
 #[test]
-fn a_limit_is_what_is_asked_for_or_more_and_may_be_infinite() {
+fn a_limit_must_cover_the_request_and_may_be_infinite() {
     for (name, value) in
         [("mem", f64::INFINITY), ("cpus", f64::INFINITY), ("mem", 64.0), ("cpus", 1.0), ("mem", 1e300)]
     {
@@ -215,7 +215,7 @@ fn a_limit_is_what_is_asked_for_or_more_and_may_be_infinite() {
         info.limits.insert(name.into(), v1::value::Scalar { value: Some(value) });
         assert!(judge(&info).is_ok(), "{name} {value}");
     }
-    // In JSON infinity is a text, both ways.
+    // JSON represents infinity as a string, in both directions.
     let json = r#"{"name":"t","task_id":{"value":"t"},"agent_id":{"value":"a"},"command":{"value":"true"},
         "resources":[{"name":"mem","type":"SCALAR","scalar":{"value":64}}],"limits":{"mem":{"value":"Infinity"}}}"#;
     let info: TaskInfo = wire::decode(MediaType::Json, json.as_bytes()).unwrap();

@@ -1,4 +1,5 @@
-//! Lots as the theory has them: in proportion to weights, at every level of the tree of roles, whatever anybody holds already.
+//! Statistical tests of the random sorter: roles are chosen in proportion to their weights at every level of the role
+//! tree, regardless of current allocations.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +8,11 @@ use proptest::prelude::*;
 use crate::allocator::scenarios::{Story, id};
 use crate::allocator::{Options, Sorter};
 
-/// `a` has a framework of its own, and children.
+/// `a` has both its own framework and child roles.
 const ROLES: [&str; 5] = ["a", "a/x", "a/y", "a/y/z", "b"];
 const AGENTS: usize = 1_500;
 
-/// A cluster of equal agents whose roles, or frameworks, are drawn.
+/// Builds a cluster of identical agents with the given sorters.
 fn story(role_sorter: Sorter, framework_sorter: Sorter) -> Story {
     let mut story = Story::with(Options { role_sorter, framework_sorter, ..Options::default() });
     for agent in 0..AGENTS {
@@ -20,7 +21,7 @@ fn story(role_sorter: Sorter, framework_sorter: Sorter) -> Story {
     story
 }
 
-/// What part of all agents each framework is offered; they are given back.
+/// Returns the fraction of agents offered to each framework, and recovers the offers.
 fn parts(story: &mut Story) -> BTreeMap<String, f64> {
     let offers = story.offer();
     assert_eq!(offers.len(), AGENTS);
@@ -33,14 +34,15 @@ fn parts(story: &mut Story) -> BTreeMap<String, f64> {
     parts
 }
 
-/// Five standard deviations of so many draws, for the worst probability.
+/// Five standard deviations for `AGENTS` draws at the worst-case probability.
 const TOLERANCE: f64 = 0.065;
 
 fn weight(weights: &BTreeMap<&str, f64>, role: &str) -> f64 {
     weights.get(role).copied().unwrap_or(1.0)
 }
 
-/// The part of each of [`ROLES`], by its weight and those of its siblings; a virtual leaf weighs one.
+/// Returns the expected fraction of each of [`ROLES`], from its weight and those of its siblings. A virtual leaf has
+/// weight one.
 fn theory(weights: &BTreeMap<&str, f64>) -> [f64; 5] {
     let of = |role| weight(weights, role);
     let a = of("a") / (of("a") + of("b"));
@@ -61,7 +63,7 @@ proptest! {
         for role in ROLES {
             story = story.framework(role, &[role]);
         }
-        // Lots do not ask who holds what.
+        // The random sorter ignores current allocations.
         story = story.agent("big", "cpus:9000");
         story.hold("b", "b", "big", "cpus:9000");
         let mut weights = BTreeMap::new();
@@ -82,7 +84,7 @@ proptest! {
 }
 
 #[test]
-fn frameworks_of_a_role_are_drawn_alike_whatever_they_hold() {
+fn frameworks_of_a_role_are_drawn_uniformly_regardless_of_allocation() {
     let mut story = story(Sorter::Drf, Sorter::Random).agent("big", "cpus:9000");
     for framework in ["f", "g", "h"] {
         story = story.framework(framework, &["r"]);
@@ -91,13 +93,13 @@ fn frameworks_of_a_role_are_drawn_alike_whatever_they_hold() {
     story.hold("f", "r", "big", "cpus:4500");
     story.hold("alone", "s", "big", "cpus:4500");
     let parts = parts(&mut story);
-    // The roles are sorted by shares as ever.
+    // Roles are still sorted by DRF.
     assert!((parts["alone"] - 0.5).abs() < 1e-3, "{parts:?}");
     assert!(["f", "g", "h"].iter().all(|one| (parts[*one] - 1.0 / 6.0).abs() < TOLERANCE), "{parts:?}");
 }
 
 #[test]
-fn lots_are_others_in_each_cycle_and_the_same_for_the_same_seed() {
+fn the_random_order_varies_by_cycle_and_is_deterministic_for_a_seed() {
     let drawn = |rounds: usize| -> Vec<String> {
         let mut story = Story::with(Options { role_sorter: Sorter::Random, ..Options::default() });
         story = story.agent("a", "cpus:1;mem:64").framework("f", &["r"]).framework("g", &["s"]);
@@ -115,7 +117,7 @@ fn lots_are_others_in_each_cycle_and_the_same_for_the_same_seed() {
 }
 
 #[test]
-fn roles_that_are_put_aside_change_nobodys_chances() {
+fn parking_a_role_does_not_change_probabilities() {
     let mut story = Story::with(Options { role_sorter: Sorter::Random, ..Options::default() });
     story = story.framework("f", &["a/x"]).framework("g", &["a/y"]).framework("h", &["b"]);
     let before = story.allocator.ledger.chances();
@@ -126,6 +128,6 @@ fn roles_that_are_put_aside_change_nobodys_chances() {
         story = story.agent(&format!("a{agent}"), "cpus:1;mem:64");
     }
     assert!(story.offer().iter().all(|one| one.framework != "h"));
-    assert!(story.allocator.ledger.benched().count() > 0, "nobody can serve `b`");
+    assert!(story.allocator.ledger.benched().count() > 0, "`b` is at its limit and must be parked");
     assert_eq!(story.allocator.ledger.chances(), before);
 }

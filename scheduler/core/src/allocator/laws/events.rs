@@ -1,4 +1,4 @@
-//! Things that can happen to a cluster, drawn at random.
+//! Proptest strategies that generate random cluster events.
 
 use proptest::prelude::*;
 
@@ -7,7 +7,7 @@ pub(super) const ROLES: [&str; 6] = ["*", "a", "a/b", "a/b/c", "a/d", "b"];
 pub(super) const TOPS: [&str; 2] = ["a", "b"];
 pub(super) const RACKS: [&str; 2] = ["r1", "r2"];
 
-/// What an agent has. Bits of `extras`: see [`Extra`].
+/// An agent's resources. For the bits of `extras`, see [`Extra`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Machine {
     pub(super) cpus: u8,
@@ -16,7 +16,7 @@ pub(super) struct Machine {
     pub(super) extras: u8,
 }
 
-/// Beyond plain processors and memory.
+/// Agent features beyond unreserved CPUs and memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Extra {
     Reserved,
@@ -36,19 +36,19 @@ impl Machine {
     }
 }
 
-/// What a framework is like. Bits of `abilities`: GPUs, regions, shared, revocable, refined.
+/// A framework's configuration. Bits of `abilities`: GPUs, regions, shared, revocable, refined.
 #[derive(Clone, Debug)]
 pub(super) struct Kind {
     pub(super) roles: Vec<usize>,
     pub(super) suppressed: bool,
     pub(super) abilities: u8,
     pub(super) rack: Option<bool>,
-    /// Thousandths.
+    /// Minimum CPUs per offer, in thousandths.
     pub(super) minimum: Option<u16>,
     pub(super) active: bool,
 }
 
-/// Something that happens. Agents, frameworks and roles by number.
+/// A cluster event. Agents, frameworks and roles are identified by number.
 #[derive(Clone, Debug)]
 pub(super) enum Event {
     Agent {
@@ -63,12 +63,12 @@ pub(super) enum Event {
     Return {
         agent: u8,
     },
-    /// An operator reserves a processor, or takes the reservation back.
+    /// An operator reserves or unreserves one CPU.
     Convert {
         agent: u8,
         role: usize,
     },
-    /// A task that nobody offered anything for: its agent brought it.
+    /// A task that its agent reported, without a preceding offer.
     Task {
         agent: u8,
         framework: u8,
@@ -105,7 +105,7 @@ pub(super) enum Event {
         cpus: u8,
     },
     Plan,
-    /// An offer is declined, or a task ends.
+    /// An offer is declined or a task terminates.
     GiveBack {
         nth: u8,
         refuse: bool,

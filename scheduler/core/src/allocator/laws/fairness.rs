@@ -1,5 +1,7 @@
-//! Fairness as the theory has it: dominant shares are filled up from below, in proportion to weights, at every level of the tree of
-//! roles; whoever still wants more is never behind by more than one task of somebody else.
+//! Property tests of DRF fairness.
+//!
+//! Dominant shares grow by progressive filling, in proportion to weights, at every level of the role tree. A role that
+//! still has demand never trails a sibling by more than one of the sibling's tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +14,7 @@ use crate::ids::AgentId;
 const ROLES: [&str; 7] = ["a", "a/x", "a/y", "a/y/z", "b/x", "b/y", "c"];
 const NODES: [&str; 8] = ["a", "b", "c", "a/x", "a/y", "a/y/z", "b/x", "b/y"];
 
-/// One framework: what each of its tasks needs, in processors and megabytes.
+/// One framework: its role and the demand of each of its tasks, in CPUs and megabytes.
 #[derive(Clone, Copy, Debug)]
 struct Client {
     role: usize,
@@ -20,7 +22,7 @@ struct Client {
     mem: u16,
 }
 
-/// What was taken so far on one large agent.
+/// State of progressive filling on one large agent.
 #[derive(Clone, Debug)]
 struct Filling {
     cpus: f64,
@@ -28,18 +30,18 @@ struct Filling {
     weights: BTreeMap<&'static str, f64>,
     clients: Vec<Client>,
     tasks: Vec<u32>,
-    /// Frameworks for whose next task there is no room any more.
+    /// Frameworks whose next task no longer fits.
     full: BTreeSet<usize>,
 }
 
-/// What happens besides, each after so many tasks were started.
+/// An event that is injected after a given number of tasks have started.
 #[derive(Clone, Copy, Debug)]
 enum Turn {
     Weight {
         node: usize,
         weight: u8,
     },
-    /// A framework's oldest task ends.
+    /// A framework's oldest task terminates.
     End {
         nth: usize,
     },
@@ -69,7 +71,7 @@ impl Filling {
                 self.tasks[nth] -= 1;
                 let (role, task) = (ROLES[self.clients[nth].role], self.clients[nth].task());
                 story.allocator.recover(&id(&format!("f{nth}")), role, &AgentId::from("big"), &task);
-                // There is room again, and all refusals are taken back.
+                // Resources are free again, so clear all decline filters.
                 self.full.clear();
                 for (nth, client) in self.clients.iter().enumerate() {
                     story.allocator.revive(&id(&format!("f{nth}")), &[ROLES[client.role].to_owned()]);
@@ -82,7 +84,7 @@ impl Filling {
         self.weights.get(node).copied().unwrap_or(1.0)
     }
 
-    /// Frameworks of a role and all roles below it; of a virtual leaf (`a/.`), of exactly its role.
+    /// Returns the frameworks in a role's subtree or, for a virtual leaf (`a/.`), those of exactly its role.
     fn below(&self, node: &str) -> Vec<usize> {
         let own = node.strip_suffix("/.");
         let is_below = |role: &str| match own {
@@ -92,7 +94,7 @@ impl Filling {
         (0..self.clients.len()).filter(|nth| is_below(ROLES[self.clients[*nth].role])).collect()
     }
 
-    /// The largest part of any kind that a part of the frameworks holds.
+    /// Returns the combined dominant share of these frameworks.
     fn share(&self, of: &[usize]) -> f64 {
         let sum = |each: fn(&Client) -> u16| -> f64 {
             of.iter().map(|nth| f64::from(each(&self.clients[*nth])) * f64::from(self.tasks[*nth])).sum()
@@ -100,7 +102,7 @@ impl Filling {
         (sum(|client| client.cpus) / self.cpus).max(sum(|client| client.mem) / self.mem)
     }
 
-    /// What one more task adds at most.
+    /// Returns the largest share that one more task of these frameworks can add.
     fn step(&self, of: &[usize]) -> f64 {
         let one = |nth: &usize| {
             let client = self.clients[*nth];
@@ -109,7 +111,8 @@ impl Filling {
         of.iter().map(one).fold(0.0, f64::max)
     }
 
-    /// Whoever is chosen is behind at every level: no sibling that could take more has less for its weight.
+    /// Asserts that at every level no sibling with remaining demand has a smaller weighted share than the chosen
+    /// framework's role.
     fn check_choice(&self, chosen: usize) {
         let role = ROLES[self.clients[chosen].role];
         let mut path: Vec<String> = role.match_indices('/').map(|(end, _)| role[..end].to_owned()).collect();
@@ -136,7 +139,7 @@ impl Filling {
         }
     }
 
-    /// Siblings differ by no more than one task, as long as the one behind could take more.
+    /// Asserts that siblings differ by at most one task while the trailing one still has demand.
     fn check(&self) {
         let mut families: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for node in NODES {
@@ -172,7 +175,8 @@ fn fill(mut filling: Filling, turns: &[(u8, Turn)]) {
     let mut turns = turns.to_vec();
     turns.sort_by_key(|(after, _)| *after);
     let mut turns = turns.into_iter().peekable();
-    // Until the first of them, nobody is ever far behind; from then on, it is always the turn of those who are.
+    // Shares stay within one task of each other until the first injected event. After it, only the choice of the
+    // trailing framework is checked.
     let (mut started, mut even) = (0_u32, true);
     loop {
         while let Some((_, turn)) = turns.next_if(|(after, _)| u32::from(*after) <= started) {
@@ -181,7 +185,7 @@ fn fill(mut filling: Filling, turns: &[(u8, Turn)]) {
         }
         let offers = story.offer();
         let Some(offer) = offers.first() else { break };
-        assert_eq!(offers.len(), 1, "one agent is one offer");
+        assert_eq!(offers.len(), 1, "one agent yields one offer");
         let nth: usize = offer.framework.as_str()[1..].parse().unwrap();
         filling.check_choice(nth);
         let task = filling.clients[nth].task();
@@ -191,14 +195,14 @@ fn fill(mut filling: Filling, turns: &[(u8, Turn)]) {
             filling.tasks[nth] += 1;
             started += 1;
         } else {
-            assert!(filling.full.insert(nth), "refused, and offered again");
+            assert!(filling.full.insert(nth), "declined resources were offered again");
             story.allocator.refuse(&offer.framework, &offer.role, &offer.agent, &offer.resources, u64::MAX);
         }
         if even {
             filling.check();
         }
     }
-    // What is left is too little for anybody.
+    // The remainder is too small for any framework.
     let left = story.allocator.free(&AgentId::from("big"));
     for (nth, client) in filling.clients.iter().enumerate() {
         let fits = left.scalar("cpus").0 >= i64::from(client.cpus) * 1000
@@ -235,21 +239,21 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 150, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn shares_are_filled_from_below(filling in filling()) {
+    fn dominant_shares_grow_by_progressive_filling(filling in filling()) {
         fill(filling, &[]);
     }
 
     #[test]
-    fn those_behind_catch_up_when_weights_change_and_tasks_end(
+    fn trailing_roles_catch_up_when_weights_change_and_tasks_terminate(
         filling in filling(),
         turns in prop::collection::vec((0..40_u8, turn()), 1..12),
     ) {
         fill(filling, &turns);
     }
 
-    /// Frameworks that never take anything are asked equally often.
+    /// Frameworks that decline every offer get equally many offers.
     #[test]
-    fn equal_frameworks_are_served_alike(frameworks in 1..7usize, agents in 1..9usize, rounds in 1..12usize) {
+    fn equal_frameworks_get_equally_many_offers(frameworks in 1..7usize, agents in 1..9usize, rounds in 1..12usize) {
         let mut story = Story::new();
         for agent in 0..agents {
             story = story.agent(&format!("a{agent}"), "cpus:4;mem:512");
@@ -273,9 +277,9 @@ proptest! {
         prop_assert!(most - least <= 1, "{:?}", served);
     }
 
-    /// Twice the weight, twice the agents, to within one.
+    /// A role with twice the weight gets twice the agents, to within one.
     #[test]
-    fn weights_are_proportions(agents in 3..60usize) {
+    fn offers_are_proportional_to_weights(agents in 3..60usize) {
         let mut story = Story::new().framework("f", &["one"]).framework("g", &["two"]);
         story.allocator.set_weight("two", 2.0).unwrap();
         for agent in 0..agents {

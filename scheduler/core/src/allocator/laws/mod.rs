@@ -1,15 +1,15 @@
-//! Laws of planning, on random clusters: whatever happens, in whatever order.
+//! Property tests of the allocator, on random clusters and random event sequences.
 //!
-//! | Law | Where |
+//! | Property | Checked in |
 //! |---|---|
-//! | nothing is allocated twice; sums agree at every moment | `Model::judge`, `World::compare` |
-//! | no role passes its limit; what others are owed stays free | `Model::judge_limit`, `judge_guarantees` |
-//! | capabilities, regions, constraints, minimums, refusals, suppressed roles and reservations are respected | `Model::judge` |
-//! | the one who holds less comes first | `Model::judge_turn` |
-//! | nobody waits who could have something; one offer for an agent and a role | `World::judge_silence` |
-//! | the plan depends on its input alone, not on the size of a slice, nor on what earlier plans put aside | here |
-//! | dominant shares converge, in proportion to weights, level by level, also when weights change and tasks end | `fairness` |
-//! | lots are drawn in proportion to weights, level by level | `drawing` |
+//! | nothing is allocated twice; the totals always agree | `Model::judge`, `World::compare` |
+//! | no role exceeds its limit; headroom for other roles' guarantees stays free | `Model::judge_limit`, `judge_guarantees` |
+//! | capabilities, regions, constraints, minimums, decline filters, suppressed roles and reservations are respected | `Model::judge` |
+//! | the framework with the smaller share is served first | `Model::judge_turn` |
+//! | no eligible framework is left waiting; one offer per agent, framework and role | `World::judge_silence` |
+//! | a plan depends only on its input, not on the slice size or on the roles that earlier plans parked | here |
+//! | dominant shares converge in proportion to weights at each level, also when weights change and tasks terminate | `fairness` |
+//! | the random sorter chooses in proportion to weights at each level | `drawing` |
 
 mod drawing;
 mod events;

@@ -1,6 +1,7 @@
-//! What the laws are judged by: the cluster counted anew from nothing but what happened, in the plainest way.
+//! Reference model for the allocator's property tests: recomputes the cluster state from the events in the simplest
+//! way.
 //!
-//! Shares no arithmetic with the allocator but that of `Resources`.
+//! Shares no arithmetic with the allocator except that of `Resources`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,13 +10,13 @@ use tepui_proto::resources::{Identity, Resources, ValueKind};
 use crate::allocator::Allocation;
 use crate::ids::{AgentId, FrameworkId};
 
-/// Thousandths by name.
+/// Amounts in thousandths, by resource name.
 pub(super) type Amounts = BTreeMap<String, i64>;
 
-/// Where the masters stand.
+/// The masters' region.
 pub(super) const REGION: &str = "here";
 
-/// The cluster's own minimum, thousandths: either suffices.
+/// The cluster's default minimum offer size, in thousandths. Either amount suffices.
 const LEAST: [(&str, i64); 2] = [("cpus", 10), ("mem", 32_000)];
 
 #[derive(Clone, Debug, PartialEq)]
@@ -27,7 +28,7 @@ pub(super) struct Agent {
     pub(super) active: bool,
 }
 
-/// What a framework can take.
+/// A framework's capabilities.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Abilities {
     pub(super) gpus: bool,
@@ -42,9 +43,9 @@ pub(super) struct Framework {
     pub(super) roles: BTreeSet<&'static str>,
     pub(super) suppressed: BTreeSet<&'static str>,
     pub(super) abilities: Abilities,
-    /// The only rack that it wants to hear of, in all its roles.
+    /// The only rack that its offer constraints admit, in all its roles.
     pub(super) rack: Option<&'static str>,
-    /// Least processors of its own, thousandths, in all its roles; 0 takes anything.
+    /// Its own minimum of CPUs per offer, in thousandths, in all its roles; 0 accepts any offer.
     pub(super) minimum: Option<i64>,
     pub(super) active: bool,
 }
@@ -68,12 +69,12 @@ pub(super) struct Quota {
 pub(super) struct Model {
     pub(super) agents: BTreeMap<AgentId, Agent>,
     pub(super) frameworks: BTreeMap<FrameworkId, Framework>,
-    /// Offers and tasks alike.
+    /// Both offers and tasks.
     pub(super) held: Vec<Allocation>,
     pub(super) refusals: Vec<Refusal>,
     pub(super) quotas: BTreeMap<String, Quota>,
     pub(super) hosts: Option<BTreeSet<String>>,
-    /// Frameworks of a role are drawn by lot: whoever holds more may come first.
+    /// The framework sorter is random, so a framework with a larger share may be served first.
     pub(super) drawn: bool,
 }
 
@@ -81,7 +82,7 @@ pub(super) fn top(role: &str) -> &str {
     role.split('/').next().unwrap()
 }
 
-/// Whether this counts as taken from what belongs to nobody.
+/// Returns whether this is an unreserved, non-revocable scalar.
 fn is_common(identity: &Identity) -> bool {
     identity.kind() == ValueKind::Scalar && identity.reservations().is_empty() && !identity.is_revocable()
 }
@@ -113,7 +114,8 @@ impl Model {
         self.refusals.retain(|one| one.agent != *id);
     }
 
-    /// What a top-level role uses of its quota: its reservations, held or not, and whatever else it holds.
+    /// Returns a top-level role's quota consumption: its reservations, allocated or not, plus its unreserved
+    /// allocations.
     pub(super) fn consumed(&self, role: &str, name: &str) -> i64 {
         let reserved = self.agents.values().flat_map(|agent| agent.total.iter()).filter(|(identity, _)| {
             identity.kind() == ValueKind::Scalar
@@ -135,7 +137,8 @@ impl Model {
         agent.active && self.hosts.as_ref().is_none_or(|hosts| hosts.contains(&agent.host))
     }
 
-    /// The part of the cluster that somebody holds, by its largest kind. A shared volume is held or not, however often.
+    /// Returns the dominant share of the allocations that `holds` selects. A shared volume counts once, however many
+    /// copies are held.
     pub(super) fn dominant_share(&self, holds: impl Fn(&Allocation) -> bool) -> f64 {
         let own: Vec<&Allocation> = self.held.iter().filter(|one| holds(one)).collect();
         let mut largest = 0.0_f64;
@@ -157,13 +160,13 @@ impl Model {
         largest
     }
 
-    /// What every allocation must obey at the moment at which it is made.
+    /// Asserts the properties that every allocation must satisfy when it is made.
     pub(super) fn judge(&self, one: &Allocation, now_ms: u64) {
-        assert!(!one.resources.is_empty(), "nothing is allocated: {one:?}");
-        let agent = self.agents.get(&one.agent).expect("the agent of an allocation");
+        assert!(!one.resources.is_empty(), "empty allocation: {one:?}");
+        let agent = self.agents.get(&one.agent).expect("the agent of an allocation exists");
         let free = self.free(&one.agent);
-        assert!(free.contains(&one.resources), "{} of {free} that are free: twice", one.resources);
-        assert!(self.can_be_offered(agent), "{} is not to be offered", one.agent);
+        assert!(free.contains(&one.resources), "{} is allocated twice: only {free} is free", one.resources);
+        assert!(self.can_be_offered(agent), "{} is not offerable", one.agent);
         for (identity, _) in one.resources.iter() {
             let reserved = identity.reservation_role();
             let mine = |role: &str| one.role.as_ref() == role || one.role.starts_with(&format!("{role}/"));
@@ -173,8 +176,8 @@ impl Model {
         if one.driver.is_some() {
             return;
         }
-        let framework = self.frameworks.get(&one.framework).expect("the framework of an allocation");
-        assert!(framework.active, "{} is away", one.framework);
+        let framework = self.frameworks.get(&one.framework).expect("the framework of an allocation exists");
+        assert!(framework.active, "{} is inactive", one.framework);
         assert!(framework.roles.contains(&*one.role), "{} is not in {}", one.framework, one.role);
         assert!(!framework.suppressed.contains(&*one.role), "{} suppressed {}", one.framework, one.role);
         self.judge_abilities(framework, agent, one);
@@ -183,8 +186,8 @@ impl Model {
             Some(least) => one.resources.scalar("cpus").0 >= least,
             None => LEAST.iter().any(|(name, least)| one.resources.scalar(name).0 >= *least),
         };
-        assert!(enough, "{} is not worth an offer", one.resources);
-        assert!(!self.refuses(one, now_ms), "{} was refused on {}", one.resources, one.agent);
+        assert!(enough, "{} is below the minimum offer size", one.resources);
+        assert!(!self.refuses(one, now_ms), "{} was declined on {}", one.resources, one.agent);
         self.judge_guarantees(one);
         if !self.drawn {
             self.judge_turn(one, now_ms);
@@ -196,16 +199,16 @@ impl Model {
         assert!(can.gpus || agent.total.scalar("gpus").0 == 0, "a GPU agent for {}", one.framework);
         assert!(can.region_aware || agent.region == REGION, "another region for {}", one.framework);
         for (identity, _) in one.resources.iter() {
-            assert!(can.shared || !identity.is_shared(), "something shared for {}", one.framework);
-            assert!(can.revocable || !identity.is_revocable(), "something revocable for {}", one.framework);
+            assert!(can.shared || !identity.is_shared(), "a shared resource for {}", one.framework);
+            assert!(can.revocable || !identity.is_revocable(), "a revocable resource for {}", one.framework);
             let stacked = identity.reservations().len() > 1;
             assert!(can.refined || !stacked, "a refined reservation for {}", one.framework);
         }
         let exclusive = one.resources.iter().any(|(identity, _)| !identity.is_shared());
-        assert!(exclusive, "a shared volume alone can be offered without end");
+        assert!(exclusive, "an offer of only a shared volume would repeat forever");
     }
 
-    /// Nothing common takes a role beyond its limit; its own reservations may.
+    /// Asserts that unreserved resources do not take a role over its limit. Its own reservations may.
     fn judge_limit(&self, one: &Allocation) {
         let role = top(&one.role);
         let Some(quota) = self.quotas.get(role) else { return };
@@ -216,7 +219,7 @@ impl Model {
         }
     }
 
-    /// What others are owed stays free for them, as far as it is free at all.
+    /// Asserts that the headroom for other roles' guarantees stays free, to the extent that it is free.
     fn judge_guarantees(&self, one: &Allocation) {
         let role = top(&one.role);
         for (name, more) in common(&one.resources) {
@@ -238,7 +241,7 @@ impl Model {
         }
     }
 
-    /// Nobody of the same role who holds less, and would take this as well, is passed over.
+    /// Asserts that no equally eligible framework of the same role with a smaller share is skipped.
     fn judge_turn(&self, one: &Allocation, now_ms: u64) {
         let of =
             |id: &FrameworkId| self.dominant_share(|held| held.framework == *id && held.role == one.role);
@@ -253,7 +256,11 @@ impl Model {
                 && other.minimum == me.minimum;
             let asked = Allocation { framework: id.clone(), ..one.clone() };
             if alike && *id != one.framework && !self.refuses(&asked, now_ms) {
-                assert!(mine <= of(id) + 1e-9, "{} is served before {id}, who holds less", one.framework);
+                assert!(
+                    mine <= of(id) + 1e-9,
+                    "{} is served before {id}, whose share is smaller",
+                    one.framework
+                );
             }
         }
     }

@@ -1,4 +1,5 @@
-//! The allocator and the model beside it: both are told the same, and whatever is planned is judged.
+//! Test driver that applies the same events to the allocator and to the reference model, and checks every allocation
+//! against the model.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +26,7 @@ pub(super) struct World {
     pub(super) model: Model,
     now_ms: u64,
     demands: Vec<Demand>,
-    /// No plan knows which roles earlier ones put aside.
+    /// Unpark all roles before each plan, so that no plan depends on earlier ones.
     pub(super) afresh: bool,
 }
 
@@ -41,7 +42,7 @@ fn on_rack(rack: bool) -> &'static str {
     RACKS[usize::from(rack)]
 }
 
-/// What a machine has, as its agent would tell.
+/// Returns the `AgentInfo` that the machine's agent would report.
 fn info(machine: Machine, host: &str) -> v1::AgentInfo {
     let text = format!("cpus:{};mem:{};ports:[1-9]", machine.cpus, u32::from(machine.mem) * 32);
     let mut all = resources(&text);
@@ -79,7 +80,7 @@ fn info(machine: Machine, host: &str) -> v1::AgentInfo {
     }
 }
 
-/// Only agents of this rack, in all roles.
+/// Returns constraints that admit only agents of this rack, in all roles.
 fn only(rack: &str) -> OfferConstraints {
     let constraint = AttributeConstraint {
         selector: Some(Selector { selector: Some(Which::AttributeName("rack".to_owned())) }),
@@ -103,7 +104,7 @@ impl World {
         Self { allocator, model, now_ms: 0, demands: Vec::new(), afresh: false }
     }
 
-    /// Lets something happen, planning with slices of `budget`; returns what was allocated.
+    /// Applies an event, planning in slices of `budget`, and returns the allocations made.
     pub(super) fn take(&mut self, event: &Event, budget: usize) -> Vec<Allocation> {
         self.pass(700);
         match event {
@@ -213,7 +214,7 @@ impl World {
         }
     }
 
-    /// The same agent as before, with what operators have made of it.
+    /// Reconnects an agent unchanged, including the reservations that operators made.
     fn return_agent(&mut self, agent: &AgentId) {
         let Some(at) = self.model.agents.get_mut(agent) else { return };
         at.active = true;
@@ -328,13 +329,13 @@ impl World {
         }
     }
 
-    /// Plans until nothing is left to be planned, now or when quotas let all agents be looked at again.
+    /// Plans until no work remains, including the passes over all agents that quota changes trigger.
     fn plan(&mut self, budget: usize) -> Vec<Allocation> {
         let mut all = self.plan_dirty(budget);
         let mut looks = 0;
         while self.allocator.room_grew() {
             looks += 1;
-            assert!(looks < 50, "agents are to be looked at again, and again");
+            assert!(looks < 50, "replanning of all agents does not converge");
             self.pass(1_000);
             all.extend(self.plan_dirty(budget));
         }
@@ -354,11 +355,14 @@ impl World {
                 self.model.judge(&one, self.now_ms);
                 met |= one.driver.is_some();
                 let key = (one.agent.clone(), one.framework.clone(), one.role.clone());
-                assert!(one.driver.is_some() || seen.insert(key), "an agent in two pieces: {one:?}");
+                assert!(
+                    one.driver.is_some() || seen.insert(key),
+                    "an agent was split into two offers: {one:?}"
+                );
                 self.model.held.push(one.clone());
                 all.push(one);
             }
-            // What the plan charged is what it says.
+            // The charges must match the returned allocations.
             self.allocator.check_invariants();
             self.compare();
             if met {
@@ -371,7 +375,7 @@ impl World {
         }
     }
 
-    /// After a plan nobody waits who could have something.
+    /// Asserts that after a plan no eligible framework or driver is still waiting.
     fn judge_silence(&self) {
         for (framework, known) in &self.model.frameworks {
             for role in &known.roles {
@@ -389,7 +393,7 @@ impl World {
         }
     }
 
-    /// What the allocator believes of every agent is what the model counts.
+    /// Asserts that the allocator and the model agree on free resources and quota consumption.
     pub(super) fn compare(&self) {
         for agent in self.model.agents.keys() {
             assert_eq!(self.allocator.free(agent), self.model.free(agent), "free on {agent}");

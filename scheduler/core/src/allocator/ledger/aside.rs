@@ -1,11 +1,13 @@
-//! Roles that nobody can serve are put aside, out of the queues: by a plan for its own duration, or because they have reached
-//! their limit. The latter lasts until something happens that could change it: more room below the limit, or another client.
-//! Does not know whether a role can be served: the planner does.
+//! Parked roles: roles that cannot be served are taken out of the sorter's queues.
+//!
+//! A role is parked either for the duration of one plan or because its quota limit is reached. The latter lasts until
+//! an event that could change the result: more room below the limit, or a new or updated client. The planner decides
+//! which roles to park.
 
 use super::Ledger;
 
 impl Ledger {
-    /// Puts a role aside for the duration of a plan, without those below it, or takes it back.
+    /// Parks a role for the duration of a plan, or unparks it. Does not affect its descendants.
     pub(crate) fn bench(&mut self, node: usize, benched: bool) {
         if self.nodes[node].benched != benched {
             self.edit(node).benched = benched;
@@ -13,14 +15,15 @@ impl Ledger {
         }
     }
 
-    /// Puts a role aside, without those below it, because the limit is reached: until that may have changed.
+    /// Parks a role whose limit is reached, until that may have changed. Does not affect its descendants.
     pub(crate) fn bench_spent(&mut self, node: usize) {
         self.bench(node, true);
         let top = self.nodes[node].top;
         self.edit(top).spent.push(node);
     }
 
-    /// Something changed below this top-level role that may make room for those put aside. Whether it does, the next plan sees.
+    /// Unparks the roles parked at this top-level role's limit, after a change in its subtree that may have made room.
+    /// The next plan checks them again.
     pub(super) fn wake(&mut self, top: usize) {
         for node in std::mem::take(&mut self.edit(top).spent) {
             self.bench(node, false);
@@ -34,7 +37,7 @@ impl Ledger {
         }
     }
 
-    /// All roles that are put aside.
+    /// Returns all parked roles.
     pub(crate) fn benched(&self) -> impl Iterator<Item = usize> {
         self.nodes.iter().enumerate().filter(|(_, node)| node.benched).map(|(index, _)| index)
     }

@@ -1,15 +1,17 @@
-//! How probable it is for each role to be drawn first, if roles are drawn by lot. Draws nothing.
+//! Computes each role's probability of being drawn first by the random sorter. The drawing itself is in `lots`.
 
 use super::{Ledger, ROOT};
 
 impl Ledger {
-    /// All roles with somebody waiting, those put aside included, each with its part of its parent's chance: its weight by those of
-    /// all siblings with somebody waiting below them, the parent's own frameworks among these.
+    /// Returns every role with a queued framework, including parked roles, and its probability.
+    ///
+    /// A role gets a fraction of its parent's probability: its weight divided by the total weight of the parent's
+    /// children that have a queued framework in their subtree. The parent's own frameworks count as one such child.
     pub(crate) fn chances(&self) -> Vec<(usize, f64)> {
         let mut waits = vec![false; self.nodes.len()];
         let mut sums = vec![0.0; self.nodes.len()];
         for (index, _) in self.nodes.iter().enumerate().filter(|(_, node)| !node.queue.is_empty()) {
-            // A virtual leaf has no weight of its own.
+            // A virtual leaf always has weight one.
             sums[index] += 1.0;
             let mut at = Some(index);
             while let Some(below) = at.filter(|below| *below != ROOT && !waits[*below]) {

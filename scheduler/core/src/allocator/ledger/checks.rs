@@ -1,18 +1,18 @@
-//! What must hold in the tree of roles at every moment: sums and queues. Changes nothing.
+//! Invariant checks for the role tree: allocation sums and queues. Read-only.
 
 use super::{Client, Ledger};
 use crate::allocator::quantities::Quantities;
 
 impl Ledger {
-    /// Panics if sums or queues are wrong. For tests.
+    /// Panics if the sums or queues are inconsistent. For tests.
     pub(crate) fn check_invariants(&self) {
         let owed: Vec<Quantities> = self.nodes.iter().filter_map(|node| node.owed()).collect();
         let required = owed.iter().fold(Quantities::default(), |sum, one| sum.plus(one));
-        assert_eq!(required, self.required, "what is owed");
+        assert_eq!(required, self.required, "sum of unmet guarantees");
         assert_eq!(
             owed.iter().filter(|one| !one.is_zero()).count(),
             self.owing,
-            "roles that are owed something"
+            "roles with an unmet guarantee"
         );
         let clients = self.nodes.iter().flat_map(|node| node.clients.iter().flatten());
         assert_eq!(clients.filter(|client| client.traits.own_minimum).count(), self.own_minimums);

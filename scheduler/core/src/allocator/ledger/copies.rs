@@ -1,7 +1,8 @@
-//! Shared volumes: held by several at once, and by one several times. For a share it matters whether somebody holds a volume, not how
-//! often: a framework, a role, and each role above it count it once.
+//! Reference counts of shared volumes, for share accounting.
 //!
-//! Owns that count. What copies there are to give, the planner knows.
+//! Several frameworks can hold a shared volume at once, and one framework can hold several copies. The volume counts
+//! once toward the share of each framework, role and ancestor role that holds any copy. The planner decides which
+//! copies to offer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,21 +26,21 @@ pub(crate) struct Volume {
 pub(crate) struct SharedAmount {
     pub(crate) volume: Arc<Volume>,
     pub(crate) copies: u64,
-    /// Of one copy.
+    /// The amounts of one copy.
     pub(crate) amounts: Quantities,
 }
 
-/// Who counts a volume.
+/// An entity whose share includes a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Holder {
     Client(Place),
     /// All frameworks of exactly this role.
     Own(usize),
-    /// The role with all below it.
+    /// The role and all its descendants.
     Subtree(usize),
 }
 
-/// How many copies each holds.
+/// Number of copies per holder and volume.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Copies(BTreeMap<(Holder, Arc<Volume>), Held>);
 
@@ -50,7 +51,7 @@ struct Held {
 }
 
 impl Ledger {
-    /// Counts each volume wherever it was not held so far. Who calls this sorts the queues anew.
+    /// Adds each volume to the allocation of every holder that had no copy yet. The caller must re-sort the queues.
     pub(super) fn charge_shared(&mut self, place: Place, shared: &[SharedAmount]) {
         for one in shared {
             for holder in self.holders(place) {
@@ -65,7 +66,8 @@ impl Ledger {
         }
     }
 
-    /// Takes each volume off wherever the last copy of it is gone. Who calls this sorts the queues anew.
+    /// Subtracts each volume from the allocation of every holder that releases its last copy. The caller must re-sort
+    /// the queues.
     pub(super) fn release_shared(&mut self, place: Place, shared: &[SharedAmount]) {
         for one in shared {
             for holder in self.holders(place) {
@@ -81,7 +83,7 @@ impl Ledger {
         }
     }
 
-    /// Everybody who holds what this framework holds in this role.
+    /// Returns all holders that an allocation of this framework in this role counts toward.
     fn holders(&self, place: Place) -> Vec<Holder> {
         let mut holders = vec![Holder::Client(place), Holder::Own(place.node)];
         let mut node = Some(place.node);
@@ -105,8 +107,10 @@ impl Ledger {
         }
     }
 
-    /// Panics if copies do not add up. For tests. Returns what is counted by several of those below a role, beyond the first: by its
-    /// frameworks, and by its own and the roles below it.
+    /// Panics if the copy counts are inconsistent. For tests.
+    ///
+    /// Returns, for each node, the amounts that a plain sum would count more than once: over its frameworks, and over
+    /// its virtual leaf and children.
     pub(super) fn check_copies(&self) -> Vec<(Quantities, Quantities)> {
         let mut twice = vec![(Quantities::default(), Quantities::default()); self.nodes.len()];
         let mut sums: BTreeMap<(Holder, Arc<Volume>), u64> = BTreeMap::new();

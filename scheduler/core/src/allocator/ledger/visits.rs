@@ -1,13 +1,13 @@
-//! The ways through the tree of roles: by shares, or in an order that was drawn. Changes nothing.
+//! Read-only traversals of the role tree, in DRF order or in a given random order.
 
 use std::ops::ControlFlow;
 
 use super::{Ledger, Node, ROOT};
 
 impl Ledger {
-    /// Visits the roles with somebody waiting, the most deserving first (the tree, depth first), until `visit` breaks.
+    /// Visits the roles with waiting frameworks depth first, smallest weighted share first, until `visit` breaks.
     pub(crate) fn walk<B>(&self, mut visit: impl FnMut(usize, &Node) -> ControlFlow<B>) -> Option<B> {
-        // A loop with a stack of its own: the depth of a role is chosen by a peer.
+        // Uses an explicit stack instead of recursion, because a peer controls the depth of a role.
         let mut stack = vec![(ROOT, self.nodes[ROOT].order.values())];
         while let Some((at, children)) = stack.last_mut() {
             let at = *at;
@@ -26,7 +26,7 @@ impl Ledger {
         None
     }
 
-    /// Visits these roles in this order, as far as somebody waits there, until `visit` breaks.
+    /// Visits those of `roles` that have waiting frameworks, in the given order, until `visit` breaks.
     pub(crate) fn visit<B>(
         &self,
         roles: &[usize],

@@ -1,4 +1,4 @@
-//! Agents come, come back, go silent and leave.
+//! Applies agent lifecycle operations: admission, re-registration, disconnection, unreachability and removal.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -75,7 +75,7 @@ impl Step<'_> {
             disconnected_ms: None,
             unreachable_ms: None,
             unreachable_wall_ms: 0,
-            // An agent that this cluster forgot must not see a number twice.
+            // Never reuse a launch sequence number, even for an agent that the registry had forgotten.
             launch_seq: old.launch_seq.max(word.accepted_launch_seq),
             accepted_launch_seq: old.accepted_launch_seq.max(word.accepted_launch_seq),
             registered_wall_ms: if known { old.registered_wall_ms } else { wall_ms },
@@ -93,7 +93,8 @@ impl Step<'_> {
         Ok(Outcome::Reregistered(self.compare_tasks(&id, word)))
     }
 
-    /// The rest of a long word. It counts only right behind its beginning: an agent that is not connected said nothing.
+    /// Applies a continuation of a large re-registration. It is valid only after its `ReregisterAgent`, so it is
+    /// rejected if the agent is not connected.
     pub(super) fn reregister_more(&mut self, more: &ReregisterMore) -> Result<Outcome, Refusal> {
         let id = AgentId::from(more.agent_id.as_str());
         let agent = self.agent(&id)?;
@@ -109,7 +110,7 @@ impl Step<'_> {
         Ok(Outcome::Reregistered(result))
     }
 
-    /// Takes the agent's word for each task that it names, and finds those that it does not name.
+    /// Applies the agent's report of each task that it lists, and finds the known tasks that it does not list.
     fn compare_tasks(&mut self, id: &AgentId, word: &ReregisterAgent) -> Reregistered {
         let mut result = Reregistered::default();
         let mut named: BTreeSet<TaskKey> = word.tasks.iter().filter_map(key_of).collect();
@@ -124,7 +125,8 @@ impl Step<'_> {
                 task.status_update_state.is_some() && task.status_update_state().is_terminal()
             });
             if told_of_its_end && record.unreachable_wall_ms.is_none() {
-                // Its framework knows, and the agent may forget only after an acknowledgement.
+                // The framework received the terminal update, and an agent forgets a task only after the
+                // acknowledgement.
                 self.finish(key, &record);
             } else {
                 if record.info.is_some() && record.launch_seq <= word.accepted_launch_seq {
@@ -151,7 +153,7 @@ impl Step<'_> {
                     self.adopt_task(id, key.clone(), told);
                     let owner = self.tables.frameworks.get(&key.framework);
                     if self.tables.tasks.contains_key(&key) && owner.is_some_and(|one| !one.recovered) {
-                        // It was lost or unreachable for so long that it was forgotten.
+                        // The task was lost or unreachable for so long that the registry had dropped it.
                         result.returned.push(key);
                     }
                 }
@@ -162,7 +164,7 @@ impl Step<'_> {
     fn take_word(&mut self, key: &TaskKey, record: TaskRecord, told: &AgentTask) {
         let (was_away, agent) = (record.unreachable_wall_ms.is_some(), record.agent_id());
         let mut new = record;
-        // That it is named at all means that the agent has it.
+        // The agent reported the task, so the launch was delivered.
         new.info = None;
         new.unreachable_wall_ms = None;
         let state = told.state.and_then(|state| TaskState::try_from(state).ok());
@@ -174,12 +176,13 @@ impl Step<'_> {
         if let Some(task) = &mut new.task {
             task.state = Some(state.unwrap_or_else(|| task.state()) as i32);
             if was_away {
-                // The framework was told that it is unreachable or lost; what counts again is what it was told before.
+                // The framework was sent UNREACHABLE or LOST. Restore the state of the agent's latest update.
                 task.status_update_state = told.latest_status.as_ref().and_then(|status| status.state);
             }
         }
-        // With nothing left to acknowledge the framework knows the latest, whatever leaders did not live to commit. An end is
-        // never settled like this: its agent forgets the task together with the acknowledgement.
+        // If nothing is unacknowledged, the framework has seen the latest status, even if a previous leader failed
+        // before committing it. This never applies to a terminal status, because the agent forgets the task when that
+        // is acknowledged.
         let settled = told.latest_status.as_ref().filter(|status| {
             told.unacknowledged.is_none() && status.uuid.is_some() && !status.state().is_terminal()
         });
@@ -250,7 +253,8 @@ impl Step<'_> {
                 self.put_task(&key, None);
                 continue;
             };
-            // One that has ended is told of as well, unless its end was: the update that says so may never come.
+            // Also report a terminal task whose terminal update was not forwarded yet, because that update may never
+            // arrive.
             let told = old.task.as_ref().is_some_and(|task| {
                 task.status_update_state.is_some() && task.status_update_state().is_terminal()
             });
@@ -295,7 +299,7 @@ impl Step<'_> {
         Ok(Outcome::Lost(lost))
     }
 
-    /// Agents on a machine that is down are refused.
+    /// Rejects an agent whose machine is down for maintenance.
     pub(super) fn refuse_down(&self, info: Option<&v1::AgentInfo>, ip: &str) -> Result<(), Refusal> {
         let machine = self.tables.machine_at(info.map_or("", |info| info.hostname()), ip);
         if machine.is_some_and(|machine| machine.down) { Err(Refusal::MachineDown) } else { Ok(()) }
@@ -310,7 +314,7 @@ impl Step<'_> {
         self.changes.push(Change::Agent(id));
     }
 
-    /// Returns whether the framework knows the finer states of loss; nothing if there is no such framework any more.
+    /// Returns whether the framework is partition-aware, or `None` if it no longer exists.
     pub(super) fn partition_aware(&self, id: &FrameworkId) -> Option<bool> {
         let record = self.tables.frameworks.get(id)?;
         Some(id.as_str() == DRIVERS_FRAMEWORK || record.partition_aware())

@@ -1,5 +1,7 @@
-//! Agents that are back and stand as they are known here. What the proposer compared is compared again: launches, ends and removals may
-//! have been committed meanwhile.
+//! Applies `AttachAgents`: fast re-registration of agents whose state digest matches the registry.
+//!
+//! The digest is compared again here, because launches, terminations and removals may have been committed since the
+//! leader checked it.
 
 use super::Step;
 use crate::ids::AgentId;

@@ -1,8 +1,9 @@
-//! Reservations and volumes: the resources of an agent are made into others, and the framework's wish for a report is kept.
+//! Applies resource conversions (reservations and persistent volumes) to an agent, stores the operation status for
+//! frameworks that asked for feedback, and reconciles converted resources when an agent re-registers.
 //!
 //! ```text
-//! own ──RESERVE──► reserved ──CREATE──► volume        every arrow is a conversion, and goes both ways;
-//!                                                     no conversion changes the sum of what the agent itself has
+//! agent's own ──RESERVE──► reserved ──CREATE──► volume     every arrow is a reversible conversion;
+//!                                                          no conversion changes the sum of the agent's own resources
 //! ```
 
 use std::sync::Arc;
@@ -22,11 +23,11 @@ use crate::registry::outcome::{Outcome, Refusal};
 use crate::registry::records::{AgentRecord, OperationRecord};
 use crate::registry::tables::OperationKey;
 
-/// Most entries that the resources of one agent may fall into.
+/// Maximum number of resource entries of one agent.
 pub const MAX_AGENT_RESOURCES: usize = 4_096;
-/// Most destroyed volumes that wait for their agent's word.
+/// Maximum number of destroyed volumes that await one agent's confirmation.
 pub const MAX_DESTROYED_VOLUMES: usize = 4_096;
-/// Most operations of one framework that wait to be acknowledged.
+/// Maximum number of unacknowledged operations per framework.
 pub const MAX_OPERATIONS: usize = 10_000;
 
 impl Step<'_> {
@@ -111,7 +112,7 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Whether a report can be kept for the framework.
+    /// Checks that the framework exists and that the operation's status can be stored for it.
     fn check_operation(&self, framework: &FrameworkId, convert: &Convert) -> Result<(), Refusal> {
         if !framework.as_str().is_empty() && !self.tables.frameworks.contains_key(framework) {
             return Err(match self.tables.completed(framework) {
@@ -133,7 +134,7 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Keeps what became of an operation until its framework acknowledges it. One that cannot be kept is not.
+    /// Stores an operation's status until its framework acknowledges it. Does nothing if `check_operation` fails.
     fn remember_operation(
         &mut self,
         framework: &FrameworkId,
@@ -160,12 +161,12 @@ impl Step<'_> {
         }
     }
 
-    /// The agent has done everything up to this version.
+    /// Records that the agent has applied all conversions up to this version.
     pub(super) fn observe_resources(&mut self, word: &ObservedResources) {
         let id = AgentId::from(word.agent_id.as_str());
         let Some(agent) = self.tables.agents.get_mut(&id) else { return };
         if agent.destroyed.iter().any(|one| one.version() <= word.version) {
-            // Invisible from outside, so no change is reported.
+            // Not externally visible, so no change is reported.
             Arc::make_mut(agent).destroyed.retain(|one| one.version() > word.version);
         }
     }
@@ -192,9 +193,10 @@ impl Step<'_> {
         }
     }
 
-    /// What reservations and volumes an agent has that comes (back) with its own resources: the Registry's word counts, and what
-    /// the agent holds beyond that is kept as orphaned. Where the Registry has no word at all, since it forgot the agent, the agent's
-    /// own counts: its tasks may be using what was made.
+    /// Reconciles the reservations and volumes of a re-registering agent.
+    ///
+    /// The registry is authoritative, and any other volumes on the agent are kept as orphaned. If the registry has
+    /// forgotten the agent, the agent's report is used instead, because its tasks may be using the converted resources.
     pub(super) fn settle_resources(
         &self,
         old: Option<&AgentRecord>,
@@ -234,7 +236,7 @@ impl Step<'_> {
         new.resources_version = old.resources_version;
         let foreign = word.version == old.resources_version && amounts::unallocated(word.resources) != made;
         if foreign || word.version > old.resources_version {
-            // Whatever the agent has by that number is not this.
+            // The agent's resources at that version differ from these, so move past its version.
             new.resources_version = word.version.saturating_add(1);
         }
         if new.resources_version == 0 {
@@ -243,13 +245,14 @@ impl Step<'_> {
     }
 }
 
-/// Whether this can be what operations made on one agent: no volume twice, and not more than is kept.
+/// Returns whether these are plausible converted resources of one agent: no duplicate volume, and within the size
+/// limit.
 fn fits_an_agent(made: &Resources) -> bool {
     made.to_proto().len() <= MAX_AGENT_RESOURCES
         && conversion::volumes(made).values().all(|copies| *copies == 1)
 }
 
-/// What an agent says of its reservations and volumes.
+/// The reservations and volumes that an agent reports.
 pub(super) struct AgentResources<'a> {
     pub(super) version: u64,
     pub(super) resources: &'a [tepui_proto::v1::Resource],

@@ -1,6 +1,6 @@
-//! Supervised drivers: submitted, launched one generation after the other, observed, ended.
+//! Applies operations on supervised drivers: submit, launch, observe, replace and kill.
 //!
-//! The supervisor decides; here it is only checked that its decision still fits, and the generation is counted.
+//! The supervisor makes the decisions. This module only checks that they are still valid and advances the generation.
 
 use std::sync::Arc;
 
@@ -13,11 +13,11 @@ use crate::registry::outcome::{Change, Outcome, Refusal};
 use crate::registry::records::{DriverKill, DriverRecord, FrameworkRecord};
 use crate::registry::supervision::{KillDriver, LaunchDriver, ObserveDriver, ReplaceDriver, SubmitDriver};
 
-/// Most drivers, ended ones included.
+/// Maximum number of drivers, including terminated ones.
 pub const MAX_DRIVERS: usize = 1000;
-/// Most attempts remembered of each.
+/// Maximum number of attempts kept per driver.
 pub const MAX_ATTEMPTS: usize = 50;
-/// Most counted failures remembered of each, whatever its budget.
+/// Maximum number of counted failures kept per driver, regardless of its restart budget.
 const MAX_FAILURES: usize = 1000;
 
 impl Step<'_> {
@@ -29,7 +29,7 @@ impl Step<'_> {
         }
         let old = self.tables.drivers.get(name).cloned();
         if let Some(old) = &old {
-            // An ended driver of the same name is run again, whatever its spec.
+            // A terminated driver of the same name is run again, regardless of its spec.
             if !old.ended() {
                 if old.spec.as_ref() == Some(spec) {
                     return Ok(Outcome::Submitted { generation: old.generation, created: false });
@@ -49,7 +49,7 @@ impl Step<'_> {
         self.put_driver(DriverRecord {
             spec: Some(spec.clone()),
             state: DriverState::DriverQueued as i32,
-            // The history of a name goes on: neither a generation nor a task id is ever used twice.
+            // Keep the history of the name, so that no generation or task ID is ever reused.
             generation: old.generation,
             framework_id,
             attempts: old.attempts,
@@ -84,7 +84,7 @@ impl Step<'_> {
             driver.spec = Some(spec.clone());
         }
         if !matches!(driver.state(), DriverState::DriverStaging | DriverState::DriverRunning) {
-            // A launch that is on its way was made for what the driver was before: it comes with a generation that is none any more.
+            // A launch in flight was built from the previous spec. Advancing the generation invalidates it.
             driver.generation = self.tables.next_generation(&driver);
         }
         if matches!(driver.state(), DriverState::DriverQueued | DriverState::DriverBackoff) {
@@ -93,7 +93,7 @@ impl Step<'_> {
         } else {
             driver.replace = Some(DriverKill { grace_ms: replace.grace_ms });
         }
-        // What failed so far says nothing about what comes.
+        // Earlier failures do not count against the replacement.
         driver.failed_at_ms.clear();
         driver.backoff_ms = 0;
         self.put_driver(driver);
@@ -109,7 +109,7 @@ impl Step<'_> {
             return Err(Refusal::WrongGeneration);
         }
         if self.tables.completed(&FrameworkId::from(launch.framework_id.as_str())).is_some() {
-            // A removed id can never subscribe again: the supervisor has to name another one.
+            // A removed framework ID can never subscribe again; the supervisor must choose a new one.
             return Err(Refusal::CompletedFramework);
         }
         let item = launch.item.as_ref().ok_or(Refusal::Malformed)?;
@@ -153,7 +153,8 @@ impl Step<'_> {
             return Err(Refusal::WrongGeneration);
         }
         let mut state = DriverState::try_from(observe.state).map_err(|_| Refusal::Malformed)?;
-        // Decided before it was known that another run is wanted, whatever becomes of this one.
+        // The supervisor made this decision before it saw the replacement request, which asks for another run
+        // regardless of how this one ends.
         let overtaken = driver.replace.is_some()
             && driver.kill.is_none()
             && matches!(
@@ -167,7 +168,8 @@ impl Step<'_> {
         driver.message.clone_from(&observe.message);
         driver.backoff_ms = if overtaken { 0 } else { observe.backoff_ms };
         driver.next_launch_ms = if state == DriverState::DriverBackoff { observe.next_launch_ms } else { 0 };
-        // A replacement raises the generation before its launch; the attempt that ends is then the one of the last task.
+        // A replacement can raise the generation before its launch. The attempt that ends is then identified by its
+        // task ID.
         let task_id = driver.task_id.as_str();
         let is_last = |attempt: &Attempt| {
             let task = attempt.task_id.as_ref().map(v1::TaskId::value);
@@ -202,7 +204,7 @@ impl Step<'_> {
         self.changes.push(Change::Driver(name));
     }
 
-    /// Makes room: the ended driver that was submitted first goes, with its registers.
+    /// Evicts the terminated driver that was submitted first, along with its registers.
     fn forget_an_ended_driver(&mut self) -> Result<(), Refusal> {
         let ended = self.tables.drivers.values().filter(|driver| driver.ended());
         let oldest = ended.min_by_key(|driver| driver.submitted_wall_ms).ok_or(Refusal::TooMany)?;
@@ -216,7 +218,7 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// The tasks of all drivers belong to one framework that is a part of the masters.
+    /// Creates, if it is missing, the internal framework that owns the tasks of all drivers.
     fn ensure_drivers_framework(&mut self) {
         let id = FrameworkId::from(DRIVERS_FRAMEWORK);
         if self.tables.frameworks.contains_key(&id) {

@@ -1,8 +1,9 @@
-//! Custom executors come with their first task and go when their agent says so; the only place that changes their table.
+//! Maintains the table of custom executors. An executor is added with its first task and removed when its agent reports
+//! that it has exited. All changes to the table go through this module.
 //!
 //! ```text
-//! launch of a task ─► known ─► confirmed by the agent ─► EXECUTOR_EXITED, or not named at a registration: gone
-//!                        └─ its tasks ended before the agent took them: gone
+//! task launch ─► known ─► confirmed by the agent ─► EXECUTOR_EXITED, or absent from a re-registration: removed
+//!                  └─ its tasks terminated before the agent accepted them: removed
 //! ```
 
 use std::collections::BTreeSet;
@@ -21,7 +22,7 @@ use crate::registry::tables::Registry;
 use crate::registry::task_row::TaskRow;
 
 impl Step<'_> {
-    /// A task was launched, and may have brought its executor.
+    /// Adds the executor of a launched task, unless it is already known.
     pub(super) fn note_executor(&mut self, row: &TaskRow, info: Option<&v1::ExecutorInfo>) {
         let Some(key) = row.executor_key() else { return };
         if self.tables.executors.contains_key(&key) {
@@ -37,7 +38,8 @@ impl Step<'_> {
         self.tables.put_executor(&key, Some(Arc::new(executor)));
     }
 
-    /// The agent reported on a task, so it has the executor; unless it says that it never got the task.
+    /// Confirms a task's executor: a status from the agent shows that it has the executor, unless the status reports
+    /// that the task never arrived.
     pub(super) fn confirm_executor(&mut self, row: &TaskRow, status: &v1::TaskStatus) {
         if status.reason.is_some() && status.reason() == Reason::Reconciliation {
             return;
@@ -51,7 +53,8 @@ impl Step<'_> {
         }
     }
 
-    /// A task has ended. If its agent never took it, nobody will ever speak of its executor.
+    /// Removes the executor of a terminated task if the agent never accepted its launch and no other task uses it. The
+    /// agent would never report its exit.
     pub(super) fn release_unstarted(&mut self, row: &TaskRow) {
         let Some(key) = row.executor_key() else { return };
         let Some(executor) = self.tables.executors.get(&key) else { return };
@@ -70,7 +73,8 @@ impl Step<'_> {
         self.executor_gone(&key, observed.accepted_launch_seq);
     }
 
-    /// Launches that the agent did not have then will bring it anew.
+    /// Removes an exited executor. If a launch later than `accepted` uses it, keeps it as unconfirmed, because that
+    /// launch will start it again.
     fn executor_gone(&mut self, key: &ExecutorKey, accepted: u64) {
         let Some(executor) = self.tables.executors.get(key) else { return };
         let tasks = self.tables.tasks_between(&key.framework, &key.agent);
@@ -85,7 +89,7 @@ impl Step<'_> {
         }
     }
 
-    /// An agent is back: its word about its executors wins.
+    /// Reconciles the executors of a re-registering agent. The agent's report is authoritative.
     pub(super) fn take_executors(&mut self, id: &AgentId, word: &ReregisterAgent) {
         let mut named: BTreeSet<ExecutorKey> =
             word.executors.iter().filter_map(|told| key_of(id, told)).collect();
@@ -103,7 +107,7 @@ impl Step<'_> {
         self.put_executors(id, &word.executors);
     }
 
-    /// Takes the agent's word for each executor that it names.
+    /// Stores each executor that the agent reports, as confirmed.
     pub(super) fn put_executors(&mut self, id: &AgentId, executors: &[AgentExecutor]) {
         for told in executors {
             let Some(key) = key_of(id, told) else { continue };
@@ -119,7 +123,7 @@ impl Step<'_> {
         }
     }
 
-    /// The agent is given up or gone.
+    /// Removes all executors of an agent that is unreachable or gone.
     pub(super) fn forget_executors(&mut self, id: &AgentId) {
         let known: Vec<ExecutorKey> = self.tables.executors_on(id).map(|(key, _)| key.clone()).collect();
         for key in known {
@@ -129,7 +133,7 @@ impl Step<'_> {
 }
 
 impl Registry {
-    /// Puts an executor or takes it away, with its charge.
+    /// Inserts, replaces or removes an executor and updates the agent's charges.
     pub(in crate::registry) fn put_executor(&mut self, key: &ExecutorKey, new: Option<Arc<ExecutorRecord>>) {
         let old = match &new {
             Some(record) => self.executors.insert(key.clone(), record.clone()),
@@ -138,7 +142,8 @@ impl Registry {
         if let Some(old) = old {
             let overlaps = self.charges.get(&key.agent).is_some_and(|charges| charges.overlaps());
             if overlaps && self.feature_level >= SHARED_HOLDINGS_LEVEL {
-                // With the new one, which is in the table already. An agent that comes back names all that it had.
+                // The recount includes the new record, which is already in the table. It is skipped for an unchanged
+                // executor, because a re-registering agent reports all of its executors again.
                 if new.is_none_or(|new| new.info != old.info) {
                     self.recount_charges(&key.agent);
                 }

@@ -1,4 +1,4 @@
-//! Agents are drained, deactivated, marked gone and forgotten; and what becomes of the tasks of an agent that is lost.
+//! Applies the operations that drain, deactivate, mark gone and prune agents, and terminates the tasks of lost agents.
 //!
 //! ```text
 //!             DRAIN                    empty                 mark_gone
@@ -18,10 +18,10 @@ use crate::registry::outcome::{Change, Outcome, Refusal};
 use crate::registry::records::{AgentRecord, TaskRecord};
 use crate::status::Verdict;
 
-/// How the tasks of a lost agent end.
+/// The terminal status for the tasks of a lost agent.
 #[derive(Clone, Copy)]
 pub(super) struct Ending {
-    /// For frameworks that know the finer states of loss, and for the others.
+    /// The state for partition-aware frameworks, and the state for all others.
     pub(super) states: (TaskState, TaskState),
     pub(super) reason: Reason,
     pub(super) message: &'static str,
@@ -102,7 +102,7 @@ impl Step<'_> {
                 if record.state().is_terminal() {
                     self.finish(&key, &record);
                 } else {
-                    // Nobody knows how it ended, and nobody waits for it any more.
+                    // Its outcome is unknown and no longer awaited, so drop it without a history entry.
                     self.put_task(&key, None);
                 }
             }
@@ -114,8 +114,8 @@ impl Step<'_> {
         Outcome::Done
     }
 
-    /// Ends every task of an agent and puts it away; returns what frameworks are to be told, which is nothing about an end that they
-    /// may know already.
+    /// Terminates every task of an agent and moves it to history. Returns the status updates for the frameworks; tasks
+    /// that were already terminal get none.
     pub(super) fn end_tasks_on(&mut self, id: &AgentId, ending: Ending) -> Vec<(FrameworkId, TaskStatus)> {
         let mut lost = Vec::new();
         for key in self.tables.tasks_on(id) {
@@ -133,8 +133,9 @@ impl Step<'_> {
         lost
     }
 
-    /// The agent's connection broke: what frameworks without checkpoint run there is lost, whatever they know of partitions, since
-    /// it does not outlive the agent's process. Returns what they are to be told.
+    /// Marks the tasks of non-checkpointing frameworks as LOST after their agent disconnects. This includes
+    /// partition-aware frameworks, because these tasks do not outlive the agent process. Returns the status updates for
+    /// the frameworks.
     pub(super) fn end_unchecked_tasks_on(&mut self, id: &AgentId) -> Vec<(FrameworkId, TaskStatus)> {
         let mut lost = Vec::new();
         for key in self.tables.tasks_on(id) {
@@ -154,7 +155,7 @@ impl Step<'_> {
             }
             self.finish(&key, &new);
         }
-        // Their executors go along, those without tasks too; whatever still runs the agent names when it is back.
+        // Remove their executors too, including idle ones. The agent reports any that still run when it re-registers.
         let executors: Vec<ExecutorKey> = self.tables.executors_on(id).map(|(key, _)| key.clone()).collect();
         for key in executors {
             if !self.outlives_a_connection(&key.framework) {
@@ -164,7 +165,8 @@ impl Step<'_> {
         lost
     }
 
-    /// Whether what a framework has on an agent outlives the connection of that agent: what is not known to end with it stays.
+    /// Returns whether a framework's tasks and executors survive an agent disconnection. Assumes that they do if the
+    /// framework is unknown.
     fn outlives_a_connection(&self, framework: &FrameworkId) -> bool {
         self.tables.frameworks.get(framework).is_none_or(|framework| {
             framework.internal || framework.info.as_ref().is_some_and(|info| info.checkpoint())
@@ -193,7 +195,7 @@ impl Step<'_> {
         }
     }
 
-    /// Forgets the oldest unreachable tasks of these frameworks beyond the bound.
+    /// Drops the oldest unreachable tasks of these frameworks that exceed `MAX_UNREACHABLE_TASKS`.
     pub(super) fn bound_unreachable(&mut self, frameworks: BTreeSet<FrameworkId>) {
         for framework in frameworks.into_iter().filter(|id| id.as_str() != DRIVERS_FRAMEWORK) {
             let count = self.tables.unreachable_of(&framework).count();

@@ -1,4 +1,4 @@
-//! Frameworks come, change, go away and end.
+//! Applies framework lifecycle operations: admission, update, role suppression, disconnection and removal.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -128,7 +128,7 @@ impl Step<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Adds a framework that only an agent remembers.
+    /// Adds a framework that is known only from an agent's report.
     pub(super) fn adopt_framework(&mut self, info: &v1::FrameworkInfo, grace_ms: u64) {
         let Ok((id, info)) = identified(Some(info)) else { return };
         if id.as_str() == DRIVERS_FRAMEWORK {
@@ -157,14 +157,15 @@ impl Step<'_> {
     }
 
     pub(super) fn put_framework(&mut self, id: FrameworkId, record: FrameworkRecord) {
-        // The name that its tasks share stays the same.
+        // Reuse the existing key, whose allocation the framework's tasks share.
         let known = self.tables.frameworks.get_key_value(&id).map(|(known, _)| known.clone());
         let id = known.unwrap_or(id);
         self.tables.frameworks.insert(id.clone(), Arc::new(record));
         self.changes.push(Change::Framework(id));
     }
 
-    /// The framework of this task ends: history says KILLED. A task that may still be running stays charged.
+    /// Moves a task of a removed framework to history, as KILLED unless it had already terminated. A task that may
+    /// still be running stays charged.
     fn orphan(&mut self, key: &TaskKey) {
         let Some(old) = self.tables.task(key) else { return };
         let running = !old.state().is_terminal() && old.unreachable_wall_ms.is_none();
@@ -189,7 +190,7 @@ impl Step<'_> {
         }
     }
 
-    /// Writes a verdict of the master into a record.
+    /// Writes a master-generated status into a task record.
     pub(super) fn conclude(&self, record: &mut TaskRecord, verdict: Verdict<'_>) {
         let task = record.task.as_ref();
         let mut status = master_status(
@@ -202,9 +203,9 @@ impl Step<'_> {
     }
 }
 
-/// Returns how long a framework may be away, milliseconds; nonsense counts as zero.
+/// Returns the framework's failover timeout in milliseconds. Negative and NaN values count as zero.
 pub fn failover_timeout_ms(info: &v1::FrameworkInfo) -> u64 {
-    // A cast of a float saturates, and makes zero of NaN.
+    // A float-to-integer cast saturates and maps NaN to zero.
     (info.failover_timeout.unwrap_or_default().max(0.0) * 1000.0) as u64
 }
 

@@ -1,4 +1,5 @@
-//! A cluster founded anew, and its level.
+//! Applies `Refound`, which bootstraps a new cluster from existing state, and `RaiseLevel`, which raises the feature
+//! level.
 
 use std::sync::Arc;
 
@@ -10,7 +11,9 @@ use crate::registry::lineage::{
 use crate::registry::outcome::{Change, Outcome, Refusal};
 
 impl Step<'_> {
-    /// Everything stays as it was but the name, the epoch and what drivers' next generations are counted from: agents and frameworks are awaited as after any change of leader.
+    /// Turns this state into that of a new cluster: replaces the cluster ID, and raises the epoch and the floor of
+    /// driver generations. The tables are kept, and agents and frameworks are expected to reconnect as after any leader
+    /// change.
     pub(super) fn refound(&mut self, refound: &Refound) -> Result<Outcome, Refusal> {
         let tables = &mut *self.tables;
         let known = tables.former_clusters.iter().any(|former| former.cluster_id == refound.cluster_id);
@@ -33,19 +36,21 @@ impl Step<'_> {
         let generations = tables.drivers.values().map(|driver| driver.generation);
         let newest = generations.chain([tables.generation_floor]).max().unwrap_or_default();
         tables.generation_floor = newest.saturating_add(GENERATION_MARGIN);
-        // Builds before know nothing of some of this.
+        // Older builds do not understand some of this state.
         tables.feature_level = tables.feature_level.max(REFOUND_LEVEL);
         self.changes.extend([Change::Cluster, Change::Leadership]);
         Ok(Outcome::Done)
     }
 
-    /// It never falls: what was written at a level is only understood by those who have it.
+    /// Raises the feature level. It never decreases, because data written at a level can be read only by builds that
+    /// support it.
     pub(super) fn raise_level(&mut self, raise: &RaiseLevel) -> Result<Outcome, Refusal> {
         let before = self.tables.feature_level;
         if raise.level > before {
             self.tables.feature_level = raise.level;
             if before < SHARED_HOLDINGS_LEVEL && raise.level >= SHARED_HOLDINGS_LEVEL {
-                // A master that was started from a snapshot has counted like this already, the others have not.
+                // A master restored from a snapshot already counts overlapping charges this way; the others must
+                // recount.
                 self.tables.recount_overlaps();
             }
             self.changes.push(Change::Cluster);

@@ -1,9 +1,9 @@
-//! The maintenance schedule: machines are scheduled, taken down and brought up again.
+//! Applies maintenance operations: updates the schedule, takes machines down and brings them up again.
 //!
 //! ```text
-//! up ──scheduled──► draining ──StartMaintenance──► down ──StopMaintenance──► up, and out of the schedule
+//! up ──scheduled──► draining ──StartMaintenance──► down ──StopMaintenance──► up, and removed from the schedule
 //!  ▲                   │
-//!  └──left out of a new schedule
+//!  └──omitted from a new schedule
 //! ```
 
 use std::sync::Arc;
@@ -70,12 +70,12 @@ impl Step<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Whether agents on this agent's machine are refused.
+    /// Returns whether this agent's machine is down for maintenance.
     pub(super) fn is_down(&self, agent: &crate::registry::AgentRecord) -> bool {
         self.tables.machine_of(agent).is_some_and(|machine| machine.down)
     }
 
-    /// All of them must be in the schedule, and down or not as asked.
+    /// Checks that every machine is in the schedule and that its mode matches `down`.
     fn check_machines(&self, ids: &[v1::MachineId], down: bool) -> Result<(), Refusal> {
         validation::machines(ids).map_err(|_| Refusal::Malformed)?;
         let fits =

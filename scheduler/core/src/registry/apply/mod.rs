@@ -1,7 +1,11 @@
-//! Applies committed envelopes: one arm for each operation, in the files below.
+//! The registry's state machine: applies committed envelopes by dispatching each operation to a submodule.
 //!
-//! Total and deterministic: any decodable envelope gives the same tables and the same answer on every replica, and never a
-//! panic. Everything that the proposer believed is checked again here, since the log may have moved on meanwhile.
+//! Applying is total and deterministic: any decodable envelope yields the same tables and the same outcome on every
+//! replica, and never panics. Every precondition that the proposer checked is checked again, because other entries may
+//! have been committed in the meantime.
+//!
+//! Messages that these modules write into records (task statuses, operation statuses, driver messages) enter the state
+//! hash. They must stay byte for byte the same, or old and new masters diverge during a rolling upgrade.
 
 mod agents;
 mod attach;
@@ -24,28 +28,28 @@ use super::outcome::{Change, Outcome, Refusal};
 use super::records::LeaderRecord;
 use super::tables::Registry;
 
-/// Most frameworks kept after their end.
+/// Maximum number of completed frameworks that are kept.
 pub const MAX_COMPLETED_FRAMEWORKS: usize = 50;
-/// Most ended tasks kept for each framework.
+/// Maximum number of completed tasks kept per framework.
 pub const MAX_HISTORY: usize = 1000;
-/// Most agents remembered as gone for good.
+/// Maximum number of agents remembered as gone.
 pub const MAX_GONE_AGENTS: usize = 102_400;
-/// Most unreachable tasks kept for each framework.
+/// Maximum number of unreachable tasks kept per framework.
 pub const MAX_UNREACHABLE_TASKS: usize = 1000;
-/// Most statuses kept of one task.
+/// Maximum number of statuses kept per task.
 pub const MAX_STATUSES: usize = 16;
 
-/// One application: the tables, and what it has touched.
+/// Context for applying one envelope: the tables and the changes made so far.
 struct Step<'a> {
     tables: &'a mut Registry,
     changes: Vec<Change>,
 }
 
 impl Registry {
-    /// Applies one committed envelope, and tells what came of it and which objects it touched.
+    /// Applies one committed envelope and returns its outcome and the objects that it changed.
     ///
-    /// An envelope of another epoch changes nothing, not even the time. After a change of leadership, every agent and
-    /// framework counts as not connected, although only [`Change::Leadership`] is reported.
+    /// An envelope from another epoch changes nothing, not even the time. After a leader change, every agent and
+    /// framework counts as disconnected, although only [`Change::Leadership`] is reported.
     pub fn apply(&mut self, envelope: &Envelope) -> (Outcome, Vec<Change>) {
         let Some(operation) = &envelope.operation else {
             return (Outcome::Refused(Refusal::Malformed), Vec::new());
@@ -107,7 +111,7 @@ impl Step<'_> {
             Operation::Refound(refound) => self.refound(refound),
             Operation::RaiseLevel(raise) => self.raise_level(raise),
             Operation::Checkpoint(_) => {
-                // What the words say is for replicas to judge, not for their states.
+                // Each replica evaluates the reported hashes itself; they are not part of the state.
                 self.tables.checkpoint += 1;
                 Ok(Outcome::Done)
             }
@@ -117,8 +121,9 @@ impl Step<'_> {
     fn take_lead(&mut self, take: &TakeLead) -> Outcome {
         let tables = &mut *self.tables;
         tables.epoch += 1;
-        // Cluster time stands still between two leaders. Without this step what the former one logged last would bear the time of
-        // the new lead, and an agent or framework that it saw leave would be taken for one that left the new leader.
+        // Cluster time does not advance between two leaders. Without this increment, the previous leader's last entries
+        // would have the same time as the new leadership, and an agent or framework that disconnected from the previous
+        // leader would appear to have disconnected from the new one.
         tables.cluster_ms += 1;
         tables.leader = Some(Arc::new(LeaderRecord {
             node_id: take.node_id,

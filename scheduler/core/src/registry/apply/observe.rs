@@ -1,8 +1,8 @@
-//! What agents report about tasks, in batches.
+//! Applies `Observe`: a batch of task status updates, acknowledgements and other reports from agents.
 //!
 //! ```text
 //! STAGING ─► STARTING ─► RUNNING ─► KILLING ─► terminal (final) ─► acknowledged: history
-//!    └────────────┴──────────┴─────────┴────► UNREACHABLE or LOST by the master, undone when the agent is back
+//!    └────────────┴──────────┴─────────┴────► UNREACHABLE or LOST (set by the master), undone if the agent returns
 //! ```
 
 use std::sync::Arc;
@@ -53,9 +53,9 @@ impl Step<'_> {
             return;
         }
         let ended = old.state().is_terminal() && old.unreachable_wall_ms.is_none();
-        // A terminal state is final, though the updates that led to it may still be on their way to the framework.
+        // A terminal state is final, although earlier updates may still be in flight to the framework.
         let state = if ended { old.state() } else { latest };
-        // Whoever reports on a task has it.
+        // A status from the agent shows that the launch was delivered.
         let new = Arc::new(old.with_status(status, state, from_agent));
         let unacknowledged = status.uuid.as_ref().is_some_and(|uuid| !uuid.is_empty());
         if status.state().is_terminal() && !unacknowledged {
@@ -88,13 +88,14 @@ impl Step<'_> {
             .collect();
         for key in taken {
             let Some(row) = self.tables.tasks.get(&key).map(|row| row.taken()) else { continue };
-            // Invisible from outside, so no change is reported.
+            // Not externally visible, so no change is reported.
             self.tables.put_row(&key, Some(Arc::new(row)));
         }
     }
 }
 
-/// Notes that `status` was forwarded, and that the task is in `state`. `TaskRow::with_status` is a shorter way to the same.
+/// Records that `status` was forwarded and that the task is in `state`. `TaskRow::with_status` is an equivalent fast
+/// path.
 pub(super) fn write_status(record: &mut TaskRecord, status: &v1::TaskStatus, state: TaskState) {
     let status = v1::TaskStatus { data: None, ..status.clone() };
     if let Some(task) = &mut record.task {
@@ -165,7 +166,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_row_changes_as_its_record_would(
+        fn updating_a_row_matches_updating_its_record(
             told in prop::collection::vec((status(), any::<bool>(), 0..8), 1..40),
             group_seq in prop_oneof![Just(0_u64), Just(300)],
         ) {
@@ -173,7 +174,7 @@ mod tests {
             for (status, taken, between) in told {
                 let mut record = row.read();
                 match between {
-                    // Became unreachable, which the last status says and the list does not.
+                    // The task became unreachable, which `last_status` shows but the status list does not.
                     0 => {
                         record.unreachable_wall_ms = Some(5);
                         if let Some(last) = &mut record.last_status {
@@ -181,7 +182,7 @@ mod tests {
                         }
                     }
                     1 => record.kill = Some(KillMarker::default()),
-                    // Came with a snapshot of a build that kept more.
+                    // The record came from a snapshot of a build that kept more statuses.
                     2 => {
                         let task = record.task.get_or_insert_default();
                         task.statuses.resize(MAX_STATUSES + 4, v1::TaskStatus::default());

@@ -1,4 +1,4 @@
-//! Weights and quotas of roles, as operators set them: all that one call names, or nothing.
+//! Applies `SetWeights` and `SetQuotas`. Each operation is atomic: it updates all of its roles or none.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,7 +52,7 @@ impl Step<'_> {
     }
 }
 
-/// The sum of all guarantees.
+/// Returns the sum of all guarantees, by resource name.
 fn promised<'a>(quotas: impl Iterator<Item = &'a QuotaRecord>) -> BTreeMap<&'a str, u64> {
     let mut sums: BTreeMap<&str, u64> = BTreeMap::new();
     for (name, amount) in quotas.flat_map(|quota| &quota.guarantees) {

@@ -1,7 +1,7 @@
-//! Compare-and-set on framework state registers: where the fence stands.
+//! Applies fenced compare-and-set writes to framework state registers.
 //!
-//! A write counts iff its generation is the driver's, its token that generation's, and the version the expected one. So a
-//! driver that was replaced can change nothing from the moment in which its successor's launch is committed.
+//! A write succeeds if and only if it has the driver's current generation, that generation's token and the expected
+//! version. A replaced driver therefore cannot write once its successor's launch is committed.
 
 use std::sync::Arc;
 
@@ -12,11 +12,11 @@ use crate::registry::records::RegisterRecord;
 use crate::registry::supervision::StateCas;
 use crate::registry::tables::RegisterKey;
 
-/// Largest value of a register, bytes.
+/// Maximum size of a register value, in bytes.
 pub const MAX_REGISTER_BYTES: usize = 64 * 1024;
-/// Most registers of one driver.
+/// Maximum number of registers per driver.
 pub const MAX_REGISTERS: usize = 64;
-/// Longest key, bytes.
+/// Maximum length of a register key, in bytes.
 pub const MAX_KEY_BYTES: usize = 255;
 
 impl Step<'_> {
@@ -41,7 +41,7 @@ impl Step<'_> {
             && old.generation == cas.generation
             && old.value_sha256 == hash
         {
-            // The same write again: its first answer was lost.
+            // Idempotent retry of the last write, whose response was lost.
             return Ok(answer(CasResult::Ok, version));
         }
         if version != cas.expected_version && !mutant!("write-without-version") {

@@ -1,4 +1,5 @@
-//! Tasks are launched, marked and put away; the only place that changes the table of tasks and its indexes.
+//! Applies task launches and kill markers, and moves completed tasks to history. All changes to the task table, its
+//! indexes and its charges go through this module.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,7 +34,7 @@ impl Step<'_> {
         Ok(Outcome::Launched(results))
     }
 
-    /// Adds all tasks of a group, with launch sequences that follow each other, or none.
+    /// Adds the tasks of a task group atomically, with consecutive launch sequence numbers.
     fn launch_group(
         &mut self,
         framework: &FrameworkId,
@@ -63,7 +64,7 @@ impl Step<'_> {
         launched.into_iter().map(|(_, launch_seq)| Ok(launch_seq)).collect()
     }
 
-    /// Adds one task, in state STAGING, and returns its launch sequence.
+    /// Adds one task in state STAGING and returns its launch sequence number.
     pub(super) fn launch_one(
         &mut self,
         framework: &FrameworkId,
@@ -75,7 +76,7 @@ impl Step<'_> {
         let client = (key.framework.clone(), role_of(&task.resources));
         let row = Arc::new(TaskRow::launched(key, agent_id, launch_seq, &task, item));
         if let Some(agent) = self.tables.agents.get_mut(&row.agent) {
-            // Not reported as a change of the agent: its own fields do not show.
+            // Not reported as an agent change, because this field is not externally visible.
             Arc::make_mut(agent).launch_seq = launch_seq;
         }
         self.note_executor(&row, item.executor.as_ref());
@@ -139,13 +140,13 @@ impl Step<'_> {
         Ok(Outcome::Done)
     }
 
-    /// The task has ended and everybody knows: into history, or nowhere if its framework is gone.
+    /// Moves a completed task to history, or drops it if its framework has been removed.
     pub(super) fn finish(&mut self, key: &TaskKey, record: &TaskRecord) {
         let row = Arc::new(self.tables.pack(key, record));
         self.finish_row(key, row);
     }
 
-    /// The same of a row.
+    /// Like `finish`, for an already encoded row.
     pub(super) fn finish_row(&mut self, key: &TaskKey, row: Arc<TaskRow>) {
         if !self.tables.is_orphan(key) {
             self.remember(row);
@@ -153,7 +154,7 @@ impl Step<'_> {
         self.put_row(key, None);
     }
 
-    /// Appends to the framework's history.
+    /// Appends a task to its framework's history, evicting the oldest entries beyond the limit.
     pub(super) fn remember(&mut self, row: Arc<TaskRow>) {
         let shorter = row.undelivered || row.executor.is_some();
         let row = if shorter { Arc::new(row.ended()) } else { row };
@@ -179,17 +180,17 @@ impl Step<'_> {
     }
 }
 
-/// A launch that nothing speaks against, with names as the tables have them.
+/// A validated launch. Its IDs share their allocations with the table keys.
 struct Checked<'a> {
     key: TaskKey,
     agent_id: AgentId,
     task: Cow<'a, v1::Task>,
     launch_seq: u64,
-    /// Without allocation, and without those of an executor.
+    /// The task's resources, without allocation info and excluding those of its executor.
     needs: Resources,
 }
 
-/// A task as it begins, which it nearly always is already.
+/// Returns the task in its initial STAGING state. Borrows it in the usual case that it is in that state already.
 fn staging(task: &v1::Task) -> Cow<'_, v1::Task> {
     let forwarded = task.status_update_state.is_some() || task.status_update_uuid.is_some();
     if task.state == Some(TaskState::TaskStaging as i32) && task.statuses.is_empty() && !forwarded {
@@ -205,13 +206,13 @@ fn staging(task: &v1::Task) -> Cow<'_, v1::Task> {
 }
 
 impl Registry {
-    /// Puts a task or takes it away.
+    /// Inserts, replaces or removes a task.
     pub(in crate::registry) fn put_task(&mut self, key: &TaskKey, record: Option<&TaskRecord>) {
         let new = record.map(|record| Arc::new(self.pack(key, record)));
         self.put_row(key, new);
     }
 
-    /// Puts a row or takes it away, with its charge and its places in the indexes; returns the one that was there.
+    /// Inserts, replaces or removes a row, and updates the charges and indexes. Returns the previous row.
     pub(in crate::registry) fn put_row(
         &mut self,
         key: &TaskKey,
@@ -226,7 +227,7 @@ impl Registry {
         old
     }
 
-    /// Adds a task that is not there yet. What it needs is known already, and whose it is.
+    /// Adds a new task whose resources and client the caller has already computed.
     fn add_task(&mut self, row: Arc<TaskRow>, client: &Client, needs: &Resources) {
         self.edit_charges(&row.agent, |charges| charges.add(client, needs));
         self.move_places(None, Some(&row));
@@ -253,13 +254,14 @@ impl Registry {
         }
     }
 
-    /// Appends to the history of a framework.
+    /// Appends a task to its framework's history.
     pub(in crate::registry) fn put_history(&mut self, key: &TaskKey, record: &TaskRecord) {
         let row = Arc::new(self.pack(key, record));
         self.history.entry(key.framework.clone()).or_default().push_back(row);
     }
 
-    /// Names that are in the tables already are shared with them: each would be a string of its own for every task.
+    /// Encodes a record as a row. Reuses the IDs that are already in the tables, to avoid separate copies for every
+    /// task.
     pub(in crate::registry) fn pack(&self, key: &TaskKey, record: &TaskRecord) -> TaskRow {
         let old = self.tasks.get(key);
         let key = old.map_or_else(
@@ -302,7 +304,7 @@ impl Registry {
         }
     }
 
-    /// What is held on an agent but by tasks that have ended, counted anew.
+    /// Recomputes an agent's charges from scratch, excluding the tasks that `ended` selects.
     fn count_charges(&self, agent: &AgentId, ended: impl Fn(&TaskKey) -> bool) -> AgentCharges {
         let mut charges = AgentCharges::default();
         for row in self.rows_on(agent).filter(|row| row.is_charged() && !ended(&row.key)) {
@@ -314,20 +316,21 @@ impl Registry {
         charges
     }
 
-    /// Counts anew what is held on an agent.
+    /// Recomputes and stores an agent's charges.
     pub(super) fn recount_charges(&mut self, agent: &AgentId) {
         let charges = self.count_charges(agent, |_| false);
         self.edit_charges(agent, |old| *old = charges);
     }
 
-    /// Counts anew wherever two held the same.
+    /// Recomputes the charges of every agent with overlapping resources.
     pub(super) fn recount_overlaps(&mut self) {
         let overlapping = self.charges.iter().filter(|(_, charges)| charges.overlaps());
         let agents: Vec<AgentId> = overlapping.map(|(agent, _)| agent.clone()).collect();
         agents.iter().for_each(|agent| self.recount_charges(agent));
     }
 
-    /// What each framework holds on an agent in each role, for whoever is ahead of the Registry and knows that these tasks have ended.
+    /// Returns what each framework holds on an agent in each role, excluding `ended`. For a leader that knows these
+    /// tasks have terminated before that is committed.
     pub(crate) fn held_without<'a>(
         &self,
         agent: &AgentId,
@@ -355,12 +358,12 @@ impl Registry {
     }
 }
 
-/// The place of a task in the index of launches that nobody has confirmed, if it belongs there.
+/// Returns a task's key in the index of undelivered launches, if it belongs there.
 pub(in crate::registry) fn untaken(row: &TaskRow) -> Option<(AgentId, u64, TaskKey)> {
     row.undelivered.then(|| (row.agent_id(), row.launch_seq, row.key()))
 }
 
-/// The place of a task in the index of unreachable ones, if it belongs there.
+/// Returns a task's key in the index of unreachable tasks, if it belongs there.
 pub(in crate::registry) fn missed(row: &TaskRow) -> Option<(FrameworkId, u64, TaskKey)> {
     Some((row.key.framework.clone(), row.unreachable_wall_ms?, row.key()))
 }

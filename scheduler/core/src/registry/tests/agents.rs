@@ -1,4 +1,4 @@
-//! Agents in the tables.
+//! Registry tests for agent admission, re-registration, unreachability and removal.
 
 use super::*;
 use crate::registry::{Refusal, Reregistered};
@@ -46,7 +46,7 @@ fn running() -> Story {
 }
 
 #[test]
-fn admitted_once() {
+fn an_agent_is_admitted_only_once() {
     let mut story = Story::new();
     story.agent("a", "cpus:1");
     let record = story.registry.agents.get("a").unwrap().clone();
@@ -59,7 +59,7 @@ fn admitted_once() {
 }
 
 #[test]
-fn what_the_agent_names_wins_and_what_it_does_not_is_missing() {
+fn reported_tasks_take_the_agents_state_and_unreported_ones_are_missing() {
     let mut story = running();
     let tasks = vec![told("f", "a", "t", TaskState::TaskFailed)];
     let difference = reregister(&mut story, word("a", "cpus:4", 1, tasks));
@@ -68,9 +68,9 @@ fn what_the_agent_names_wins_and_what_it_does_not_is_missing() {
     assert_eq!(story.state("f", "t"), TaskState::TaskFailed);
     assert_eq!(story.charged("a"), "cpus:1");
     let waiting = story.registry.tasks.get(&TaskKey::new("f", "u")).unwrap();
-    assert!(waiting.undelivered, "launched behind what the agent accepted: still to be delivered");
+    assert!(waiting.undelivered, "launched after the last accepted launch: still to be delivered");
     let difference = reregister(&mut story, word("a", "cpus:4", 2, vec![]));
-    assert_eq!(difference.missing.len(), 2, "an end that the framework was not told is not settled");
+    assert_eq!(difference.missing.len(), 2, "a terminal state that was not forwarded is not settled");
     let forgotten = story.registry.tasks.get(&TaskKey::new("f", "u")).unwrap();
     assert!(!forgotten.undelivered, "the agent had it");
 }
@@ -82,7 +82,7 @@ fn unreachable_tasks_come_back() {
     assert_eq!(lost.len(), 2);
     assert_eq!(story.state("f", "t"), TaskState::TaskLost, "not partition aware");
     assert_eq!(story.charged("a"), "");
-    assert_eq!(unreachable(&mut story, "a"), Outcome::Lost(Vec::new()), "once");
+    assert_eq!(unreachable(&mut story, "a"), Outcome::Lost(Vec::new()), "idempotent");
     let tasks = vec![told("f", "a", "t", TaskState::TaskRunning)];
     let difference = reregister(&mut story, word("a", "cpus:4", 2, tasks));
     assert_eq!(difference.returned, [TaskKey::new("f", "t")]);
@@ -94,22 +94,22 @@ fn unreachable_tasks_come_back() {
 }
 
 #[test]
-fn a_launch_on_an_absent_agent_is_refused() {
+fn a_launch_on_a_disconnected_agent_is_rejected() {
     let mut story = running();
     let left = DisconnectAgent { agent_id: "a".to_owned() };
     assert_eq!(story.apply(Operation::DisconnectAgent(left)), Outcome::Lost(Vec::new()));
     let outcome = story.launch("f", "a", &[("v", "cpus:1")]);
     assert_eq!(outcome, Outcome::Launched(vec![Err(Refusal::AgentNotConnected)]));
-    assert_eq!(story.charged("a"), "cpus:2", "its tasks go on");
+    assert_eq!(story.charged("a"), "cpus:2", "its tasks keep running");
 }
 
 #[test]
-fn a_removed_agent_takes_its_tasks_with_it() {
+fn removing_an_agent_terminates_its_tasks() {
     let mut story = running();
     story.status("f", "u", TaskState::TaskFinished, b"2");
     let remove = RemoveAgent { agent_id: "a".to_owned(), reason: "left".to_owned() };
     let Outcome::Lost(lost) = story.apply(Operation::RemoveAgent(remove)) else { panic!() };
-    assert_eq!(lost.len(), 1, "the other one had ended");
+    assert_eq!(lost.len(), 1, "the other task had already terminated");
     assert_eq!(lost[0].1.state(), TaskState::TaskLost);
     let mut history = story.history("f");
     history.sort();
@@ -121,7 +121,7 @@ fn a_removed_agent_takes_its_tasks_with_it() {
 }
 
 #[test]
-fn the_unknown_agent_is_admitted_with_its_tasks_and_numbers() {
+fn an_unknown_agent_is_admitted_with_its_tasks_and_launch_sequence() {
     let mut story = Story::new();
     let mut word = word("a", "cpus:4", 7, vec![told("f", "a", "t", TaskState::TaskRunning)]);
     word.frameworks = vec![framework("f")];
@@ -155,9 +155,9 @@ fn the_drivers_framework_is_never_adopted_from_an_agent() {
     assert!(story.registry.frameworks.is_empty());
 }
 
-/// What is said in several commands counts as if it had been said in one.
+/// A re-registration split across several log entries has the same effect as a single entry.
 #[test]
-fn a_word_in_parts_is_as_good_as_the_whole() {
+fn a_split_reregistration_equals_a_single_one() {
     use crate::registry::{NamedTasks, ReregisterMore};
     use tepui_proto::tepui::agent_link::AgentExecutor;
     let executor = AgentExecutor {
@@ -211,20 +211,21 @@ fn a_word_in_parts_is_as_good_as_the_whole() {
         in_parts.foreign.extend(difference.foreign);
     }
     assert_eq!(in_parts, at_once);
-    assert_eq!(in_parts.missing.len(), 1, "only what is named nowhere");
+    assert_eq!(in_parts.missing.len(), 1, "only the task that no part lists");
     assert_eq!(parts.registry.tasks, whole.registry.tasks);
     assert_eq!(parts.registry.charges, whole.registry.charges);
     assert_eq!(parts.registry.executors, whole.registry.executors);
-    // Of an agent that is not there nothing more is believed.
+    // A continuation from a disconnected agent is rejected.
     parts.apply(Operation::DisconnectAgent(DisconnectAgent { agent_id: "a".to_owned() }));
     let refused = parts.apply(more(&tasks, &[]));
     assert_eq!(refused, Outcome::Refused(Refusal::AgentNotConnected));
 }
 
 #[test]
-fn an_end_that_its_framework_was_not_told_of_is_unreachable_like_the_rest() {
+fn a_task_with_an_unforwarded_terminal_state_is_marked_unreachable() {
     let mut story = running();
-    // The agent knows that it has ended; the update that says so waits behind another one, and then the agent is gone.
+    // The task has terminated on the agent, but its terminal update is queued behind another one when the agent becomes
+    // unreachable.
     story.observe(Observation::Status(ObservedStatus {
         framework_id: "f".to_owned(),
         status: Some(status("t", TaskState::TaskRunning, b"2")),
@@ -234,5 +235,5 @@ fn an_end_that_its_framework_was_not_told_of_is_unreachable_like_the_rest() {
     assert_eq!(story.state("f", "t"), TaskState::TaskFinished);
     let Outcome::Lost(lost) = unreachable(&mut story, "a") else { panic!() };
     let told: Vec<_> = lost.iter().map(|(_, status)| status.task_id.as_ref().unwrap().value()).collect();
-    assert_eq!(told, ["t"], "the end of u is known");
+    assert_eq!(told, ["t"], "the terminal update of u was forwarded");
 }

@@ -1,4 +1,4 @@
-//! Bytes: everything survives, nothing foreign is believed, nothing panics.
+//! Tests of the registry's encoding: round trips, detection of corruption, and no panics on arbitrary input.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -47,7 +47,7 @@ fn full() -> Registry {
         ..Default::default()
     }));
     assert_eq!(story.registry.registers.len(), 1);
-    // Reservations, a destroyed volume, an orphan, and an operation that nobody has acknowledged.
+    // Reservations, a destroyed volume, an orphan, and an unacknowledged operation.
     let volume = crate::testing::volume(20, "web", "v");
     let reported = crate::registry::OperationRecord {
         framework_id: "f".to_owned(),
@@ -112,7 +112,7 @@ fn read(bytes: &[u8]) -> Result<Registry, CodecError> {
 }
 
 #[test]
-fn a_snapshot_holds_everything() {
+fn a_snapshot_round_trips_all_state() {
     let registry = full();
     let bytes = snapshot(&registry);
     let restored = read(&bytes).unwrap();
@@ -123,13 +123,13 @@ fn a_snapshot_holds_everything() {
 }
 
 #[test]
-fn a_snapshot_of_another_state_than_it_says_is_refused() {
+fn a_snapshot_with_a_wrong_state_hash_is_rejected() {
     let registry = full();
     let mut bytes = snapshot(&registry);
     let hash = StateHash::of(&registry).digest().0;
-    let place = bytes.windows(32).rposition(|window| window == hash).expect("the hash is in it");
+    let place = bytes.windows(32).rposition(|window| window == hash).expect("the snapshot contains the hash");
     bytes[place] ^= 1;
-    // Whoever wrote it meant it: the checksum of the bytes is right.
+    // Recompute the checksum, so that only the state hash is wrong.
     let end = bytes.len() - 32;
     let checksum = crate::digest::sha256(&bytes[..end]);
     bytes[end..].copy_from_slice(&checksum);
@@ -138,7 +138,7 @@ fn a_snapshot_of_another_state_than_it_says_is_refused() {
 }
 
 #[test]
-fn every_table_shows_in_the_hash() {
+fn every_table_affects_the_hash() {
     let registry = full();
     let digest = |registry: &Registry| StateHash::of(registry).digest();
     type Edit = fn(&mut Registry);
@@ -178,16 +178,16 @@ fn every_table_shows_in_the_hash() {
 }
 
 #[test]
-fn every_truncation_is_noticed() {
+fn every_truncation_is_detected() {
     let bytes = snapshot(&full());
     for length in 0..bytes.len() {
-        let error = read(&bytes[..length]).expect_err("cut short");
+        let error = read(&bytes[..length]).expect_err("a truncated snapshot");
         assert!(matches!(error, CodecError::Truncated { .. }), "{length}: {error}");
     }
 }
 
 #[test]
-fn every_flipped_byte_is_noticed() {
+fn every_flipped_byte_is_detected() {
     let bytes = snapshot(&full());
     for place in 0..bytes.len() {
         let mut damaged = bytes.clone();
@@ -197,29 +197,32 @@ fn every_flipped_byte_is_noticed() {
 }
 
 #[test]
-fn damage_is_named_with_its_place() {
+fn corruption_is_reported_with_its_offset() {
     let bytes = snapshot(&full());
     let say = |bytes: &[u8]| read(bytes).unwrap_err().to_string();
-    assert_eq!(say(b"not a snapshot"), "snapshot does not begin with its mark");
+    assert_eq!(say(b"not a snapshot"), "not a registry snapshot: wrong magic number");
     let mut newer = bytes.clone();
     newer[8..12].copy_from_slice(&7_u32.to_be_bytes());
-    assert_eq!(say(&newer), "format 7 is not known, only 1 is");
+    assert_eq!(say(&newer), "unknown format 7: this build supports only format 1");
     let mut unknown = bytes.clone();
     unknown[12] = 200;
-    assert_eq!(say(&unknown), "snapshot record 0 at byte 12 has the unknown kind 200");
+    assert_eq!(say(&unknown), "snapshot record 0 at byte 12 has unknown kind 200");
     let mut longer = bytes.clone();
     longer.push(0);
-    assert_eq!(say(&longer), format!("snapshot goes on behind its trailer at byte {}", bytes.len()));
+    assert_eq!(
+        say(&longer),
+        format!("snapshot has unexpected data after its trailer at byte {}", bytes.len())
+    );
     let mut hash = bytes.clone();
     *hash.last_mut().unwrap() ^= 1;
     assert_eq!(say(&hash), format!("snapshot's checksum does not match its {} bytes", bytes.len() - 32));
     let mut length = bytes.clone();
     length[13..17].copy_from_slice(&u32::MAX.to_be_bytes());
-    assert!(say(&length).starts_with("snapshot ends within a record at byte"), "{}", say(&length));
+    assert!(say(&length).starts_with("snapshot is truncated in a record at byte"), "{}", say(&length));
 }
 
 #[test]
-fn envelopes_survive() {
+fn envelopes_round_trip_and_invalid_ones_are_rejected() {
     let tick = Envelope {
         epoch: 3,
         cluster_ms: 7,
@@ -234,24 +237,24 @@ fn envelopes_survive() {
     let mut newer = bytes.to_vec();
     newer[3] = 2;
     let error = decode_envelope(newer.into()).unwrap_err();
-    assert_eq!(error.to_string(), "format 2 is not known, only 1 is");
+    assert_eq!(error.to_string(), "unknown format 2: this build supports only format 1");
     let error = decode_envelope(Bytes::from_static(&[0, 0])).unwrap_err();
     assert_eq!(error.to_string(), "envelope of 2 bytes is too short");
     let error = decode_envelope(Bytes::from_static(&[0, 0, 0, 1, 0xff])).unwrap_err();
     assert!(error.to_string().starts_with("decode envelope:"), "{error}");
-    // Number 9999 with two bytes behind it: what a build of the future may write.
+    // Field 9999 with a two-byte payload, as a future build might write it.
     let newer = Bytes::from_static(&[0, 0, 0, 1, 0x10, 3, 0xfa, 0xf0, 0x04, 2, 8, 1]);
     let error = decode_envelope(newer).unwrap_err();
-    assert_eq!(error.to_string(), "the operation of this envelope is not known: a newer build wrote it");
+    assert_eq!(error.to_string(), "unknown operation in envelope: a newer build wrote it");
 }
 
 proptest! {
     #[test]
-    fn foreign_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let mut envelope = vec![0, 0, 0, 1];
         envelope.extend_from_slice(&bytes);
         if let Ok(envelope) = decode_envelope(envelope.into()) {
-            // Whatever can be decoded can be applied.
+            // Every decodable envelope can be applied.
             let mut registry = full();
             registry.apply(&Envelope { epoch: registry.epoch, ..envelope });
             registry.check_invariants();

@@ -1,4 +1,5 @@
-//! Conversions: what is made is conserved, what is refused changes nothing, and the agent's word is settled with the Registry's.
+//! Registry tests for resource conversions: resources are conserved, a rejected conversion changes nothing, and a
+//! re-registering agent's resources are reconciled with the registry.
 
 use proptest::prelude::*;
 use tepui_proto::v1::{OperationState, OperationStatus, Resource, Uuid};
@@ -34,7 +35,7 @@ fn total(story: &Story, agent: &str) -> String {
     crate::registry::unallocated(story.registry.agents[agent].total()).to_string()
 }
 
-/// The conversions' results of the last outcome.
+/// Returns the conversion results of an outcome.
 fn results(outcome: Outcome) -> Vec<Result<(), Refusal>> {
     match outcome {
         Outcome::Operated { conversions, .. } => conversions,
@@ -50,7 +51,7 @@ fn start() -> Story {
 }
 
 #[test]
-fn steps_see_what_came_before_them() {
+fn each_step_sees_the_results_of_earlier_steps() {
     let mut story = start();
     let cpus = || reserved("cpus:2;ports:[1-2]", &["web"]);
     let outcome = story.apply(operate(
@@ -79,7 +80,7 @@ fn steps_see_what_came_before_them() {
 }
 
 #[test]
-fn nobody_makes_anything_up() {
+fn a_conversion_cannot_create_resources() {
     let mut story = start();
     let web = |text: &str| reserved(text, &["web"]);
     let allocated = crate::conversion::allocated(&resources("cpus:1"), "web");
@@ -109,7 +110,7 @@ fn nobody_makes_anything_up() {
 }
 
 #[test]
-fn volumes_have_one_name_and_leave_a_trace_when_they_go() {
+fn volume_names_are_unique_and_destroyed_volumes_are_kept_until_confirmed() {
     let mut story = start();
     let (one, two) = (volume(40, "web", "v"), volume(20, "web", "v"));
     let disk = |size: u32| reserved(&format!("disk:{size}"), &["web"]);
@@ -136,7 +137,7 @@ fn volumes_have_one_name_and_leave_a_trace_when_they_go() {
 }
 
 #[test]
-fn shared_volumes_are_charged_for_each_user_and_not_destroyed_under_them() {
+fn shared_volumes_are_charged_per_task_and_not_destroyed_while_in_use() {
     let mut story = start();
     let data = shared(volume(40, "web", "s"));
     let with = || [resources("cpus:1"), vec![data.clone()]].concat();
@@ -182,7 +183,7 @@ fn record(id: &str) -> OperationRecord {
 }
 
 #[test]
-fn what_became_of_an_operation_is_kept_until_it_is_acknowledged() {
+fn an_operation_status_is_kept_until_it_is_acknowledged() {
     let mut story = start();
     let steps = |ids: &[&str], cpus: u32| {
         let steps = ids.iter().map(|id| {
@@ -221,7 +222,7 @@ fn what_became_of_an_operation_is_kept_until_it_is_acknowledged() {
 }
 
 #[test]
-fn operations_end_with_their_agent() {
+fn operations_are_removed_with_their_agent() {
     let mut story = start();
     let one = convert(resources("cpus:1"), reserved("cpus:1", &["web"]));
     let one = operate_step::Step::Convert(Convert { operation: Some(Box::new(record("one"))), ..one });
@@ -244,40 +245,41 @@ fn back(text: &str, version: u64, resources: Vec<Resource>, orphaned_volumes: Ve
 }
 
 #[test]
-fn the_registrys_word_on_resources_counts_when_an_agent_is_back() {
+fn the_registry_is_authoritative_for_resources_on_reregistration() {
     let text = "cpus:4;disk:100;ports:[1-5]";
     let mut story = start();
     let (one, two) = (volume(40, "web", "one"), volume(20, "web", "two"));
     story.apply(operate("f", "a", vec![step(resources("disk:40"), vec![one.clone()])]));
     let known = total(&story, "a");
     let version = |story: &Story| story.registry.agents["a"].resources_version;
-    // It has not heard of it yet.
+    // The agent has not received the volume yet.
     story.apply(back(text, 0, Vec::new(), Vec::new()));
     assert_eq!((total(&story, "a"), version(&story)), (known.clone(), 1));
-    // It has.
+    // The agent has received it.
     story.apply(back(text, 1, vec![one.clone()], Vec::new()));
     assert_eq!((total(&story, "a"), version(&story)), (known.clone(), 1));
-    // It has something else by that number, or a later one: it must be told again, and what it holds is kept.
+    // The agent has different resources at the same or a later version. The version is raised so that it gets an
+    // update, and its volume is kept as orphaned.
     for (told, expected) in [(1, 2), (9, 10)] {
         story.apply(back(text, told, vec![two.clone()], Vec::new()));
         assert_eq!((total(&story, "a"), version(&story)), (known.clone(), expected));
         assert_eq!(story.registry.agents["a"].orphaned, std::slice::from_ref(&two));
     }
-    // Creating a volume of that name takes it over.
+    // Creating a volume with the same name adopts the orphan.
     story.apply(operate("f", "a", vec![step(resources("disk:20"), vec![two.clone()])]));
     assert!(story.registry.agents["a"].orphaned.is_empty());
-    // What was destroyed while it was away is no orphan.
+    // A volume that was destroyed while the agent was disconnected is not an orphan.
     story.apply(operate("f", "a", vec![step(vec![two.clone()], resources("disk:20"))]));
     story.apply(back(text, 11, vec![one.clone(), two.clone()], Vec::new()));
     assert!(story.registry.agents["a"].orphaned.is_empty());
     assert_eq!(story.registry.agents["a"].destroyed.len(), 1);
-    // An agent that lost its disk keeps the volume as a memory.
+    // If the agent has lost its disk, the volume is kept as orphaned.
     story.apply(back("cpus:4", 12, vec![one.clone()], Vec::new()));
     assert_eq!(total(&story, "a"), "cpus:4");
     assert_eq!(crate::conversion::volume_name(&story.registry.agents["a"].orphaned[0]).unwrap().1, "one");
 }
 
-/// One thing that may happen to the agent of the walk.
+/// A random event on the agent under test.
 #[derive(Clone, Debug)]
 enum Happening {
     Convert { from: usize, to: usize },
@@ -286,7 +288,7 @@ enum Happening {
     Back { version: u64, held: usize },
 }
 
-/// Shapes of resources, in pairs that may or may not become each other.
+/// Returns sample resources. Some pairs can be converted into each other and some cannot.
 fn shapes() -> Vec<Vec<Resource>> {
     vec![
         resources("cpus:1"),
@@ -316,8 +318,8 @@ fn happening() -> impl Strategy<Value = Happening> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
-    /// Whatever is converted and launched: there is as much as the agent brought, and nobody holds what is not there. The laws
-    /// themselves are checked after every step by the story.
+    /// After any conversions and launches, the total equals the agent's own resources and no task holds resources that
+    /// do not exist. `Story` checks the other invariants after every step.
     #[test]
     fn resources_are_conserved(happenings in prop::collection::vec(happening(), 1..80)) {
         let text = "cpus:4;disk:100;ports:[1-5]";
@@ -344,7 +346,7 @@ proptest! {
                     live.remove(&id.to_string());
                 }
                 Happening::Back { version, held } => {
-                    // An honest agent names its tasks; here it has none, so those of the Registry end.
+                    // A real agent reports its tasks. This one reports none, so terminate those in the registry first.
                     for id in std::mem::take(&mut live) {
                         story.status("f", &id, TaskState::TaskFinished, b"");
                     }
@@ -360,7 +362,7 @@ proptest! {
 }
 
 #[test]
-fn an_agent_that_the_registry_forgot_is_taken_at_its_word() {
+fn a_forgotten_agent_keeps_its_reported_conversions() {
     let forgotten = |version: u64, resources: Vec<Resource>| {
         let mut story = start();
         let Operation::ReregisterAgent(mut word) = back("cpus:4;disk:100", version, resources, Vec::new())
@@ -372,11 +374,12 @@ fn an_agent_that_the_registry_forgot_is_taken_at_its_word() {
         let record = story.registry.agents["b"].clone();
         (total(&story, "b"), record.resources_version, record.orphaned.len())
     };
-    // Its machine was down, say, and it heard nothing of it: its tasks may still use what was made, so nobody else may.
+    // For example, its machine was taken down without the agent noticing. Its tasks may still use the converted
+    // resources, so the conversions must be kept.
     let (one, cpus) = (volume(40, "web", "one"), reserved("cpus:1", &["web"]).remove(0));
     let all = "cpus:3;cpus(web, dynamic):1;disk:60;disk(web, dynamic)[one]:1x40".to_owned();
     assert_eq!(forgotten(7, vec![one.clone(), cpus]), (all, 7, 0));
-    // What does not fit is not believed: the agent is told so by a higher number.
+    // An implausible report is ignored, and the version is raised so that the agent gets an update.
     let own = "cpus:4;disk:100".to_owned();
     assert_eq!(forgotten(7, vec![one.clone(), one]), (own.clone(), 8, 1));
     assert_eq!(forgotten(7, vec![volume(140, "web", "big")]), (own, 8, 1));

@@ -1,4 +1,4 @@
-//! Supervised drivers in the tables.
+//! Registry tests for supervised drivers.
 
 use tepui_proto::tepui::operator::DriverState;
 
@@ -48,7 +48,7 @@ fn story() -> Story {
 }
 
 #[test]
-fn submitting_twice_is_once() {
+fn submitting_is_idempotent() {
     let mut story = story();
     assert_eq!(driver(&story).state(), DriverState::DriverQueued);
     assert_eq!(driver(&story).framework_id, "tepui-driver-d");
@@ -74,7 +74,7 @@ fn each_launch_raises_the_generation_by_one() {
 }
 
 #[test]
-fn a_launch_without_room_changes_nothing() {
+fn a_launch_without_enough_resources_changes_nothing() {
     let mut story = story();
     story.framework("f");
     story.launch("f", "a", &[("t", "cpus:4")]);
@@ -83,7 +83,7 @@ fn a_launch_without_room_changes_nothing() {
 }
 
 #[test]
-fn conclusions_about_older_generations_are_refused() {
+fn observations_of_older_generations_are_rejected() {
     let mut story = story();
     launch(&mut story, "d", 1);
     launch(&mut story, "d", 2);
@@ -96,11 +96,11 @@ fn conclusions_about_older_generations_are_refused() {
     let attempt = now.attempts.last().unwrap();
     assert_eq!((attempt.state(), attempt.message()), (TaskState::TaskFailed, "exit 1"));
     assert!(attempt.ended_at_ms.is_some());
-    assert_eq!(now.attempts[0].state(), TaskState::TaskUnreachable, "given up when the next one began");
+    assert_eq!(now.attempts[0].state(), TaskState::TaskUnreachable, "abandoned when the next attempt began");
 }
 
 #[test]
-fn an_ended_driver_can_be_submitted_anew_and_goes_on_counting() {
+fn a_resubmitted_driver_continues_its_generations() {
     let mut story = story();
     launch(&mut story, "d", 1);
     conclude(&mut story, 1, DriverState::DriverFailed, true);
@@ -134,11 +134,15 @@ fn killing_waits_for_a_live_task_only() {
     kill(&mut live);
     assert_eq!(driver(&live).state(), DriverState::DriverStaging);
     assert_eq!(driver(&live).kill.unwrap().grace_ms, Some(7));
-    assert_eq!(launch(&mut live, "d", 2), Outcome::Refused(Refusal::DriverEnded), "never again");
+    assert_eq!(
+        launch(&mut live, "d", 2),
+        Outcome::Refused(Refusal::DriverEnded),
+        "a killed driver is never relaunched"
+    );
 }
 
 #[test]
-fn what_was_decided_before_a_replacement_was_asked_for_does_not_end_the_driver() {
+fn a_decision_that_predates_a_replacement_does_not_terminate_the_driver() {
     for decided in [DriverState::DriverFinished, DriverState::DriverFailed, DriverState::DriverBackoff] {
         let mut story = story();
         launch(&mut story, "d", 1);
@@ -153,7 +157,7 @@ fn what_was_decided_before_a_replacement_was_asked_for_does_not_end_the_driver()
 }
 
 #[test]
-fn the_end_of_a_run_is_kept_though_its_replacement_has_raised_the_generation() {
+fn an_attempt_result_is_recorded_after_a_replacement_raised_the_generation() {
     let mut story = story();
     launch(&mut story, "d", 1);
     let silent = ObserveDriver {
@@ -194,5 +198,5 @@ fn the_number_of_drivers_is_bounded() {
     story.apply(Operation::KillDriver(KillDriver { name: "d0007".to_owned(), grace_ms: None }));
     let outcome = submit(&mut story, "more", "cpus:1");
     assert_eq!(outcome, Outcome::Submitted { generation: 0, created: true });
-    assert!(story.registry.driver("d0007").is_none(), "an ended one made room");
+    assert!(story.registry.driver("d0007").is_none(), "a terminated driver was evicted");
 }

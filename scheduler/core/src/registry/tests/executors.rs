@@ -1,4 +1,4 @@
-//! Custom executors and groups in the tables.
+//! Registry tests for custom executors and task groups.
 
 use tepui_proto::tepui::agent_link::AgentExecutor;
 
@@ -47,13 +47,13 @@ fn record(story: &Story) -> Option<crate::registry::ExecutorRecord> {
 }
 
 #[test]
-fn an_executor_outlives_its_tasks_and_ends_with_the_word_of_its_agent() {
+fn an_executor_outlives_its_tasks_until_its_agent_reports_its_exit() {
     let mut story = story();
     let mut long = executor_item("f", "a", "t", "e");
     long.executor.as_mut().unwrap().data = Some(vec![7; 5000].into());
     launch(&mut story, vec![long, executor_item("f", "a", "u", "e")]);
     assert_eq!(story.charged("a"), "cpus:2.5");
-    assert_eq!(record(&story).unwrap().info.unwrap().data().len(), 32, "only what tells it from another");
+    assert_eq!(record(&story).unwrap().info.unwrap().data().len(), 32, "only the digest is kept");
     story.status("f", "t", TaskState::TaskFinished, b"");
     story.status("f", "u", TaskState::TaskFinished, b"");
     assert_eq!(story.charged("a"), "cpus:0.5");
@@ -64,15 +64,15 @@ fn an_executor_outlives_its_tasks_and_ends_with_the_word_of_its_agent() {
 }
 
 #[test]
-fn a_launch_on_its_way_brings_the_executor_anew() {
+fn a_launch_in_flight_restarts_an_exited_executor() {
     let mut story = story();
     launch(&mut story, vec![executor_item("f", "a", "t", "e")]);
     story.status("f", "t", TaskState::TaskFailed, b"");
     launch(&mut story, vec![executor_item("f", "a", "u", "e")]);
     exited(&mut story, "e", 1);
     assert_eq!(story.charged("a"), "cpus:1.5");
-    assert!(!record(&story).unwrap().confirmed, "the agent will say of the new one");
-    // The agent never got it.
+    assert!(!record(&story).unwrap().confirmed, "the new instance is unconfirmed");
+    // The launch never reached the agent.
     let mut status = status("u", TaskState::TaskDropped, b"");
     status.reason = Some(v1::task_status::Reason::Reconciliation as i32);
     story.observe(Observation::Status(ObservedStatus {
@@ -84,7 +84,7 @@ fn a_launch_on_its_way_brings_the_executor_anew() {
 }
 
 #[test]
-fn an_agent_that_is_given_up_holds_no_executors() {
+fn an_unreachable_agent_has_no_executors() {
     let mut story = story();
     launch(&mut story, vec![executor_item("f", "a", "t", "e")]);
     story.apply(Operation::MarkUnreachable(MarkUnreachable { agent_id: "a".to_owned() }));
@@ -92,9 +92,9 @@ fn an_agent_that_is_given_up_holds_no_executors() {
     assert_eq!(story.charged("a"), "");
 }
 
-/// An agent may come back with a task and an executor that hold the same port.
+/// An agent may re-register with a task and an executor that hold the same port.
 #[test]
-fn a_port_that_a_task_holds_as_well_stays_held_when_an_executor_ends() {
+fn a_port_that_a_task_also_holds_stays_charged_when_an_executor_exits() {
     let mut story = Story::new();
     story.agent("a", "cpus:4;ports:[1-9]");
     story.framework("f");
@@ -125,7 +125,7 @@ fn a_port_that_a_task_holds_as_well_stays_held_when_an_executor_ends() {
     exited(&mut story, "e", 1);
     assert_eq!(story.charged("a"), "cpus:1;ports:[1-2]");
 
-    // As long as a master of an older build counts otherwise, all do.
+    // Below this feature level, every master keeps the accounting of older builds.
     story.registry = older;
     let exit = Observation::ExecutorExited(ObservedExecutorExit {
         agent_id: "a".to_owned(),
@@ -136,15 +136,15 @@ fn a_port_that_a_task_holds_as_well_stays_held_when_an_executor_ends() {
     let events = vec![Observed { observation: Some(exit) }];
     let operation = Some(Operation::Observe(Observe { events }));
     let epoch = story.registry.epoch;
-    // Without the check of the tables, which this does not pass.
+    // Apply directly: this state would fail the invariant check.
     story.registry.apply(&Envelope { epoch, operation, ..Default::default() });
     assert_eq!(story.charged("a"), "cpus:1;ports:[1-1]");
     story.apply(raise);
-    assert_eq!(story.charged("a"), "cpus:1;ports:[1-2]", "and then nobody is behind");
+    assert_eq!(story.charged("a"), "cpus:1;ports:[1-2]", "raising the level corrects the charges");
 }
 
 #[test]
-fn a_group_fits_or_not_at_all() {
+fn a_task_group_is_launched_atomically() {
     let mut story = story();
     let mut group: Vec<LaunchItem> = ["t", "u"].map(|id| executor_item("f", "a", id, "e")).to_vec();
     group.iter_mut().for_each(|item| item.group = 1);

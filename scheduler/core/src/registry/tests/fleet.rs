@@ -1,4 +1,4 @@
-//! Drains, gone agents, machines, and what is forgotten.
+//! Registry tests for draining, gone agents, machine maintenance and pruning.
 
 use tepui_proto::v1::framework_info::{Capability, capability};
 use tepui_proto::v1::maintenance::{Schedule, Window};
@@ -7,7 +7,7 @@ use tepui_proto::v1::task_status::Reason;
 use super::*;
 use crate::registry::{MAX_UNREACHABLE_TASKS, Refusal};
 
-/// Two agents, a framework that knows of partitions and one that does not, a task of each on both agents.
+/// Two agents and two frameworks, of which only `g` is partition-aware. Each framework has a task on each agent.
 fn story() -> Story {
     let mut story = Story::new();
     story.agent("a", "cpus:8");
@@ -64,7 +64,7 @@ fn stop(machines: &[&str]) -> Operation {
 }
 
 #[test]
-fn an_agent_being_drained_takes_nothing_and_is_drained_when_it_is_empty() {
+fn a_draining_agent_rejects_launches_and_is_drained_when_empty() {
     let mut story = story();
     assert_eq!(story.apply(drained("a")), Outcome::Refused(Refusal::NotDraining));
     assert_eq!(story.apply(drain("nobody", false)), Outcome::Refused(Refusal::UnknownAgent));
@@ -90,7 +90,7 @@ fn an_agent_being_drained_takes_nothing_and_is_drained_when_it_is_empty() {
 }
 
 #[test]
-fn a_drain_survives_the_agents_absence() {
+fn a_drain_survives_unreachability_and_reregistration() {
     let mut story = story();
     story.apply(drain("a", true));
     story.apply(Operation::DisconnectAgent(DisconnectAgent { agent_id: "a".to_owned() }));
@@ -110,12 +110,12 @@ fn a_gone_agents_tasks_are_gone_by_operator_or_lost() {
         let Outcome::Lost(lost) = story.apply(mark()) else { panic!() };
         let told: Vec<_> = lost.iter().map(|(id, status)| (id.to_string(), status.state())).collect();
         let (f, g) = (("f".to_owned(), TaskState::TaskLost), ("g".to_owned(), TaskState::TaskGoneByOperator));
-        // The other one was told LOST when the agent became unreachable.
+        // `f` was already sent LOST when agent `b` became unreachable.
         let expected = if agent == "a" { vec![f, g] } else { vec![g] };
         assert_eq!(told, expected, "{agent}");
         assert!(lost.iter().all(|(_, status)| status.reason() == Reason::AgentRemovedByOperator));
         assert!(story.registry.is_gone(&agent.into()));
-        assert_eq!(story.apply(mark()), Outcome::Lost(Vec::new()), "once");
+        assert_eq!(story.apply(mark()), Outcome::Lost(Vec::new()), "idempotent");
     }
     assert!(story.registry.tasks.is_empty() && story.registry.agents.is_empty());
     let mark = MarkGone { agent_id: "nobody".to_owned() };
@@ -123,7 +123,7 @@ fn a_gone_agents_tasks_are_gone_by_operator_or_lost() {
 }
 
 #[test]
-fn a_broken_connection_ends_what_is_not_checkpointed() {
+fn a_disconnect_terminates_tasks_of_non_checkpointing_frameworks() {
     let mut story = story();
     let mut loose = framework("loose");
     loose.checkpoint = None;
@@ -143,7 +143,7 @@ fn a_broken_connection_ends_what_is_not_checkpointed() {
     history.sort();
     let expected = [("l".to_owned(), TaskState::TaskLost), ("told".to_owned(), TaskState::TaskFinished)];
     assert_eq!(history, expected);
-    assert_eq!(story.charged("a"), "cpus:2", "the others go on");
+    assert_eq!(story.charged("a"), "cpus:2", "the other tasks keep running");
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn machines_go_down_and_come_up() {
 }
 
 #[test]
-fn everything_that_a_schedule_names_must_match() {
+fn every_field_of_a_scheduled_machine_id_must_match() {
     let mut story = story();
     let unavailability =
         v1::Unavailability { start: Some(v1::TimeInfo { nanoseconds: Some(7) }), duration: None };
@@ -199,7 +199,7 @@ fn a_port_that_two_tasks_hold_is_free_when_both_have_ended() {
     story.launch("f", "a", &[("old", "cpus:1;ports:[1-2]")]);
     story.apply(Operation::MarkUnreachable(MarkUnreachable { agent_id: "a".to_owned() }));
     let info = story.registry.agents.get("a").unwrap().info.as_deref().cloned();
-    // Back without the task, whose ports are given away, and then with it.
+    // The agent re-registers without the task, whose ports are then reallocated, and later with it.
     story.apply(Operation::ReregisterAgent(ReregisterAgent { info: info.clone(), ..Default::default() }));
     story.launch("f", "a", &[("new", "cpus:1;ports:[2-3]")]);
     let told = |task: &str, text: &str| AgentTask {
@@ -214,15 +214,15 @@ fn a_port_that_two_tasks_hold_is_free_when_both_have_ended() {
     let ended = [TaskKey::new("f", "old")];
     let held = story.registry.held_without(&"a".into(), ended.iter());
     let held: Vec<String> = held.values().map(ToString::to_string).collect();
-    assert_eq!(held, ["cpus:1;ports:[2-3]"], "also before its end is committed");
+    assert_eq!(held, ["cpus:1;ports:[2-3]"], "also before its termination is committed");
     story.status("f", "old", TaskState::TaskFinished, b"");
-    assert_eq!(story.charged("a"), "cpus:1;ports:[2-3]", "the other one holds it still");
+    assert_eq!(story.charged("a"), "cpus:1;ports:[2-3]", "the other task still holds the port");
     story.status("f", "new", TaskState::TaskFinished, b"");
     assert_eq!(story.charged("a"), "");
 }
 
 #[test]
-fn the_unreachable_are_forgotten_and_may_come_back() {
+fn a_pruned_unreachable_agent_can_reregister() {
     let mut story = story();
     story.apply(Operation::MarkUnreachable(MarkUnreachable { agent_id: "a".to_owned() }));
     let prune = PruneAgents { unreachable: vec!["a".to_owned(), "b".to_owned()], gone: Vec::new() };
@@ -240,12 +240,12 @@ fn the_unreachable_are_forgotten_and_may_come_back() {
     });
     let word = ReregisterAgent { info, tasks: told.to_vec(), ..Default::default() };
     let Outcome::Reregistered(difference) = story.apply(Operation::ReregisterAgent(word)) else { panic!() };
-    assert_eq!(difference.returned.len(), 2, "their frameworks were told otherwise");
+    assert_eq!(difference.returned.len(), 2, "they had been reported as unreachable or lost");
     assert_eq!(story.charged("a"), "cpus:2");
 }
 
 #[test]
-fn a_framework_keeps_so_many_unreachable_tasks_and_no_more() {
+fn unreachable_tasks_are_bounded_per_framework() {
     let mut story = story();
     let mut number = 0;
     for round in 0..3 {
@@ -262,5 +262,5 @@ fn a_framework_keeps_so_many_unreachable_tasks_and_no_more() {
     }
     let left: Vec<_> = story.registry.unreachable_of(&"g".into()).cloned().collect();
     assert_eq!(left.len(), MAX_UNREACHABLE_TASKS);
-    assert_eq!(left[0].task.as_str(), "t00501", "the oldest go first");
+    assert_eq!(left[0].task.as_str(), "t00501", "the oldest are dropped first");
 }

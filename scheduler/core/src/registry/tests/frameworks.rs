@@ -1,4 +1,4 @@
-//! Frameworks in the tables.
+//! Registry tests for framework admission, updates and removal.
 
 use super::*;
 use crate::registry::{MAX_COMPLETED_FRAMEWORKS, Refusal};
@@ -9,7 +9,7 @@ fn remove(story: &mut Story, id: &str) -> Outcome {
 }
 
 #[test]
-fn admitted_once() {
+fn a_framework_is_admitted_only_once() {
     let mut story = Story::new();
     story.framework("f");
     assert_eq!(story.changes, [Change::Framework("f".into())]);
@@ -24,7 +24,7 @@ fn admitted_once() {
 }
 
 #[test]
-fn an_update_in_place_and_suppression_say_nothing_of_the_connection() {
+fn in_place_updates_and_suppression_keep_the_connection_state() {
     let mut story = Story::new();
     story.framework("f");
     let left = DisconnectFramework { framework_id: "f".to_owned(), deadline_ms: 777 };
@@ -76,7 +76,7 @@ fn an_update_keeps_user_and_checkpoint() {
 }
 
 #[test]
-fn the_unknown_are_refused() {
+fn operations_on_unknown_frameworks_are_rejected() {
     let mut story = Story::new();
     let update = UpdateFramework { info: Some(framework("f")), ..Default::default() };
     let unknown = Outcome::Refused(Refusal::UnknownFramework);
@@ -87,7 +87,7 @@ fn the_unknown_are_refused() {
 }
 
 #[test]
-fn removed_tasks_are_history_and_stay_charged_while_they_run() {
+fn tasks_of_a_removed_framework_move_to_history_and_stay_charged_while_running() {
     let mut story = Story::new();
     story.agent("a", "cpus:4");
     story.framework("f");

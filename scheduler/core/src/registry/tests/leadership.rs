@@ -1,4 +1,4 @@
-//! Epochs, cluster time, the fence against older leaders.
+//! Registry tests for epochs, cluster time and the fencing of former leaders.
 
 use super::*;
 use crate::registry::Refusal;
@@ -16,7 +16,7 @@ fn every_leadership_raises_the_epoch() {
 }
 
 #[test]
-fn the_cluster_id_is_taken_once() {
+fn the_cluster_id_is_set_only_once() {
     let mut story = Story::new();
     story.apply(Operation::TakeLead(TakeLead { cluster_id: "other".to_owned(), ..Default::default() }));
     assert_eq!(&*story.registry.cluster_id, "c");
@@ -42,7 +42,7 @@ fn an_older_leader_changes_nothing() {
 }
 
 #[test]
-fn nobody_is_connected_to_a_new_leader() {
+fn a_leader_change_disconnects_all_agents_and_frameworks() {
     let mut story = Story::new();
     story.agent("a", "cpus:1");
     story.framework("f");
@@ -58,7 +58,7 @@ fn nobody_is_connected_to_a_new_leader() {
 }
 
 #[test]
-fn time_only_goes_forward() {
+fn cluster_time_is_monotonic() {
     let mut story = Story::new();
     story.cluster_ms = 5_000;
     story.apply(Operation::Tick(Tick {}));
@@ -69,7 +69,7 @@ fn time_only_goes_forward() {
 }
 
 #[test]
-fn an_envelope_without_operation_is_refused() {
+fn an_envelope_without_an_operation_is_rejected() {
     let mut story = Story::new();
     let empty = Envelope { epoch: 1, ..Default::default() };
     assert_eq!(story.registry.apply(&empty).0, Outcome::Refused(Refusal::Malformed));

@@ -1,4 +1,4 @@
-//! Clusters that continue another, and levels that only rise.
+//! Registry tests for bootstrapping a cluster from existing state, and for feature levels.
 
 use super::*;
 use crate::registry::lineage::{EPOCH_MARGIN, GENERATION_MARGIN, MAX_FORMER_CLUSTERS, RaiseLevel, Refound};
@@ -10,7 +10,7 @@ fn refound(cluster_id: &str) -> Operation {
 }
 
 #[test]
-fn a_cluster_founded_anew_keeps_everything_but_name_and_epoch() {
+fn bootstrapping_keeps_everything_but_the_cluster_id_and_epoch() {
     let mut story = Story::new();
     story.agent("a", "cpus:4");
     story.framework("f");
@@ -27,13 +27,13 @@ fn a_cluster_founded_anew_keeps_everything_but_name_and_epoch() {
     assert!(after.leader.is_none() && !after.agents.values().any(|one| after.agent_connected(one)));
     let former = after.former_clusters.iter().map(|one| (one.cluster_id.as_str(), one.epoch));
     assert_eq!(former.collect::<Vec<_>>(), [("c", 1)]);
-    // Its first leader does not take the name from the log's own.
+    // The cluster ID in the first `TakeLead` does not replace the new one.
     assert_eq!(story.take_lead(1), Outcome::TookLead { epoch: 2 + EPOCH_MARGIN });
     assert_eq!(&*story.registry.cluster_id, "new");
 }
 
 #[test]
-fn generations_of_drivers_are_counted_from_further_on_each_time() {
+fn each_bootstrap_raises_the_driver_generation_floor() {
     let mut story = Story::new();
     let next = |story: &Story, generation| {
         story.registry.next_generation(&DriverRecord { generation, ..Default::default() })
@@ -57,7 +57,7 @@ fn generations_of_drivers_are_counted_from_further_on_each_time() {
 }
 
 #[test]
-fn a_name_is_never_used_twice() {
+fn a_cluster_id_is_never_reused() {
     let mut story = Story::new();
     for name in ["", "c"] {
         assert_eq!(story.apply(refound(name)), Outcome::Refused(Refusal::Malformed), "{name}");
@@ -69,7 +69,7 @@ fn a_name_is_never_used_twice() {
 }
 
 #[test]
-fn so_many_former_clusters_are_remembered() {
+fn former_clusters_are_bounded() {
     let mut story = Story::new();
     for number in 0..=MAX_FORMER_CLUSTERS {
         story.apply(refound(&format!("c{number}")));
@@ -79,12 +79,12 @@ fn so_many_former_clusters_are_remembered() {
 }
 
 #[test]
-fn a_level_never_falls() {
+fn the_feature_level_never_decreases() {
     let mut story = Story::new();
     assert_eq!(story.registry.feature_level, 0);
     for (level, then) in [(2, 2), (1, 2), (3, 3), (0, 3)] {
         assert_eq!(story.apply(Operation::RaiseLevel(RaiseLevel { level })), Outcome::Done);
         assert_eq!(story.registry.feature_level, then);
     }
-    assert_eq!(story.changes, [], "nothing changed last");
+    assert_eq!(story.changes, [], "the last operation changed nothing");
 }

@@ -1,4 +1,4 @@
-//! Every operation, alone and in random company.
+//! Registry tests: every operation on its own and in random sequences. This file has the shared fixture.
 
 mod agents;
 mod codec;
@@ -27,7 +27,7 @@ use crate::ids::TaskKey;
 use crate::status::task_view;
 use crate::testing::{agent_info, framework_info, resources};
 
-/// A Registry with the words to change it.
+/// Test fixture: a registry with helpers that apply operations and check the invariants.
 struct Story {
     registry: Registry,
     cluster_ms: u64,
@@ -35,7 +35,7 @@ struct Story {
 }
 
 impl Story {
-    /// The first leadership has begun.
+    /// Creates a registry in its first leadership.
     fn new() -> Self {
         let mut story = Self { registry: Registry::default(), cluster_ms: 0, changes: Vec::new() };
         story.take_lead(1);
@@ -106,7 +106,7 @@ impl Story {
         history.map(|record| (record.key().task.to_string(), record.state())).collect()
     }
 
-    /// What is charged on an agent, in words.
+    /// Returns an agent's total charges as text.
     fn charged(&self, agent: &str) -> String {
         self.registry.charges.get(agent).map(|charges| charges.total.to_string()).unwrap_or_default()
     }

@@ -1,4 +1,4 @@
-//! Statuses, acknowledgements, accepted launches.
+//! Registry tests for status updates, acknowledgements and accepted launches.
 
 use super::*;
 use crate::registry::{MAX_HISTORY, MAX_STATUSES};
@@ -21,7 +21,7 @@ fn acknowledge(story: &mut Story, task: &str, uuid: &'static [u8]) {
 }
 
 #[test]
-fn an_end_frees_at_once_and_leaves_when_acknowledged() {
+fn a_terminal_task_frees_its_resources_and_moves_to_history_when_acknowledged() {
     let mut story = running();
     story.status("f", "t", TaskState::TaskFinished, b"2");
     assert_eq!(story.charged("a"), "");
@@ -33,14 +33,14 @@ fn an_end_frees_at_once_and_leaves_when_acknowledged() {
 }
 
 #[test]
-fn acknowledging_what_goes_on_changes_nothing() {
+fn acknowledging_a_non_terminal_update_changes_nothing() {
     let mut story = running();
     acknowledge(&mut story, "t", b"1");
     assert_eq!(story.state("f", "t"), TaskState::TaskRunning);
 }
 
 #[test]
-fn an_end_without_uuid_needs_no_acknowledgement() {
+fn a_terminal_update_without_a_uuid_needs_no_acknowledgement() {
     let mut story = running();
     story.status("f", "t", TaskState::TaskKilled, b"");
     assert!(story.registry.tasks.is_empty());
@@ -48,7 +48,7 @@ fn an_end_without_uuid_needs_no_acknowledgement() {
 }
 
 #[test]
-fn an_end_is_final() {
+fn a_terminal_state_is_final() {
     let mut story = running();
     story.status("f", "t", TaskState::TaskFailed, b"2");
     story.status("f", "t", TaskState::TaskRunning, b"3");
@@ -57,7 +57,7 @@ fn an_end_is_final() {
 }
 
 #[test]
-fn the_truth_after_unreachable_is_taken() {
+fn a_status_from_the_agent_replaces_unreachable() {
     let mut story = running();
     story.apply(Operation::MarkUnreachable(MarkUnreachable { agent_id: "a".to_owned() }));
     story.status("f", "t", TaskState::TaskGone, b"9");
@@ -76,7 +76,7 @@ fn unknown_tasks_are_ignored() {
 }
 
 #[test]
-fn an_accepted_launch_need_not_be_kept() {
+fn an_accepted_launch_drops_its_task_info() {
     let mut story = running();
     story.launch("f", "a", &[("u", "cpus:1"), ("v", "cpus:1")]);
     let accept = |agent: &str, launch_seq| {
@@ -88,7 +88,7 @@ fn an_accepted_launch_need_not_be_kept() {
     assert_eq!(kept, [false, false, true]);
     assert_eq!(story.registry.agents.get("a").unwrap().accepted_launch_seq, 2);
     story.observe(accept("a", 1));
-    assert_eq!(story.registry.agents.get("a").unwrap().accepted_launch_seq, 2, "never back");
+    assert_eq!(story.registry.agents.get("a").unwrap().accepted_launch_seq, 2, "never decreases");
 }
 
 #[test]
@@ -107,5 +107,5 @@ fn histories_are_bounded() {
         story.status("f", &id, TaskState::TaskFinished, b"");
     }
     assert_eq!(story.history("f").len(), MAX_HISTORY);
-    assert_eq!(story.history("f")[0].0, "t5", "the oldest goes first");
+    assert_eq!(story.history("f")[0].0, "t5", "the oldest is evicted first");
 }

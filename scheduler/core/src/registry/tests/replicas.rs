@@ -1,4 +1,5 @@
-//! Replicas that apply the same log are equal, whether or not one went through a snapshot; and nobody is over-allocated.
+//! Property test of replica determinism: replicas that apply the same log are equal, with or without a snapshot
+//! restore, and no agent is over-allocated.
 
 use proptest::prelude::*;
 use tepui_proto::tepui::operator::DriverState;
@@ -85,7 +86,7 @@ fn observation() -> impl Strategy<Value = Observed> {
         .prop_map(|observation| Observed { observation: Some(observation) })
 }
 
-/// The word whole, or cut in two in the middle of its tasks.
+/// Generates a re-registration, either as a `ReregisterAgent` or as a `ReregisterMore` continuation.
 fn word_or_more() -> impl Strategy<Value = Operation> {
     (word(), any::<bool>()).prop_map(|(operation, cut)| match operation {
         Operation::ReregisterAgent(word) if cut => Operation::ReregisterMore(ReregisterMore {
@@ -99,7 +100,8 @@ fn word_or_more() -> impl Strategy<Value = Operation> {
     })
 }
 
-/// What an honest agent says: tasks that it may have been given. Its resources are checked when the test replays.
+/// Generates a plausible re-registration with tasks that the agent may have been given. Its resources are checked when
+/// the test replays it.
 fn word() -> impl Strategy<Value = Operation> {
     let told = (name("f", 3), name("t", 8), 0..STATES.len());
     let held =
@@ -111,7 +113,7 @@ fn word() -> impl Strategy<Value = Operation> {
             for (framework, task, state) in told {
                 tasks.push(AgentTask {
                     framework_id: Some(v1::FrameworkId { value: Some(framework) }),
-                    // Without resources, so that what was never launched takes no room.
+                    // No resources, so that a task that was never launched uses no capacity.
                     task: Some(v1::TaskInfo { resources: Vec::new(), ..info(&id, &task, "cpus:1") }),
                     launch_seq: Some(1),
                     state: Some(STATES[state] as i32),
@@ -137,7 +139,7 @@ fn launches() -> impl Strategy<Value = Operation> {
     let tasks = prop::collection::vec(task_and_text(), 1..4);
     (name("f", 3), name("a", 3), tasks).prop_map(|(framework_id, agent_id, tasks)| {
         let one = |(id, text): &(String, String)| match text.as_str() {
-            // With an executor, in a group.
+            // A task with an executor, in a task group.
             "executor" => {
                 let executor = format!("e{}", id.len() % 2);
                 LaunchItem {
@@ -152,7 +154,7 @@ fn launches() -> impl Strategy<Value = Operation> {
     })
 }
 
-/// Reservations and volumes made, used and unmade, whether or not they are there.
+/// Generates operations that create, use and remove reservations and volumes, whether or not these exist.
 fn conversions() -> impl Strategy<Value = Operation> {
     let shapes = vec![
         resources("cpus:1"),
@@ -329,7 +331,8 @@ fn operation() -> impl Strategy<Value = Operation> {
     ]
 }
 
-/// Agents that come back from being unreachable may bring more than fits by now; only then may the law of capacity break.
+/// Returns whether the operation preserves the capacity invariant. Only a re-registering agent may break it, by
+/// reporting tasks that no longer fit.
 fn keeps_capacity(operation: &Operation) -> bool {
     !matches!(operation, Operation::ReregisterAgent(_) | Operation::ReregisterMore(_))
 }
@@ -378,7 +381,7 @@ proptest! {
             if place % 3 == 0 {
                 checked.advance(&second);
                 hash.advance(&second);
-                prop_assert_eq!(hash.digest(), StateHash::of(&first).digest(), "kept up to date and anew");
+                prop_assert_eq!(hash.digest(), StateHash::of(&first).digest(), "incremental and full hash");
             }
         }
         let mut bytes = (Vec::new(), Vec::new());

@@ -1,4 +1,4 @@
-//! Weights and quotas: checked, bounded, all or nothing.
+//! Registry tests for weights and quotas: validation, limits and atomic updates.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ impl Story {
 }
 
 #[test]
-fn one_bad_role_spoils_the_whole_change() {
+fn one_invalid_role_rejects_the_whole_update() {
     let mut story = Story::new();
     let outcome = story.quotas(vec![quota("a", 1, 2), quota("b/c", 1, 2)], None);
     assert_eq!(outcome, Outcome::Refused(Refusal::Malformed));
@@ -38,12 +38,12 @@ fn guarantees_are_summed_when_they_are_applied() {
     let refused = Outcome::Refused(Refusal::Overcommitted);
     assert_eq!(story.quotas(vec![quota("b", 3, 9)], Some(5)), refused);
     assert_eq!(story.quotas(vec![quota("a", 2, 9), quota("b", 3, 9)], Some(5)), Outcome::Done);
-    // Who insists may promise more than there is.
+    // Without a capacity (a forced update), guarantees may exceed the cluster's resources.
     assert_eq!(story.quotas(vec![quota("c", 100, 100)], None), Outcome::Done);
 }
 
 #[test]
-fn a_quota_without_amounts_is_taken_away() {
+fn a_quota_without_amounts_is_removed() {
     let mut story = Story::new();
     story.quotas(vec![quota("a", 1, 2)], None);
     story.quotas(vec![QuotaRecord { role: "a".to_owned(), ..Default::default() }], None);

@@ -1,4 +1,4 @@
-//! The fence: which writes count.
+//! Registry tests for compare-and-set writes to registers, and their fencing.
 
 use bytes::Bytes;
 
@@ -63,7 +63,7 @@ fn versions_count_from_one() {
 }
 
 #[test]
-fn a_repeated_write_is_answered_like_the_first() {
+fn a_retried_write_is_idempotent() {
     let mut story = story();
     assert_eq!(write(&mut story, cas(0, 1, "a")), (CasResult::Ok, 1));
     assert_eq!(write(&mut story, cas(0, 1, "a")), (CasResult::Ok, 1));
@@ -73,7 +73,7 @@ fn a_repeated_write_is_answered_like_the_first() {
         "another value is another write"
     );
     write(&mut story, cas(1, 1, "b"));
-    assert_eq!(write(&mut story, cas(0, 1, "a")), (CasResult::Conflict, 2), "too late to be a repetition");
+    assert_eq!(write(&mut story, cas(0, 1, "a")), (CasResult::Conflict, 2), "too late to be a retry");
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn an_older_generation_is_fenced_from_the_moment_of_the_next_launch() {
     write(&mut story, cas(0, 1, "a"));
     launch(&mut story, 2);
     assert_eq!(write(&mut story, cas(1, 1, "zombie")), (CasResult::Fenced, 1));
-    assert_eq!(write(&mut story, cas(0, 1, "a")), (CasResult::Fenced, 1), "not even as a repetition");
+    assert_eq!(write(&mut story, cas(0, 1, "a")), (CasResult::Fenced, 1), "not even as a retry");
     assert_eq!(write(&mut story, cas(1, 2, "b")), (CasResult::Ok, 2));
     assert_eq!(story.registry.register("d", "k").unwrap().generation, 2);
 }

@@ -1,4 +1,4 @@
-//! Launches and kill markers.
+//! Registry tests for task launches and kill markers.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ fn cluster() -> Story {
 }
 
 #[test]
-fn each_task_is_judged_by_itself_and_numbered() {
+fn each_task_is_validated_independently_and_gets_a_launch_sequence() {
     let mut story = cluster();
     let tasks = [("t", "cpus:1"), ("huge", "cpus:2"), ("t", "cpus:0.5"), ("u", "cpus:1")];
     let outcome = story.launch("f", "a", &tasks);
@@ -25,9 +25,9 @@ fn each_task_is_judged_by_itself_and_numbered() {
     story.registry.check_capacity();
 }
 
-/// Whatever was checked before.
+/// Detection must not depend on which state the checker saw before.
 #[test]
-fn tables_that_contradict_each_other_are_noticed() {
+fn inconsistent_tables_are_detected() {
     let mut story = cluster();
     let mut checked = Checked::default();
     checked.advance(&story.registry);
@@ -71,7 +71,7 @@ fn tables_that_contradict_each_other_are_noticed() {
 }
 
 #[test]
-fn ports_are_not_given_twice() {
+fn ports_are_not_allocated_twice() {
     let mut story = cluster();
     let outcome = story.launch("f", "a", &[("t", "ports:[1-5]"), ("u", "ports:[5-6]"), ("v", "ports:[6-7]")]);
     let expected = vec![Ok(1), Err(Refusal::InsufficientResources), Ok(2)];
@@ -79,7 +79,7 @@ fn ports_are_not_given_twice() {
 }
 
 #[test]
-fn everything_is_checked_again() {
+fn a_launch_is_revalidated_on_apply() {
     let mut story = cluster();
     let one = |outcome: Outcome| match outcome {
         Outcome::Launched(results) => results[0],
@@ -120,7 +120,7 @@ fn a_launch_always_begins_in_staging() {
 }
 
 #[test]
-fn kill_markers_stay() {
+fn a_kill_marker_survives_status_updates() {
     let mut story = cluster();
     story.launch("f", "a", &[("t", "cpus:1")]);
     let mark = |task: &str| {
