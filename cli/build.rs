@@ -1,11 +1,12 @@
-//! Asks git which commit this is, for `/version`. Without git, or outside of a repository, nothing is known and nothing fails.
+//! Build script that embeds the git commit, branch and tag for `/version`. Without git, or outside a repository, it
+//! sets nothing and does not fail.
 
 use std::path::Path;
 use std::process::Command;
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
-    // Every commit and every change of branch is written down there.
+    // These files change with every commit and every branch switch.
     for log in ["logs/HEAD", "HEAD"] {
         if let Some(path) = git(&["rev-parse", "--git-path", log])
             && Path::new(&path).exists()
@@ -25,9 +26,9 @@ fn main() {
     }
 }
 
-/// The one line that git answers, if it does.
+/// Runs git and returns its output, if it succeeds and prints exactly one line.
 fn git(arguments: &[&str]) -> Option<String> {
-    // A source tree that lies in somebody else's repository is not a commit of it.
+    // A source tree unpacked inside another repository must not report that repository's commit.
     if !Path::new("../.git").exists() {
         return None;
     }

@@ -1,7 +1,7 @@
-//! The command line: which commands there are.
+//! Top-level command-line definition: the subcommands, the shared client flags and the dispatch to each command.
 //!
-//! Names follow Mesos' flags where the meaning is the same; `settings.rs` adds the spellings with underscores, the environment
-//! and the settings file to all of them.
+//! Flag names follow Mesos where the meaning is the same. `settings.rs` adds underscore aliases, environment variables
+//! and values from the settings file.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -18,19 +18,20 @@ use crate::logging::{LogArgs, SERVER_LOG};
 use crate::output::Format;
 
 const EXAMPLES: &str = "Examples:
-  tepui local                                a cluster to try things on
-  tepui run -- echo hello                    one command as a task
-  tepui submit job.toml                      a streaming job under supervision
-  tepui tasks --output json                  for programs
-  tepui demo                                 the main job, with kills
+  tepui local                  start a cluster on this host
+  tepui run -- echo hello      run one command as a task
+  tepui submit job.toml        submit a streaming job
+  tepui tasks --output json    list tasks as JSON
+  tepui demo                   run a streaming job through injected failures
 
-Exit codes: 0 done, 1 failed, 2 wrong use, 3 no leading master found; `run` exits with its task's code.";
+Exit codes: 0 success, 1 failure, 2 usage error, 3 no leading master found. `run` and `exec` exit with the
+exit code of their command.";
 
-/// A Mesos-compatible cluster scheduler: masters, agents, and everything to work with them.
+/// A Mesos-compatible cluster scheduler: master, agent and client commands in one binary.
 #[derive(Debug, Parser)]
 #[command(name = "tepui", version, after_help = EXAMPLES, propagate_version = true, max_term_width = 110)]
 pub struct Cli {
-    /// Settings file (TOML) with one table per command, such as `[master]`; flags and environment win over it.
+    /// TOML settings file with one table per command, such as `[master]`. Flags and environment variables override it.
     #[arg(long, global = true, env = "TEPUI_CONFIG", value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
     #[command(subcommand)]
@@ -45,70 +46,70 @@ pub(crate) enum Command {
     Agent(Box<commands::agent::AgentArgs>),
     /// Run a cluster on this host until Ctrl-C.
     Local(commands::local::LocalArgs),
-    /// Run the main job on a cluster of its own, with kills, and count everything again.
+    /// Run a streaming job on a local cluster, kill its leader, driver and agent, and verify the output.
     Demo(DemoArgs),
     /// Run one command as a task and stream its output.
     Run(Box<commands::run::RunArgs>),
     /// Submit a streaming job, or any command, as a supervised driver.
     Submit(Box<commands::submit::SubmitArgs>),
-    /// Look at streaming jobs: what they do, and where they are.
+    /// Inspect and manage streaming jobs.
     Stream(commands::stream::StreamArgs),
-    /// Show supervised drivers.
+    /// List supervised drivers, or show one in detail.
     #[command(visible_alias = "status")]
     Drivers(commands::drivers::DriversArgs),
-    /// End a supervised driver.
+    /// Terminate a supervised driver without restarting it.
     KillDriver(commands::kill_driver::KillDriverArgs),
-    /// End the run of a supervised driver and begin the next one.
+    /// Terminate a supervised driver and launch its next generation. Does not count toward the restart limit.
     RestartDriver(commands::restart_driver::RestartDriverArgs),
-    /// Show the cluster at a glance.
+    /// Show a summary of the cluster, or its full state with --output json.
     State(commands::state::StateArgs),
-    /// Show agents; drain, deactivate or give one up.
+    /// List agents, or drain, deactivate, reactivate or permanently remove one.
     Agents(commands::agents::AgentsArgs),
-    /// Plan work on machines, take them down and bring them up.
+    /// Schedule, start and end machine maintenance.
     Maintenance(commands::maintenance::MaintenanceArgs),
-    /// Show frameworks.
+    /// List frameworks.
     Frameworks(commands::frameworks::FrameworksArgs),
-    /// Tell why a framework is not getting offers.
+    /// Explain why a framework is not receiving offers.
     Explain(commands::explain::ExplainArgs),
-    /// Show tasks.
+    /// List tasks.
     Tasks(commands::tasks::TasksArgs),
-    /// Show what a task or a driver has written.
+    /// Print the output of a task, a driver or all tasks of a framework.
     Logs(commands::logs::LogsArgs),
-    /// Run a command or a shell beside a task, in its container.
+    /// Run a command or a shell in the container of a running task.
     Exec(commands::exec::ExecArgs),
-    /// Show what a task writes from now on.
+    /// Attach to the output of a running task, and to its input if it has a terminal.
     Attach(commands::attach::AttachArgs),
-    /// Look at the replication of the masters.
+    /// Inspect and manage the masters' Raft cluster: membership, leadership, backup and recovery.
     Raft(commands::raft::RaftArgs),
-    /// Tell what this host offers an agent, and what is missing.
+    /// Check whether this host can run an agent, and report missing features.
     Doctor(commands::doctor::DoctorArgs),
-    /// Look at settings.
+    /// Inspect the settings of a master or an agent.
     Config(commands::config::ConfigArgs),
-    /// Stand by one task (started by agents).
+    /// Run the shim of one container (started by the agent).
     #[command(hide = true)]
     Supervise(commands::supervise::SuperviseArgs),
-    /// Run groups of tasks in one container (started by agents).
+    /// Run the default executor for task groups (started by the agent).
     #[command(hide = true)]
     Executor(commands::executor::ExecutorArgs),
-    /// Drive a streaming job (started by the masters' supervisor).
+    /// Run the driver of a streaming job (started by the masters' supervisor).
     #[command(hide = true)]
     StreamDriver(commands::stream::process::ProcessArgs),
-    /// Execute slots of a streaming job (started by its driver).
+    /// Run an executor of a streaming job (started by its driver).
     #[command(hide = true)]
     StreamExecutor(commands::stream::process::ProcessArgs),
 }
 
-/// Flags of every command that asks a cluster.
+/// Flags shared by all commands that contact a cluster.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Cluster")]
 pub struct ClientArgs {
-    /// Masters, any of which may be asked.
+    /// Comma-separated API addresses of the masters. The leader is discovered through any of them.
     #[arg(long, env = "TEPUI_MASTERS", default_value = "127.0.0.1:5050", value_name = "HOST:PORT,…")]
     pub masters: String,
-    /// How long to look for a leading master.
+    /// How long to wait for a leading master.
     #[arg(long, default_value = "10secs", value_parser = parse_duration, value_name = "DURATION")]
     pub timeout: Duration,
-    /// What to print.
+    /// Output format.
     #[arg(long, short, value_enum, default_value_t = Format::Table)]
     pub output: Format,
 }
@@ -119,19 +120,19 @@ impl ClientArgs {
         parse_masters(&self.masters)
     }
 
-    /// Makes a client that looks for a leader as long as it was told to.
+    /// Creates a client that retries for up to `--timeout` to find a leader.
     pub(crate) fn client(&self) -> anyhow::Result<Client> {
         Ok(Client::new(self.masters())?.patience(self.timeout))
     }
 }
 
-/// Reads a duration as Mesos writes them: `10secs`, `500ms`, `5mins`.
+/// Parses a duration in Mesos syntax: `10secs`, `500ms`, `5mins`.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     tepui_proto::duration::parse(text)
-        .map_err(|error| format!("{error}; write it like 10secs, 500ms or 5mins"))
+        .map_err(|error| format!("{error}; expected a duration such as 10secs, 500ms or 5mins"))
 }
 
-/// Reads a number of bytes as Mesos writes them: `512B`, `64KB`, `100MB`, `2GB`.
+/// Parses a size in Mesos syntax: `512B`, `64KB`, `100MB`, `2GB`.
 pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
     let digits = text.trim_end_matches(|character: char| !character.is_ascii_digit());
     let shift = match &text[digits.len()..] {
@@ -143,27 +144,28 @@ pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
         _ => None,
     };
     let bytes = shift.and_then(|shift| digits.parse::<u64>().ok()?.checked_mul(1 << shift));
-    bytes.ok_or_else(|| format!("'{text}' is no number of bytes; write it like 64KB, 100MB or 2GB"))
+    bytes.ok_or_else(|| format!("'{text}' is not a valid size; expected a size such as 64KB, 100MB or 2GB"))
 }
 
 pub(crate) fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
-    // Supervises one task on a busy host: the smaller the better, so no runtime.
+    // A busy host runs one shim per task, so the shim saves memory by not starting a runtime.
     if let Command::Supervise(args) = cli.command {
         return Ok(commands::supervise::run(args));
     }
     tepui_sdk::transport::install_crypto();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     if matches!(cli.command, Command::Executor(_)) {
-        // Stands beside its tasks for as long as they run, and waits most of the time.
+        // The executor lives as long as its tasks and is mostly idle.
         runtime.worker_threads(1);
     }
     if matches!(cli.command, Command::Agent(_)) {
-        // Threads for blocking work take turns, so with tokio's ten seconds none of a busy agent's ever ends: each burst would add some for good.
+        // Blocking threads are used in rotation, so with tokio's default keep-alive of ten seconds none would ever exit
+        // on a busy agent, and every burst would grow the pool permanently.
         runtime.thread_keep_alive(Duration::from_millis(50));
     }
-    let runtime = runtime.enable_all().build().context("start the asynchronous runtime")?;
+    let runtime = runtime.enable_all().build().context("start the async runtime")?;
     let result = runtime.block_on(perform(cli.command, cli.config));
-    // Reads of standard input and the like may never end.
+    // Blocking calls, such as a read of standard input, may never return.
     runtime.shutdown_timeout(Duration::from_secs(1));
     result
 }

@@ -1,4 +1,5 @@
-//! The container of a task, as its agent lets others reach it. Owns the calls to that agent; what is said there is for others.
+//! Client for the agent API calls on a task's container: nested sessions and attached input and output. Used by `exec`,
+//! `attach` and `run --tty`.
 
 use std::time::{Duration, Instant};
 
@@ -14,40 +15,40 @@ use tepui_sdk::v1;
 use crate::commands::logs;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Whoever has just launched a task may be quicker than its agent, and than the masters' list of tasks.
+/// How long to wait for a just-launched task to get a container ID from its agent and report it to the masters.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 const MEDIA: MediaType = MediaType::Protobuf;
 const RECORDS: &str = "application/recordio";
 const RECORD_BYTES_MAX: usize = 1 << 20;
 
-/// Where a task runs.
+/// A task's container and the agent that runs it.
 #[derive(Clone, Debug)]
 pub(crate) struct Container {
     client: reqwest::Client,
     agent: String,
     pub(crate) id: v1::ContainerId,
-    /// Its command is at a terminal.
+    /// Whether the task has a terminal.
     pub(crate) has_terminal: bool,
 }
 
 impl Container {
-    /// Finds that of a task, or of the newest launch of a driver.
+    /// Finds the container of a task, or of a driver's latest generation.
     ///
     /// # Errors
-    /// There is no such task, or it does not run, or it has not been started within ten seconds.
+    /// Fails if the task does not exist, has terminated, or does not start within ten seconds.
     pub(crate) async fn find(client: &Client, name: &str, framework: Option<&str>) -> anyhow::Result<Self> {
         let task_id = logs::task_id(client, name, None).await?;
         let until = Instant::now() + START_TIMEOUT;
         let (task, id) = loop {
             let task = logs::find(client, &task_id, framework).await?;
             let state = task.state();
-            anyhow::ensure!(!state.is_terminal(), "task {task_id} does not run: {}", state.as_str_name());
+            anyhow::ensure!(!state.is_terminal(), "task {task_id} is not running: {}", state.as_str_name());
             let status = task.statuses.iter().rev().find_map(|status| status.container_status.as_ref());
             if let Some(id) = status.and_then(|status| status.container_id.clone()) {
                 break (task, id);
             }
-            anyhow::ensure!(Instant::now() < until, "task {task_id} has not been started yet");
+            anyhow::ensure!(Instant::now() < until, "task {task_id} has not started yet");
             tokio::time::sleep(LOOK_AGAIN).await;
         };
         let agent_id = task.agent_id.as_ref().map(|id| id.value()).unwrap_or_default();
@@ -56,10 +57,10 @@ impl Container {
         Self::at(agent, id, has_terminal)
     }
 
-    /// Names one of the agent that answers at `host:port`.
+    /// Creates a client for container `id` on the agent at `host:port`.
     ///
     /// # Errors
-    /// This process can talk to nobody.
+    /// Fails if the HTTP client cannot be created.
     pub(crate) fn at(agent: String, id: v1::ContainerId, has_terminal: bool) -> anyhow::Result<Self> {
         let client = reqwest::Client::builder()
             .tls_certs_only([])
@@ -70,36 +71,36 @@ impl Container {
         Ok(Self { client: client.build().context("set up the HTTP client")?, agent, id, has_terminal })
     }
 
-    /// Sends a call; an answer without a message is an empty one.
+    /// Sends a call. An empty body is returned as the default response.
     ///
     /// # Errors
-    /// The agent does not answer, or refuses.
+    /// Fails if the agent does not respond or rejects the call.
     pub(crate) async fn call(&self, call: &Call) -> anyhow::Result<Response> {
         let request = self.post(MEDIA.as_str()).header("accept", MEDIA.as_str());
         let answer = self.send(request.body(wire::encode(MEDIA, call))).await?;
-        let body = answer.bytes().await.context("read the agent's answer")?;
+        let body = answer.bytes().await.context("read the agent's response")?;
         if body.is_empty() {
             return Ok(Response::default());
         }
-        wire::decode(MEDIA, &body).context("understand the agent's answer")
+        wire::decode(MEDIA, &body).context("decode the agent's response")
     }
 
-    /// Sends a call that is answered by what a container says.
+    /// Sends a call whose response is a stream of container output.
     ///
     /// # Errors
-    /// The agent does not answer, or refuses.
+    /// Fails if the agent does not respond or rejects the call.
     pub(crate) async fn listen(&self, call: &Call) -> anyhow::Result<Said> {
         let request =
             self.post(MEDIA.as_str()).header("accept", RECORDS).header("message-accept", MEDIA.as_str());
         let answer = self.send(request.body(wire::encode(MEDIA, call))).await?;
-        anyhow::ensure!(answer.status() == 200, "there is a container of this name already");
+        anyhow::ensure!(answer.status() == 200, "a container with this ID already exists");
         Ok(Said { answer, decoder: Decoder::new(RECORD_BYTES_MAX) })
     }
 
-    /// Tells a container something until the stream or the container ends.
+    /// Streams input to a container until the input ends or the container terminates.
     ///
     /// # Errors
-    /// The agent does not answer, or refuses.
+    /// Fails if the agent does not respond or rejects the call.
     pub(crate) async fn tell(
         &self,
         id: &v1::ContainerId,
@@ -133,43 +134,44 @@ impl Container {
     }
 
     async fn send(&self, request: reqwest::RequestBuilder) -> anyhow::Result<reqwest::Response> {
-        let answer = request.send().await.with_context(|| format!("ask agent {}", self.agent))?;
+        let answer =
+            request.send().await.with_context(|| format!("send a request to agent {}", self.agent))?;
         let status = answer.status();
         if status.is_success() {
             return Ok(answer);
         }
         let reason = answer.text().await.unwrap_or_default();
-        anyhow::bail!("agent {} answered {}: {}", self.agent, status.as_u16(), reason.trim())
+        anyhow::bail!("agent {} returned {}: {}", self.agent, status.as_u16(), reason.trim())
     }
 }
 
-/// What a container says.
+/// Output stream of a container.
 pub(crate) struct Said {
     answer: reqwest::Response,
     decoder: Decoder,
 }
 
 impl Said {
-    /// Returns the next piece, or nothing at the end.
+    /// Returns the next record, or `None` at the end of the stream.
     ///
     /// # Errors
-    /// The agent is gone.
+    /// Fails if the connection to the agent is lost.
     pub(crate) async fn next(&mut self) -> anyhow::Result<Option<ProcessIo>> {
         loop {
-            if let Some(record) = self.decoder.next_record().context("read what the container says")? {
-                return Ok(Some(wire::decode(MEDIA, &record).context("understand what the container says")?));
+            if let Some(record) = self.decoder.next_record().context("read a container output record")? {
+                return Ok(Some(wire::decode(MEDIA, &record).context("decode the container output")?));
             }
-            match self.answer.chunk().await.context("listen to the container")? {
+            match self.answer.chunk().await.context("receive the container output")? {
                 Some(piece) => self.decoder.push(&piece),
                 None => return Ok(None),
             }
         }
     }
 
-    /// Prints everything.
+    /// Copies the whole stream to standard output and standard error.
     ///
     /// # Errors
-    /// The agent is gone, or nobody reads the output of this process.
+    /// Fails if the connection to the agent is lost or this process's output is closed.
     pub(crate) async fn print(mut self) -> anyhow::Result<()> {
         use std::io::Write;
         use tepui_proto::v1::agent::process_io::data::Type;

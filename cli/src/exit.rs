@@ -1,7 +1,7 @@
-//! How a command ends: its exit code and its last words.
+//! Exit codes and error reporting of the CLI.
 //!
 //! ```text
-//! 0 done · 1 failed · 2 wrong use · 3 no leading master found · `run`: the task's own
+//! 0 success · 1 failure · 2 usage error · 3 no leading master found · `run`: the task's exit code
 //! ```
 
 use std::io::{self, Write};
@@ -14,24 +14,24 @@ use thiserror::Error;
 
 /// The command failed.
 pub(crate) const FAILED: u8 = 1;
-/// The command line or the settings file is wrong.
+/// The command line or the settings file is invalid.
 pub(crate) const USAGE: u8 = 2;
-/// No leading master answered.
+/// No leading master responded.
 pub(crate) const UNREACHABLE: u8 = 3;
-/// Stopped by Ctrl-C, as shells count it.
+/// Interrupted by Ctrl-C: 128 + SIGINT, as in shells.
 pub(crate) const INTERRUPTED: u8 = 130;
 
-/// No master could be reached, or none leads.
+/// No master is reachable, or none is the leader.
 #[derive(Debug, Error)]
 #[error("no leading master found: {0}")]
 pub(crate) struct NoLeader(pub(crate) String);
 
-/// Returns the exit code of an error, after telling it.
+/// Prints an error and returns its exit code.
 pub(crate) fn conclude(error: &anyhow::Error) -> ExitCode {
     if is_closed_pipe(error) {
         return ExitCode::SUCCESS;
     }
-    // It says `error:` and shows the usage by itself.
+    // A clap error prints its own `error:` prefix and the usage.
     if let Some(usage) = error.downcast_ref::<clap::Error>() {
         let _ = usage.print();
         return ExitCode::from(u8::try_from(usage.exit_code()).unwrap_or(USAGE));
@@ -40,13 +40,13 @@ pub(crate) fn conclude(error: &anyhow::Error) -> ExitCode {
     ExitCode::from(code(error))
 }
 
-/// Tells an error with its causes.
+/// Prints an error with its causes to standard error.
 pub(crate) fn report(error: &anyhow::Error) {
-    // Nothing is left to do if even this cannot be written.
+    // A failure to write to standard error cannot be reported.
     let _ = writeln!(io::stderr(), "error: {}", told(error));
 }
 
-/// The error and its causes, each once: many errors name their cause themselves.
+/// Formats an error and its causes without repeating any: many errors already include their cause in their message.
 fn told(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error.chain().map(ToString::to_string) {
@@ -59,7 +59,7 @@ fn told(error: &anyhow::Error) -> String {
     }
     if is_unauthenticated(error) {
         text = format!(
-            "{} (TEPUI_PRINCIPAL and TEPUI_SECRET say who is asking)",
+            "{} (set TEPUI_PRINCIPAL and TEPUI_SECRET to authenticate)",
             text.trim_end_matches([':', ' '])
         );
     }
@@ -85,7 +85,7 @@ fn code(error: &anyhow::Error) -> u8 {
     if is_unreachable { UNREACHABLE } else { FAILED }
 }
 
-/// `tepui tasks | head` ends like this.
+/// Returns whether the error is a broken pipe, as in `tepui tasks | head`.
 fn is_closed_pipe(error: &anyhow::Error) -> bool {
     let is_pipe = |cause: &io::Error| cause.kind() == io::ErrorKind::BrokenPipe;
     error.chain().any(|cause| cause.downcast_ref::<io::Error>().is_some_and(is_pipe))
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn no_cause_is_told_twice() {
+    fn no_cause_is_printed_twice() {
         #[derive(Debug, Error)]
         #[error("cannot listen: {source}")]
         struct Listen {
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_not_known_hears_how_to_say_who_it_is() {
+    fn a_401_error_names_the_credential_variables() {
         let refused = |status| CallError::Refused { status, reason: String::new() };
         let told_of = |error: anyhow::Error| told(&error.context("get the tasks"));
         for error in [

@@ -1,12 +1,12 @@
-//! The `tepui` binary as a library, so that tests can build the same binary for themselves.
-//! Owns the command line; everything it starts or asks lives in the other packages.
+//! The `tepui` command line, as a library so that tests can build the same binary. The servers and API clients live in
+//! the other packages.
 //!
 //! ```text
-//! args, settings   the command line, and where values come from
-//! commands/        one file per command
-//! output/          tables for people, JSON for programs
-//! cluster/, live   clusters of child processes, and their live picture
-//! demo/            the main job
+//! args, settings   command-line definition; environment and settings file
+//! commands/        one module per command
+//! output/          table and JSON output
+//! cluster/, live   local clusters of child processes; a live view of a cluster
+//! demo/            the end-to-end demo
 //! ```
 
 pub mod args;
@@ -27,14 +27,14 @@ use std::process::ExitCode;
 pub use settings::command_line;
 use tepui_proto::origin::Origin;
 
-/// Which commit this is, as far as the build script knew.
+/// The git commit of this build, if the build script could determine it.
 pub(crate) const ORIGIN: Origin = Origin {
     git_sha: option_env!("TEPUI_GIT_SHA"),
     git_branch: option_env!("TEPUI_GIT_BRANCH"),
     git_tag: option_env!("TEPUI_GIT_TAG"),
 };
 
-/// Runs the command line of this process.
+/// Parses this process's command line and runs the command.
 pub fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
     if arguments.next().is_some_and(|command| command == commands::supervise::NAME) {
@@ -43,7 +43,7 @@ pub fn main() -> ExitCode {
     let cli = match settings::parse(std::env::args_os()) {
         Ok(cli) => cli,
         Err(settings::Refused::Usage(error)) => {
-            // Help and version come this way too, and are no mistake. A closed pipe is nobody's concern here.
+            // `--help` and `--version` also arrive here and exit with 0. A closed pipe is ignored.
             let _ = error.print();
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(exit::USAGE));
         }

@@ -1,5 +1,6 @@
-//! A live picture of a cluster from `/tepui/v1/events` of any master: a map of objects, kept up to date, from another master when one goes
-//! away. Owns the connection; knows nothing of what the objects mean beyond their kind and id.
+//! Live view of a cluster: a map of objects kept current from a master's `/tepui/v1/events` stream.
+//!
+//! Fails over to the next master when the connection is lost. Objects are opaque JSON, keyed by kind and ID.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,15 +12,15 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// Silence after which a master is given up; heartbeats come every five seconds.
+/// Read timeout after which the next master is tried. Heartbeats arrive every five seconds.
 const SILENCE: Duration = Duration::from_secs(12);
-/// Longest line of the stream.
+/// Maximum length of a line in the stream.
 const MAX_LINE_BYTES: usize = 4 << 20;
 
-/// Objects by kind and id.
+/// Objects by kind and ID.
 pub type Objects = BTreeMap<(String, String), Value>;
 
-/// The picture, and the task that keeps it.
+/// The live view and the background task that updates it.
 #[derive(Debug)]
 pub struct Live {
     objects: Arc<Mutex<Objects>>,
@@ -45,26 +46,27 @@ impl Live {
         Live { objects, changed, task }
     }
 
-    /// Runs `read` over the objects as they are now.
+    /// Calls `read` with the current objects.
     pub fn read<T>(&self, read: impl FnOnce(&Objects) -> T) -> T {
         read(&self.objects.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// One object, if there is one.
+    /// Returns one object, if it exists.
     pub fn object(&self, kind: &str, id: &str) -> Option<Value> {
         self.read(|objects| objects.get(&(kind.to_owned(), id.to_owned())).cloned())
     }
 
-    /// All objects of one kind, in order of their ids.
+    /// Returns all objects of one kind, ordered by ID.
     pub fn all(&self, kind: &str) -> Vec<Value> {
         self.read(|objects| {
             objects.iter().filter(|((found, _), _)| found == kind).map(|(_, object)| object.clone()).collect()
         })
     }
 
-    /// Waits for a change, but no longer than `within`.
+    /// Waits for a change, for at most `within`.
     pub async fn changed(&mut self, within: Duration) {
-        // A closed channel means that nothing will change any more; the caller's own deadline ends its loop.
+        // A closed channel means that no more changes will come. Sleep so that the caller does not spin until its
+        // deadline.
         if let Ok(Err(_closed)) = tokio::time::timeout(within, self.changed.changed()).await {
             tokio::time::sleep(within).await;
         }
@@ -77,11 +79,11 @@ impl Drop for Live {
     }
 }
 
-/// The reading side.
+/// Reader of the event stream.
 struct Follower {
     objects: Arc<Mutex<Objects>>,
     changed: watch::Sender<u64>,
-    /// Objects of a snapshot that is still arriving.
+    /// Objects of a snapshot that is still being received.
     fresh: Option<Objects>,
 }
 
@@ -93,7 +95,7 @@ impl Follower {
             .no_proxy()
             .connect_timeout(Duration::from_secs(2))
             .build()
-            .context("make an HTTP client")?;
+            .context("create the HTTP client")?;
         let answer =
             client.get(format!("http://{master}/tepui/v1/events")).send().await?.error_for_status()?;
         let mut body = answer.bytes_stream();
@@ -167,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_replaces_the_picture_only_when_it_is_complete() {
+    fn a_snapshot_replaces_the_view_only_when_it_is_complete() {
         let (mut follower, objects) = follower();
         follower.on_event("object", r#"{"kind":"agent","id":"a","object":{"n":1}}"#).unwrap();
         follower.on_event("snapshot-begin", "{}").unwrap();
@@ -180,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn null_removes_an_object_and_nonsense_is_refused() {
+    fn null_removes_an_object_and_malformed_events_are_rejected() {
         let (mut follower, objects) = follower();
         follower.on_event("object", r#"{"kind":"task","id":"t","object":{}}"#).unwrap();
         follower.on_event("object", r#"{"kind":"task","id":"t","object":null}"#).unwrap();

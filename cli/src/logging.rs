@@ -1,4 +1,4 @@
-//! Where the program's own log goes.
+//! Logging setup: the log filter, the destination and runtime verbosity changes.
 
 use std::fs::OpenOptions;
 use std::io::IsTerminal;
@@ -8,31 +8,33 @@ use std::sync::{Arc, Mutex};
 use anyhow::Context;
 use tracing_subscriber::EnvFilter;
 
-/// What servers log unless told otherwise. The replication library warns about every heartbeat that is a little late, which is
-/// no news on a busy host. Its `raft_inner` has an error for each call that is under way when Raft stops, on purpose too; the store tells of
-/// a stop that was not meant.
+/// Default log filter of the servers.
+///
+/// openraft warns about every slightly late heartbeat, which is normal on a busy host. Its `raft_inner` logs an error
+/// for each call in flight when Raft stops, even on a clean shutdown; the store itself reports an unexpected stop.
 pub const SERVER_LOG: &str = "info,openraft=error,openraft::raft::raft_inner=off";
 
-/// Flags about the log.
+/// Logging flags.
 #[derive(Clone, Debug, Default, clap::Args)]
-#[command(next_help_heading = "Log")]
+#[command(next_help_heading = "Logging")]
 pub struct LogArgs {
-    /// What to log: a level, or levels by part, such as `info,tepui_scheduler=debug`.
+    /// Log filter: a level, or levels per module, such as `info,tepui_scheduler=debug` [default: info, but only errors
+    /// from openraft].
     #[arg(long, env = "TEPUI_LOG", value_name = "FILTER")]
     pub log: Option<String>,
-    /// Write the log to this file, appending, instead of standard error.
+    /// Append the log to this file instead of writing it to standard error.
     #[arg(long, value_name = "FILE")]
     pub log_file: Option<PathBuf>,
 }
 
 impl LogArgs {
-    /// Begins to log; `default` applies when no filter is given.
+    /// Initializes logging. `default` applies if no filter is given.
     ///
     /// # Errors
-    /// When the filter makes no sense or the file cannot be opened.
+    /// Fails if the filter is invalid or the file cannot be opened.
     pub(crate) fn start(&self, default: &str) -> anyhow::Result<SetVerbosity> {
         let text = self.log.as_deref().unwrap_or(default);
-        let filter = EnvFilter::try_new(text).with_context(|| format!("read the log filter {text:?}"))?;
+        let filter = EnvFilter::try_new(text).with_context(|| format!("parse the log filter {text:?}"))?;
         let builder = tracing_subscriber::fmt();
         let text = text.to_owned();
         let (started, set): (_, SetVerbosity) = match &self.log_file {
@@ -57,14 +59,14 @@ impl LogArgs {
                 (builder.try_init(), Arc::new(set))
             }
         };
-        // A test that runs several commands in one process has a log already.
+        // Fails if a subscriber is already installed, as in a test that runs several commands in one process.
         let _ = started;
         Ok(set)
     }
 }
 
-/// Changes what is logged while the process runs: 0 is what it was started with, 1 is more of our own parts, 2 and above all of
-/// them.
+/// Changes the log verbosity at runtime: 0 restores the initial filter, 1 adds Tepui's debug messages, and 2 or more
+/// adds its trace messages.
 pub type SetVerbosity = Arc<dyn Fn(u32) + Send + Sync>;
 
 fn at_level(text: &str, level: u32) -> EnvFilter {
@@ -73,6 +75,6 @@ fn at_level(text: &str, level: u32) -> EnvFilter {
         1 => "tepui=debug",
         _ => "tepui=trace",
     };
-    // Parts have names that begin like this; a part that has a level of its own keeps it.
+    // `tepui` matches all our crates by prefix. A module with its own level in the filter keeps it.
     EnvFilter::new(format!("{text},{ours}"))
 }

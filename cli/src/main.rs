@@ -1,4 +1,4 @@
-//! The `tepui` executable; everything is in the library.
+//! Entry point of the `tepui` executable. The implementation is in the library.
 
 use std::process::ExitCode;
 

@@ -1,6 +1,7 @@
-//! Reads files of a task's sandbox, through the masters: whoever reads has to reach nobody else.
+//! Incremental reader of a file in a task's sandbox.
 //!
-//! Owns the position in the file. It does not know what the file means or when it ends.
+//! Requests go through the masters, so the client needs no route to the agent. The reader only tracks the offset; the
+//! caller decides when the file is complete.
 
 use std::time::Duration;
 
@@ -11,26 +12,26 @@ use tepui_sdk::transport::Request;
 use tepui_sdk::v1;
 use tokio::time::Instant;
 
-/// Bytes asked for at once.
+/// Maximum bytes per request.
 const PIECE_BYTES: u64 = 256 * 1024;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// One file, read from its beginning or from wherever it was last.
+/// A sandbox file and the current read offset.
 #[derive(Clone, Debug)]
 pub(crate) struct SandboxFile {
     masters: LeaderCaller,
-    /// Path and query but for the place in the file.
+    /// Request path and query, without offset and length.
     address: String,
     offset: u64,
 }
 
-/// Whose file it is.
+/// IDs that identify a task's sandbox.
 #[derive(Clone, Debug)]
 pub(crate) struct Place {
     pub(crate) agent_id: String,
     pub(crate) framework_id: String,
     pub(crate) task_id: String,
-    /// Empty for a command.
+    /// Empty for a command task.
     pub(crate) executor_id: String,
 }
 
@@ -46,7 +47,7 @@ impl Place {
 }
 
 impl SandboxFile {
-    /// Names a file of a task.
+    /// Creates a reader at the start of the named file.
     pub(crate) fn new(masters: &LeaderCaller, place: &Place, name: &str) -> Self {
         let parameters = [
             ("agent_id", place.agent_id.as_str()),
@@ -55,19 +56,19 @@ impl SandboxFile {
             ("executor_id", &place.executor_id),
             ("path", name),
         ];
-        // The host is whichever master answers.
+        // The host is a placeholder: only the path and query are used.
         let url = reqwest::Url::parse_with_params("http://master/tepui/v1/sandbox", parameters);
         let address = url.map(|url| format!("{}?{}", url.path(), url.query().unwrap_or_default()));
         SandboxFile { masters: masters.clone(), address: address.unwrap_or_default(), offset: 0 }
     }
 
-    /// Returns what has been added since the last read, at most 256 KiB; nothing if the file is not there yet.
+    /// Returns up to 256 KiB of the data appended since the last read. Returns no data if the file does not exist yet.
     ///
     /// # Errors
-    /// When no master or the agent does not answer, or one refuses.
+    /// Fails if the masters or the agent do not respond, or reject the request.
     pub(crate) async fn read(&mut self) -> anyhow::Result<Bytes> {
         let Some(response) = self.ask(self.offset, PIECE_BYTES).await? else { return Ok(Bytes::new()) };
-        // Of a long file the beginning may be gone.
+        // The agent may have discarded the start of a long file, so the data can begin at a later offset.
         let offset = number(&response, "tepui-file-offset").unwrap_or(self.offset);
         let data = response.bytes().await.context("read the sandbox")?;
         if !data.is_empty() {
@@ -79,7 +80,7 @@ impl SandboxFile {
     /// Skips all but the last `bytes` of the file.
     ///
     /// # Errors
-    /// When no master or the agent does not answer, or one refuses.
+    /// Fails if the masters or the agent do not respond, or reject the request.
     pub(crate) async fn skip_to_last(&mut self, bytes: u64) -> anyhow::Result<()> {
         let response = self.ask(0, 0).await?;
         let size = response.and_then(|response| number(&response, "tepui-file-size")).unwrap_or_default();
@@ -93,7 +94,7 @@ impl SandboxFile {
         {
             Ok(response) => Ok(Some(response)),
             Err(CallError::Refused { status: 404, .. }) => Ok(None),
-            Err(error) => Err(error).context("ask for the file of a task"),
+            Err(error) => Err(error).context("request the sandbox file"),
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Where values come from: the command line, then the environment, then the settings file, then the default.
+//! Settings resolution. In order of precedence: the command line, the environment, the settings file, the default.
 //!
-//! Adds to every flag what the declarations in `args.rs` leave out: the spelling with underscores, an environment variable
-//! for the servers' flags, and the value from the settings file. Flags themselves are declared elsewhere.
+//! Extends the flags declared in `args.rs` and `commands/` with an underscore alias, an environment variable (for the
+//! servers' flags) and the value from the settings file.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -15,16 +15,16 @@ use crate::args::Cli;
 /// Commands whose flags can come from `TEPUI_<COMMAND>_<FLAG>` and from a table of the settings file.
 pub(crate) const SERVERS: [&str; 2] = ["master", "agent"];
 
-/// Why the command line was not taken.
+/// Error from parsing the command line.
 #[derive(Debug)]
 pub(crate) enum Refused {
-    /// Wrong use; also a wish for help.
+    /// A usage error, or a request for help or the version.
     Usage(clap::Error),
-    /// The settings file is wrong.
+    /// The settings file is invalid.
     File(anyhow::Error),
 }
 
-/// Reads a whole command line.
+/// Parses a complete command line.
 pub(crate) fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, Refused> {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
     let matches = matches(&arguments)?;
@@ -38,7 +38,7 @@ pub fn command_line() -> clap::Command {
 
 pub(crate) fn matches(arguments: &[OsString]) -> Result<ArgMatches, Refused> {
     let command = command_line();
-    // Mistakes are reported by the second pass, which knows the file.
+    // This first pass only finds `--config`. The second pass applies the file and reports errors.
     let first = command.clone().ignore_errors(true).try_get_matches_from(arguments);
     let path = first.ok().and_then(|matches| matches.get_one::<PathBuf>("config").cloned());
     let command = match path {
@@ -54,10 +54,10 @@ pub(crate) fn matches(arguments: &[OsString]) -> Result<ArgMatches, Refused> {
 fn read(path: &PathBuf) -> anyhow::Result<toml::Table> {
     let shown = path.display();
     let text = std::fs::read_to_string(path).with_context(|| format!("read the settings file {shown}"))?;
-    text.parse().with_context(|| format!("understand the settings file {shown}"))
+    text.parse().with_context(|| format!("parse the settings file {shown}"))
 }
 
-/// Flags live as long as the program, so their leaked names do no harm.
+/// Leaks a string. This is harmless because flag definitions live as long as the process.
 fn forever(text: String) -> &'static str {
     Box::leak(text.into_boxed_str())
 }
@@ -105,7 +105,7 @@ fn with_file(mut command: clap::Command, file: &toml::Table) -> anyhow::Result<c
                 toml::Value::Integer(_) | toml::Value::Float(_) | toml::Value::Boolean(_) => {
                     value.to_string()
                 }
-                _ => anyhow::bail!("{section}.{key} must be a text, a number or true or false"),
+                _ => anyhow::bail!("{section}.{key} must be a string, a number or a boolean"),
             };
             let (id, text) = (id.clone(), forever(text));
             command = command.mut_subcommand(section.clone(), |sub| {
@@ -116,7 +116,7 @@ fn with_file(mut command: clap::Command, file: &toml::Table) -> anyhow::Result<c
     Ok(command)
 }
 
-/// One setting as `tepui config show` tells it.
+/// One setting as printed by `tepui config show`.
 #[derive(Debug, PartialEq, Eq, serde::Serialize)]
 pub(crate) struct Setting {
     pub(crate) name: String,
@@ -125,7 +125,7 @@ pub(crate) struct Setting {
     pub(crate) source: String,
 }
 
-/// Tells what a server would be started with by these further arguments, and where each value comes from.
+/// Returns the settings that a server would start with, given the `further` arguments, and the source of each value.
 pub(crate) fn explain(
     server: &str,
     config: Option<&PathBuf>,
@@ -139,10 +139,10 @@ pub(crate) fn explain(
     let plain = decorate(Cli::command(), None);
     let file = config.map(read).transpose()?.unwrap_or_default();
     let mut command = with_file(plain, &file)?;
-    // Shown, not started: what is still missing is shown as unset.
+    // No server is started, so a missing required flag is shown as unset instead of failing.
     command = command.mut_subcommand(server, |sub| sub.mut_args(|arg| arg.required(false)));
     let matches = command.clone().try_get_matches_from(arguments)?;
-    let (_, matches) = matches.subcommand().context("name a server")?;
+    let (_, matches) = matches.subcommand().context("no server given")?;
     let sub = command.find_subcommand(server).with_context(|| format!("{server} is not a server"))?;
     let in_file = |long: &str| {
         let table = file.get(server).and_then(toml::Value::as_table);
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn underscores_are_as_good_as_dashes() {
+    fn flags_accept_underscores_and_dashes() {
         for flag in ["--work-dir", "--work_dir"] {
             let line = ["tepui", "master", "--node-id", "1", flag, "/x"].map(OsString::from);
             assert!(matches(&line).is_ok(), "{flag}");
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_wins_over_the_file_and_the_file_over_the_default() {
+    fn a_flag_overrides_the_file_and_the_file_overrides_the_default() {
         let file = file("[master]\nport = 7000\npeer_port = 7001\nwork-dir = \"/x\"\n");
         let further = ["--port".to_owned(), "8000".to_owned()];
         let settings = explain("master", Some(&file.path().to_path_buf()), &further).unwrap();
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_with_unknown_things_is_refused_by_name() {
+    fn an_invalid_settings_file_is_rejected_with_the_offending_key() {
         for (text, expected) in [
             ("[mistress]\nport = 1\n", "[mistress]"),
             ("[master]\npotr = 1\n", "master.potr"),

@@ -1,5 +1,5 @@
-//! The terminal of whoever runs a command, and what is typed there for a container. Owns its mode while it only passes on keys, and which
-//! keys are for this process all the same.
+//! Local terminal handling for interactive commands: raw mode, window size, the input stream sent to a container, and
+//! the detach key sequence.
 
 use std::io::{self, IsTerminal, Read};
 use std::process::ExitCode;
@@ -19,19 +19,21 @@ use crate::commands::signals::interrupted;
 use crate::exit::INTERRUPTED;
 
 const PIECE_BYTES: usize = 8 << 10;
-/// Pieces of input that wait for the container.
+/// Capacity of the queue of input chunks for the container.
 const PIECES: usize = 16;
-/// So that nothing on the way takes a silent connection for a dead one.
+/// Heartbeat interval. Keeps the agent and any middlebox from closing an idle connection.
 const HEARTBEAT: Duration = Duration::from_secs(30);
-/// Ctrl-P and Ctrl-Q, one after the other, leave a container; as with Mesos' own command line.
+/// Detach key sequence: Ctrl-P followed by Ctrl-Q, as in the Mesos CLI.
 const LEAVE: [u8; 2] = [0x10, 0x11];
 
-/// The terminal of this process while it only passes on what is typed.
+/// Guard that keeps the local terminal in raw mode, and restores the previous mode when dropped.
 pub(crate) struct Raw(Termios);
 
 impl Raw {
+    /// Puts the terminal in raw mode.
+    ///
     /// # Errors
-    /// Standard input is no terminal.
+    /// Fails if standard input is not a terminal.
     pub(crate) fn start() -> io::Result<Self> {
         let before = tcgetattr(io::stdin())?;
         let mut raw = before.clone();
@@ -47,10 +49,11 @@ impl Drop for Raw {
     }
 }
 
-/// Runs a command that may hold a [`Raw`]. A signal drops it; left to itself it would end the process with the terminal still raw.
+/// Runs a command that may hold a [`Raw`], and drops it on a termination signal. The default signal action would leave
+/// the terminal in raw mode.
 ///
 /// # Errors
-/// Those of the command.
+/// Returns the command's error.
 pub(crate) async fn guarded(
     command: impl Future<Output = anyhow::Result<ExitCode>>,
 ) -> anyhow::Result<ExitCode> {
@@ -61,12 +64,12 @@ pub(crate) async fn guarded(
     }
 }
 
-/// Whether somebody sits here: input and output are a terminal.
+/// Returns whether both standard input and standard output are terminals.
 pub(crate) fn is_here() -> bool {
     io::stdin().is_terminal() && io::stdout().is_terminal()
 }
 
-/// Returns a terminal as large as the one here, if there is one.
+/// Returns a `TtyInfo` with the size of the local terminal, if there is one.
 pub(crate) fn tty_info() -> v1::TtyInfo {
     let size = tcgetwinsize(io::stdout()).ok();
     let size = size.map(|size| v1::tty_info::WindowSize {
@@ -76,25 +79,26 @@ pub(crate) fn tty_info() -> v1::TtyInfo {
     v1::TtyInfo { window_size: size }
 }
 
-/// What a container is told.
+/// Selects the events that are sent to a container in addition to its input.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Typing {
-    /// How large the terminal here is, and becomes.
+    /// Send the size of the local terminal and its changes.
     pub(crate) at_terminal: bool,
-    /// The end of the input, too.
+    /// Send EOF when standard input ends.
     pub(crate) tells_end: bool,
 }
 
-/// Returns what is typed or piped into this process. Whoever wants to know when the keys for leaving are pressed gives `leave`.
+/// Returns this process's standard input as a stream of `ProcessIo` messages. If given, `leave` is notified when the
+/// detach keys are pressed.
 ///
 /// # Errors
-/// Changes of the terminal's size cannot be heard of.
+/// Fails if the SIGWINCH handler cannot be installed.
 pub(crate) fn input(
     typing: Typing,
     leave: Option<oneshot::Sender<()>>,
 ) -> anyhow::Result<impl Stream<Item = ProcessIo> + Send + 'static> {
     let (pieces, waiting) = mpsc::channel(PIECES);
-    // A read of standard input cannot be broken off: as a thread of its own it keeps nobody.
+    // A read of standard input cannot be canceled, so it runs on a detached thread, where it blocks nothing.
     thread::spawn(move || read(typing, leave, &pieces));
     let typed = stream::unfold(waiting, async |mut waiting| {
         match tokio::time::timeout(HEARTBEAT, waiting.recv()).await {
@@ -103,11 +107,11 @@ pub(crate) fn input(
         }
     });
     let resized = typing.at_terminal.then(|| signal(SignalKind::window_change())).transpose();
-    let resized = stream::unfold(resized.context("watch the terminal")?, async |resized| {
+    let resized = stream::unfold(resized.context("watch the terminal size")?, async |resized| {
         let mut resized = resized?;
         resized.recv().await.map(|()| (size(), Some(resized)))
     });
-    // The agent makes room for others once the signs of life fail to come, and so has to know how often there are any.
+    // The first heartbeat gives the agent the interval. When heartbeats stop, the agent lets another client attach.
     let first = std::iter::once(heartbeat()).chain(typing.at_terminal.then(size));
     Ok(stream::iter(first).chain(stream::select(typed, resized)))
 }
@@ -118,7 +122,7 @@ fn read(typing: Typing, mut leave: Option<oneshot::Sender<()>>, pieces: &mpsc::S
         let length = io::stdin().lock().read(&mut piece).unwrap_or(0);
         let mut data = piece.get(..length).unwrap_or_default().to_vec();
         let leaves = leave.is_some() && keys.take_out(&mut data);
-        // Nothing at all means the end.
+        // An empty chunk signals EOF.
         let is_told = !data.is_empty() || (length == 0 && typing.tells_end);
         if (is_told && pieces.blocking_send(stdin(data)).is_err()) || length == 0 {
             return;
@@ -130,15 +134,16 @@ fn read(typing: Typing, mut leave: Option<oneshot::Sender<()>>, pieces: &mpsc::S
     }
 }
 
-/// Looks for the keys that leave a container.
+/// Detector of the detach key sequence.
 #[derive(Debug, Default)]
 struct Keys {
-    /// The first of them was pressed, and nobody has been told.
+    /// Whether the first key was pressed and is being held back.
     first: bool,
 }
 
 impl Keys {
-    /// Returns whether they were pressed. What may be half of them is kept back until the next key.
+    /// Removes the detach sequence from `typed` and returns whether it occurred. A trailing Ctrl-P is held back until
+    /// the next key.
     fn take_out(&mut self, typed: &mut Vec<u8>) -> bool {
         let (mut told, mut leaves) = (Vec::with_capacity(typed.len() + 1), false);
         for key in typed.drain(..) {
@@ -189,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_keys_leave_and_one_of_them_is_typed() {
+    fn only_the_full_detach_sequence_detaches() {
         let mut keys = Keys::default();
         let mut press = |typed: &[u8]| {
             let mut typed = typed.to_vec();

@@ -1,5 +1,6 @@
-//! Masters that come into a local cluster later, move to other ports, or lose their disks: what they are started with, and their folders.
-//! Starts nothing.
+//! Membership changes of a local cluster: adding a master, moving one to other ports, and simulating disk loss.
+//!
+//! These methods only change a master's arguments and work directory. They start no process.
 
 use std::fs;
 
@@ -8,10 +9,10 @@ use anyhow::Context;
 use super::{LocalCluster, Node, Place};
 
 impl LocalCluster {
-    /// Lays out a further master, without starting it: one that comes into the cluster through those that there are.
+    /// Prepares an additional master that joins through the existing ones, and returns its index. Does not start it.
     ///
     /// # Errors
-    /// When no ports can be had.
+    /// Fails if no ports can be reserved.
     pub fn add_master(&mut self) -> anyhow::Result<usize> {
         let (api, peer) = (self.ports.reserve_any()?, self.ports.reserve_any()?);
         let (index, secret) = (self.masters.len(), self.secret_file());
@@ -23,14 +24,14 @@ impl LocalCluster {
         Ok(index)
     }
 
-    /// Takes away all data of a master that does not run, as when its disk was lost.
+    /// Deletes all data of a stopped master, simulating the loss of its disk.
     ///
     /// # Errors
-    /// When it cannot be taken away.
+    /// Fails if the master is running or the data cannot be deleted.
     pub fn wipe_master(&mut self, index: usize) -> anyhow::Result<()> {
         let node = &mut self.masters[index];
         anyhow::ensure!(node.has_ended(), "{} is running", node.name);
-        // The folder itself may be where a disk is mounted.
+        // The directory itself is kept, because it may be a mount point.
         if !node.work_dir.exists() {
             return Ok(());
         }
@@ -42,11 +43,11 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Makes a master that does not run a new one at the same address: it has an empty folder, and comes into the cluster through the
-    /// others. Its former number has to be removed.
+    /// Turns a stopped master into a new one at the same address, which starts with an empty directory and joins
+    /// through the others. The caller must remove its former node ID from the cluster.
     ///
     /// # Errors
-    /// When its folder cannot be emptied.
+    /// Fails if its directory cannot be emptied.
     pub fn renew_master(&mut self, index: usize) -> anyhow::Result<()> {
         self.wipe_master(index)?;
         let contacts = self.contacts(index);
@@ -62,11 +63,11 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Gives a master other ports from its next start on, as if its folder had been carried to another host. Returns where it is then:
-    /// `HOST:PEER_PORT/API_PORT`.
+    /// Assigns new ports to a master from its next start on, as if its directory had been moved to another host.
+    /// Returns the new address as `HOST:PEER_PORT/API_PORT`.
     ///
     /// # Errors
-    /// When no ports can be had.
+    /// Fails if no ports can be reserved.
     pub fn move_master(&mut self, index: usize) -> anyhow::Result<String> {
         let (api, peer) = (self.ports.reserve_any()?, self.ports.reserve_any()?);
         let node = &mut self.masters[index];
@@ -93,7 +94,7 @@ impl LocalCluster {
         Ok(there)
     }
 
-    /// Where all masters but this one listen for each other, as others reach them.
+    /// Returns the advertised peer addresses of all masters except `but`, separated by commas.
     fn contacts(&self, but: usize) -> String {
         let others = self.masters.iter().enumerate().filter(|(index, _)| *index != but);
         let contacts: Vec<String> = others

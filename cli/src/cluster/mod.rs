@@ -1,5 +1,7 @@
-//! A cluster on this host: masters and agents as real child processes on loopback, under one folder.
-//! Used by `tepui local`, by `tepui demo` and by the tests. Owns every process that it started, tasks included; decides nothing about them.
+//! Local cluster: masters and agents as child processes on loopback, with all data under one directory.
+//!
+//! Used by `tepui local`, `tepui demo` and the tests. [`LocalCluster`] owns every process it started, including tasks.
+//! The caller decides when to start, kill or restart them.
 
 mod members;
 mod place;
@@ -20,40 +22,41 @@ use ports::PortReservations;
 pub use processes::{Process, find as find_processes};
 use processes::{pause, resume, sweep};
 
-/// Environment variable by which every process of a cluster is found again, tasks included: the cluster's folder. Agents keep what
-/// begins with `TEPUI_` from their tasks.
+/// Environment variable that marks every process of a cluster, including tasks. Its value is the cluster directory.
+///
+/// The name must not begin with `TEPUI_`, because agents remove such variables from their tasks' environment.
 pub const CLUSTER_VARIABLE: &str = "LOCAL_TEPUI_CLUSTER";
-/// Environment variable naming the work folder of the server whose descendant a process is.
+/// Environment variable that holds the work directory of the server from which a process descends.
 pub const NODE_VARIABLE: &str = "LOCAL_TEPUI_NODE";
 
-/// What kind of cluster is wanted.
+/// Configuration of a local cluster.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The `tepui` executable (or one that acts as it).
+    /// The `tepui` executable, or a stand-in for it.
     pub executable: PathBuf,
-    /// Folder for all data and logs; created if missing.
+    /// Directory for all data and logs; created if missing.
     pub dir: PathBuf,
     pub masters: usize,
     pub agents: usize,
     /// Resources of each agent in Mesos' text form.
     pub resources: String,
-    /// Further arguments of each master and each agent.
+    /// Extra arguments for every master and every agent.
     pub master_args: Vec<String>,
     pub agent_args: Vec<String>,
-    /// Names each agent's host after its number, so that each is on a machine of its own.
+    /// Gives each agent a distinct hostname, so that each counts as a separate machine.
     pub distinct_hosts: bool,
-    /// What the first agents have instead of `resources`, and arguments of theirs alone.
+    /// Overrides for the first agents: resources that replace `resources`, and extra arguments.
     pub agent_variants: Vec<(String, Vec<String>)>,
     /// Log filter of the servers.
     pub log: String,
-    /// Ports on this host under which the masters reach each other, if those lead to them through somebody who may interrupt.
+    /// Local ports of fault-injecting proxies through which the masters reach each other. Empty for direct connections.
     pub peer_gateways: Vec<u16>,
-    /// Where the masters are and, after them, the agents; those without a place are simply on loopback.
+    /// Network placement of the masters, followed by that of the agents. Servers without an entry use loopback.
     pub places: Vec<Place>,
 }
 
 impl Options {
-    /// Three masters and three agents of two CPUs and 2 GiB each.
+    /// Returns options for three masters and three agents with two CPUs and 2 GiB each.
     pub fn new(executable: impl Into<PathBuf>, dir: impl Into<PathBuf>) -> Self {
         Options {
             executable: executable.into(),
@@ -79,7 +82,7 @@ struct Node {
     address: String,
     work_dir: PathBuf,
     place: Place,
-    /// Where a master listens for the others.
+    /// Peer port; masters only.
     peer_port: Option<u16>,
     arguments: Vec<String>,
     process: Option<Process>,
@@ -97,10 +100,10 @@ pub struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// Starts all masters (the first one bootstraps) and agents, and returns at once.
+    /// Starts all masters and agents without waiting for them to be ready. The first master bootstraps the cluster.
     ///
     /// # Errors
-    /// When folders, ports or processes cannot be had.
+    /// Fails if a directory cannot be created, a port cannot be reserved or a process cannot be started.
     pub fn start(options: Options) -> anyhow::Result<Self> {
         let mut cluster = Self::prepare(options)?;
         for index in 0..cluster.masters.len() {
@@ -112,10 +115,10 @@ impl LocalCluster {
         Ok(cluster)
     }
 
-    /// Lays out folders and ports without starting anything.
+    /// Creates the directories and reserves the ports without starting any process.
     ///
     /// # Errors
-    /// When folders or ports cannot be had.
+    /// Fails if a directory cannot be created or a port cannot be reserved.
     pub fn prepare(mut options: Options) -> anyhow::Result<Self> {
         fs::create_dir_all(options.dir.join("logs"))
             .with_context(|| format!("create {}", options.dir.display()))?;
@@ -177,132 +180,132 @@ impl LocalCluster {
             .timeout(Duration::from_secs(2))
             .redirect(reqwest::redirect::Policy::none())
             .build()
-            .context("make an HTTP client")?;
+            .context("create the HTTP client")?;
         Ok(LocalCluster { options, masters, agents, client, ports, keep: false })
     }
 
-    /// The cluster's folder.
+    /// Returns the cluster directory.
     pub fn dir(&self) -> &Path {
         &self.options.dir
     }
 
-    /// `host:port` of every master, dead or alive.
+    /// Returns `host:port` of every master, running or not.
     pub fn masters(&self) -> Vec<String> {
         self.masters.iter().map(|node| node.address.clone()).collect()
     }
 
-    /// Ports on which the masters listen for each other.
+    /// Returns the peer ports of the masters.
     pub fn peer_ports(&self) -> Vec<u16> {
         self.masters.iter().filter_map(|node| node.peer_port).collect()
     }
 
-    /// `host:port` of every agent, dead or alive.
+    /// Returns `host:port` of every agent, running or not.
     pub fn agents(&self) -> Vec<String> {
         self.agents.iter().map(|node| node.address.clone()).collect()
     }
 
-    /// What is run as `tepui`.
+    /// Returns the executable that the servers run.
     pub fn executable(&self) -> &Path {
         &self.options.executable
     }
 
-    /// Makes servers run another executable from their next start on.
+    /// Sets the executable that servers run from their next start on.
     pub fn set_executable(&mut self, executable: PathBuf) {
         self.options.executable = executable;
     }
 
-    /// The cluster's secret file.
+    /// Returns the path of the cluster's secret file.
     pub fn secret_file(&self) -> PathBuf {
         self.options.dir.join("secret")
     }
 
-    /// The work folder of an agent.
+    /// Returns the work directory of an agent.
     pub fn agent_dir(&self, index: usize) -> &Path {
         &self.agents[index].work_dir
     }
 
-    /// The work folder of a master.
+    /// Returns the work directory of a master.
     pub fn master_dir(&self, index: usize) -> &Path {
         &self.masters[index].work_dir
     }
 
-    /// What a master is started with, to be changed before its next start.
+    /// Returns a master's arguments. Changes take effect at its next start.
     pub fn master_arguments(&mut self, index: usize) -> &mut Vec<String> {
         &mut self.masters[index].arguments
     }
 
-    /// What an agent is started with, to be changed before its next start.
+    /// Returns an agent's arguments. Changes take effect at its next start.
     pub fn agent_arguments(&mut self, index: usize) -> &mut Vec<String> {
         &mut self.agents[index].arguments
     }
 
-    /// What stands in an agent's environment besides, to be changed before its next start.
+    /// Returns an agent's extra environment variables. Changes take effect at its next start.
     pub fn agent_environment(&mut self, index: usize) -> &mut Vec<(String, String)> {
         &mut self.agents[index].place.environment
     }
 
-    /// The process id of a running master.
+    /// Returns the PID of a running master.
     pub fn master_pid(&self, index: usize) -> Option<i32> {
         self.masters[index].process.as_ref().map(Process::pid)
     }
 
-    /// The process id of a running agent.
+    /// Returns the PID of a running agent.
     pub fn agent_pid(&self, index: usize) -> Option<i32> {
         self.agents[index].process.as_ref().map(Process::pid)
     }
 
-    /// What a server has logged so far: `master-1`, `agent-2`, ….
+    /// Returns the log of a server such as `master-1` or `agent-2`.
     pub fn log(&self, name: &str) -> String {
         fs::read_to_string(self.options.dir.join("logs").join(format!("{name}.log"))).unwrap_or_default()
     }
 
-    /// Starts a master that is not running, with its old data.
+    /// Starts a stopped master with its existing data.
     ///
     /// # Errors
-    /// When the process cannot be started.
+    /// Fails if the process cannot be started.
     pub fn start_master(&mut self, index: usize) -> anyhow::Result<()> {
         self.masters[index].start(&self.options)
     }
 
-    /// Starts an agent that is not running, with its old data.
+    /// Starts a stopped agent with its existing data.
     ///
     /// # Errors
-    /// When the process cannot be started.
+    /// Fails if the process cannot be started.
     pub fn start_agent(&mut self, index: usize) -> anyhow::Result<()> {
         self.agents[index].start(&self.options)
     }
 
-    /// `kill -9` for one master. Returns the instant of the kill.
+    /// Sends SIGKILL to a master and returns the time of the kill.
     pub fn kill_master(&mut self, index: usize) -> Instant {
         let at = Instant::now();
         self.masters[index].kill();
         at
     }
 
-    /// SIGTERM for one master; waits until it has exited.
+    /// Sends SIGTERM to a master and waits for it to exit.
     ///
     /// # Errors
-    /// When it has not exited after `within`.
+    /// Fails if it has not exited after `within`.
     pub async fn stop_master(&mut self, index: usize, within: Duration) -> anyhow::Result<()> {
         self.masters[index].stop(within).await
     }
 
-    /// SIGTERM for one agent; its tasks go on.
+    /// Sends SIGTERM to an agent and waits for it to exit. Its tasks keep running.
     ///
     /// # Errors
-    /// When it has not exited after `within`.
+    /// Fails if it has not exited after `within`.
     pub async fn stop_agent(&mut self, index: usize, within: Duration) -> anyhow::Result<()> {
         self.agents[index].stop(within).await
     }
 
-    /// `kill -9` for one agent alone; its tasks go on.
+    /// Sends SIGKILL to the agent process only. Its tasks keep running.
     pub fn kill_agent(&mut self, index: usize) -> Instant {
         let at = Instant::now();
         self.agents[index].kill();
         at
     }
 
-    /// `kill -9` for one agent and every process below it, as if the host had lost power.
+    /// Sends SIGKILL to an agent and all its descendants, simulating a power loss.
     pub fn kill_agent_host(&mut self, index: usize) -> Instant {
         let at = Instant::now();
         self.agents[index].kill();
@@ -311,38 +314,38 @@ impl LocalCluster {
         at
     }
 
-    /// SIGSTOP for one master; it does nothing more once this returns.
+    /// Sends SIGSTOP to a master and returns once it has stopped.
     pub fn pause_master(&self, index: usize) {
         if let Some(pid) = self.master_pid(index) {
             pause(pid);
         }
     }
 
-    /// The same for one agent.
+    /// Sends SIGSTOP to an agent and returns once it has stopped.
     pub fn pause_agent(&self, index: usize) {
         if let Some(pid) = self.agent_pid(index) {
             pause(pid);
         }
     }
 
-    /// SIGCONT for one master.
+    /// Sends SIGCONT to a master.
     pub fn resume_master(&self, index: usize) {
         if let Some(pid) = self.master_pid(index) {
             resume(pid);
         }
     }
 
-    /// Whether a master has ended by itself since it was started; it can be started again then.
+    /// Returns whether a master has exited. If so, it can be started again.
     pub fn master_has_ended(&mut self, index: usize) -> bool {
         self.masters[index].has_ended()
     }
 
-    /// Whether an agent has ended by itself since it was started; it can be started again then.
+    /// Returns whether an agent has exited. If so, it can be started again.
     pub fn agent_has_ended(&mut self, index: usize) -> bool {
         self.agents[index].has_ended()
     }
 
-    /// Index of the master that says it leads and that other living masters name, if any does now.
+    /// Returns the index of the running master that the most running masters report as leader, if there is one.
     pub async fn leader(&self) -> Option<usize> {
         let mut votes: BTreeMap<usize, usize> = BTreeMap::new();
         for node in self.masters.iter().filter(|node| node.process.is_some()) {
@@ -359,10 +362,10 @@ impl LocalCluster {
         self.masters[index].process.is_some().then_some(index)
     }
 
-    /// Waits until some living master leads.
+    /// Waits until a running master is the leader, and returns its index.
     ///
     /// # Errors
-    /// When none does within the time; the message holds the tail of the masters' logs.
+    /// Fails if there is no leader in time. The message includes the tails of the servers' logs.
     pub async fn wait_for_leader(&self, within: Duration) -> anyhow::Result<usize> {
         let deadline = Instant::now() + within;
         loop {
@@ -376,7 +379,7 @@ impl LocalCluster {
         }
     }
 
-    /// The last lines that each server logged.
+    /// Returns the last lines of each server's log.
     pub fn tails(&self) -> String {
         let mut text = String::new();
         for node in self.masters.iter().chain(&self.agents) {
@@ -391,7 +394,7 @@ impl LocalCluster {
         text
     }
 
-    /// Leaves everything running when this value is dropped.
+    /// Leaves all processes running when this value is dropped.
     pub fn keep_running(&mut self) {
         self.keep = true;
         for node in self.masters.iter_mut().chain(&mut self.agents) {
@@ -399,13 +402,13 @@ impl LocalCluster {
         }
     }
 
-    /// Kills every process of the cluster, tasks included, and waits until none is left.
+    /// Kills every process of the cluster, including tasks, and waits until none is left.
     pub fn stop_all(&mut self) {
         for node in self.agents.iter_mut().chain(&mut self.masters) {
             node.kill();
         }
         sweep(&[(CLUSTER_VARIABLE, &self.options.dir)]);
-        // Tasks may run with an environment of their own, but always with their agent's folder in it.
+        // Tasks may have their own environment, but it always contains their agent's work directory.
         let folders: Vec<PathBuf> = self.agents.iter().map(|node| node.work_dir.clone()).collect();
         for folder in &folders {
             sweep(&[("TEPUI_WORK_DIR", folder), (NODE_VARIABLE, folder)]);
@@ -443,7 +446,7 @@ impl Node {
     }
 
     fn start(&mut self, options: &Options) -> anyhow::Result<()> {
-        anyhow::ensure!(self.process.is_none(), "{} is running already", self.name);
+        anyhow::ensure!(self.process.is_none(), "{} is already running", self.name);
         let path = options.dir.join("logs").join(format!("{}.log", self.name));
         let mut log = fs::OpenOptions::new().create(true).append(true).open(&path)?;
         writeln!(log, "--- start of {}", self.name)?;

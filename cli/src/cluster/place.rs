@@ -1,18 +1,19 @@
-//! Where a server of a local cluster is: plainly on loopback, behind somebody who may interrupt, or in a network of its own. Starts nothing.
+//! Network placement of a server in a local cluster: on loopback, behind a fault-injecting proxy, or in its own network
+//! namespace.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
-/// Where one server is.
+/// Network placement of one server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// Address on which it listens.
+    /// Listen address.
     pub listen: Ipv4Addr,
-    /// Address under which everybody reaches it, with the same ports.
+    /// Address that clients and peers connect to. The ports are the same.
     pub reached: Ipv4Addr,
-    /// What is to be written before its command, such as one that enters a network namespace and then becomes the command.
+    /// Wrapper command that is prepended to the server's command, such as `nsenter`. It must exec the command.
     pub through: Vec<String>,
-    /// What its environment has besides.
+    /// Extra environment variables.
     pub environment: Vec<(String, String)>,
 }
 
@@ -24,7 +25,7 @@ impl Default for Place {
 }
 
 impl Place {
-    /// The executable and its arguments.
+    /// Returns the executable and its arguments, with the wrapper command applied.
     pub(super) fn command(&self, executable: &Path, arguments: &[String]) -> (PathBuf, Vec<String>) {
         let Some((first, rest)) = self.through.split_first() else {
             return (executable.to_path_buf(), arguments.to_vec());
@@ -40,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_before_a_command_stays_before_it() {
+    fn the_wrapper_command_is_prepended() {
         let words = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
         let (executable, arguments) = (Path::new("/x/tepui"), words("master --port 1"));
         assert_eq!(

@@ -1,7 +1,8 @@
 //! Port reservations of a local cluster.
 //!
-//! Each port is held by a socket that is bound but does not listen. Linux gives such a port to no other `bind` to port 0 and to no
-//! outgoing connection, but a server that sets `SO_REUSEADDR` can listen on it. So a server finds its port free at every start.
+//! Each port is held by a socket that is bound but does not listen. Linux gives such a port to no other `bind` to port
+//! 0 and to no outgoing connection, but a server that sets `SO_REUSEADDR` can listen on it. So a server finds its port
+//! free at every start.
 
 use std::fs;
 use std::io;
@@ -21,7 +22,8 @@ impl PortReservations {
         self.reserve(0).context("find a free port")
     }
 
-    /// Reserves an API port and a peer port for each master. The Raft log records them, so a cluster directory keeps its ports.
+    /// Reserves an API port and a peer port for each master. The Raft log records them, so a cluster directory keeps
+    /// its ports.
     pub(super) fn reserve_for_masters(
         &mut self,
         dir: &Path,
@@ -39,7 +41,7 @@ impl PortReservations {
             );
             for port in &stored {
                 self.reserve(*port).with_context(|| {
-                    format!("the cluster in {dir} needs port {port}; does it run already?")
+                    format!("the cluster in {dir} needs port {port}; is it already running?")
                 })?;
             }
             stored

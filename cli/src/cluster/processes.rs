@@ -1,5 +1,6 @@
-//! Child processes, and finding processes by what stands in their environment.
-//! Signals only processes that it started itself or that carry a cluster's marker.
+//! Child processes of a local cluster, and process lookup by environment variable.
+//!
+//! Signals go only to processes that were started here or that carry a cluster's marker variable.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -11,17 +12,18 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 
-/// A child process. Dropping it leaves it running: whoever wants it dead calls `kill`.
+/// A child process. Dropping it does not terminate it; call `kill` for that.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
 }
 
 impl Process {
-    /// Starts an executable in a process group of its own (so that a Ctrl-C at the terminal reaches only the parent), its output in `log`.
+    /// Starts an executable with its output redirected to `log`. It gets its own process group, so that Ctrl-C at the
+    /// terminal reaches only the parent.
     ///
     /// # Errors
-    /// When the process cannot be started.
+    /// Fails if the process cannot be started.
     pub fn start(
         executable: &Path,
         arguments: &[String],
@@ -41,27 +43,27 @@ impl Process {
         Ok(Process { child })
     }
 
-    /// The process id.
+    /// Returns the PID.
     pub fn pid(&self) -> i32 {
         self.child.id().cast_signed()
     }
 
-    /// Whether it has ended, by itself or by somebody else; reaps it then.
+    /// Returns whether the process has exited or was killed, and reaps it if so.
     pub fn has_ended(&mut self) -> bool {
         !matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// `kill -9`, and reaps it.
+    /// Sends SIGKILL and reaps the process.
     pub fn kill(&mut self) {
-        // It may have exited already; reaping tells.
+        // Fails if the process has already exited; `wait` reaps it either way.
         let _already_gone = self.child.kill();
         let _status = self.child.wait();
     }
 
-    /// SIGTERM, and waits for the exit.
+    /// Sends SIGTERM and waits for the process to exit.
     ///
     /// # Errors
-    /// When it still runs after `within`; it is killed then.
+    /// Fails, and kills the process, if it is still running after `within`.
     pub async fn stop(&mut self, within: Duration) -> anyhow::Result<()> {
         kill(Pid::from_raw(self.pid()), Signal::SIGTERM).context("send SIGTERM")?;
         let deadline = Instant::now() + within;
@@ -76,19 +78,20 @@ impl Process {
     }
 }
 
-/// SIGSTOP for a child; returns when it stands. Its threads go on until one of them has taken the signal, which a busy host delays.
+/// Sends SIGSTOP to a child and waits until it has stopped. Its threads keep running until one of them handles the
+/// signal, which can take a while on a busy host.
 pub(super) fn pause(pid: i32) {
     let pid = Pid::from_raw(pid);
     let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
     let _gone = kill(pid, Signal::SIGSTOP).and_then(|()| waitid(Id::Pid(pid), flags));
 }
 
-/// SIGCONT.
+/// Sends SIGCONT.
 pub(super) fn resume(pid: i32) {
     let _gone = kill(Pid::from_raw(pid), Signal::SIGCONT);
 }
 
-/// Process ids whose environment has one of these variables with exactly this value.
+/// Returns the PIDs of the processes whose environment has one of these variables with exactly this value.
 pub fn find(markers: &[(&str, &Path)]) -> Vec<i32> {
     let wanted: Vec<Vec<u8>> =
         markers.iter().map(|(name, path)| format!("{name}={}", path.display()).into_bytes()).collect();
@@ -107,7 +110,7 @@ pub fn find(markers: &[(&str, &Path)]) -> Vec<i32> {
         .collect()
 }
 
-/// Kills all such processes, until none is found any more (a dying parent may start one last child).
+/// Kills all processes that `find` returns. Repeats until none is left, because a dying parent may fork once more.
 pub(super) fn sweep(markers: &[(&str, &Path)]) {
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
@@ -127,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_was_paused_stands_at_once() {
+    fn pause_returns_only_after_the_process_has_stopped() {
         let log = tempfile::tempfile().unwrap();
         let mut process = Process::start(Path::new("sleep"), &["1000".to_owned()], &[], log).unwrap();
         let mut states = String::new();

@@ -1,4 +1,4 @@
-//! `tepui agent`.
+//! `tepui agent`: builds the agent's configuration from its flags and runs it.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
@@ -22,50 +22,52 @@ use crate::logging::{LogArgs, SetVerbosity};
   tepui agent --masters m1:5050,m2:5050,m3:5050 --ip 10.0.0.7 --work-dir /var/lib/tepui/agent \\
     --resources 'cpus:8;mem:16384;ports:[31000-32000]' --attributes 'rack:a' --secret-file /etc/tepui/secret
 
-Every flag can also be given as TEPUI_AGENT_<FLAG> or in the [agent] table of a settings file.")]
+Every flag can also be set as TEPUI_AGENT_<FLAG> or in the [agent] table of a settings file.")]
 pub struct AgentArgs {
-    /// Masters, any of which may lead.
+    /// Comma-separated API addresses of the masters. The leader is discovered through any of them.
     #[arg(long, visible_alias = "master", value_name = "HOST:PORT,…", default_value = "127.0.0.1:5050")]
     masters: String,
-    /// Address to listen on.
+    /// IP address to listen on.
     #[arg(long, default_value_t = IpAddr::V4(Ipv4Addr::LOCALHOST))]
     ip: IpAddr,
-    /// Port to listen on; 0 takes a free one and writes it to endpoint.json in the work folder.
+    /// Port to listen on. 0 picks a free port and writes it to endpoint.json in the work directory.
     #[arg(long, default_value_t = 5051)]
     port: u16,
-    /// Name shown in offers; the address if not given.
+    /// Hostname to advertise in offers [default: the --ip address].
     #[arg(long, value_name = "HOST")]
     hostname: Option<String>,
-    /// The agent's own folder: identity, checkpoint, sandboxes.
-    #[arg(long, value_name = "FOLDER")]
+    /// Directory for the agent's identity, checkpoint and task sandboxes.
+    #[arg(long, value_name = "DIR")]
     work_dir: PathBuf,
-    /// What to offer, such as `cpus:4;mem:4096;ports:[31000-32000]`; what is not named is detected.
+    /// Resources to offer, such as `cpus:4;mem:4096;ports:[31000-32000]`, with mem and disk in MiB. Omitted standard
+    /// resources are detected.
     #[arg(long, value_name = "RESOURCES")]
     resources: Option<String>,
-    /// What is left to the host itself of what is detected, such as `cpus:0.5;mem:2048`
-    /// [mem:1024;disk:5120, and half of what is less than twice that].
+    /// Amounts of cpus, mem and disk to subtract from the detected resources and leave to the host, such as
+    /// `cpus:0.5;mem:2048` [default: mem:1024;disk:5120, but at most half of the detected amount].
     #[arg(long, value_name = "RESOURCES")]
     host_reserve: Option<String>,
-    /// Processors offered besides, to frameworks that take revocable resources: what others leave of them is theirs.
-    #[arg(long, value_name = "NUMBER")]
+    /// Extra CPUs to offer as revocable resources, to frameworks with the REVOCABLE_RESOURCES capability. Tasks on them
+    /// get the lowest CPU weight.
+    #[arg(long, value_name = "CPUS")]
     oversubscribed_cpus: Option<f64>,
-    /// What frameworks may choose by, such as `rack:a;zone:1`.
+    /// Attributes to include in offers for frameworks' placement decisions, such as `rack:a;zone:1`.
     #[arg(long, value_name = "ATTRIBUTES")]
     attributes: Option<String>,
-    /// Region and zone of this agent as DomainInfo in JSON; the masters need a domain, too.
+    /// Fault domain (region and zone) of this agent, as a Mesos DomainInfo in JSON. Requires --domain on the masters.
     #[arg(long, value_name = "JSON", value_parser = parse_domain)]
     domain: Option<DomainInfo>,
-    /// What may differ from the agent's last run: `additive` lets it gain resources and attributes while tasks run, and change at will
-    /// while none does; `equal` keeps it as it is.
+    /// Configuration changes to allow on a restart. `additive` allows adding resources and attributes while tasks run,
+    /// and any change while none do. `equal` allows no change.
     #[arg(long, value_name = "POLICY", default_value = "additive", value_parser = parse_policy)]
     reconfiguration_policy: ReconfigurationPolicy,
-    /// File with the secret that masters and agents of this cluster share.
+    /// File with the secret shared by the masters and agents of the cluster.
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
-    /// File with the key that signs executors' tokens: its bytes as they are, 32 at least.
+    /// File with the key that signs executor authentication tokens: at least 32 bytes, used verbatim.
     #[arg(long, value_name = "FILE")]
     jwt_secret_key: Option<PathBuf>,
-    /// Answer 401 to executors that show no token of this agent; needs --jwt-secret-key.
+    /// Reject executor requests without a token issued by this agent (HTTP 401). Requires --jwt-secret-key.
     #[arg(long, requires = "jwt_secret_key")]
     authenticate_http_executors: bool,
     #[command(flatten)]
@@ -79,87 +81,94 @@ pub struct AgentArgs {
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Containers")]
 struct IsolationArgs {
-    /// `auto`, or isolators as Mesos' agents name them: with cgroups/… the agent does not start without control groups, with posix/… nothing
-    /// is limited. With filesystem/linux each task has a /tmp of its own, with namespaces/pid it sees only its own processes.
+    /// `auto` to use cgroups where available, or a comma-separated list of Mesos isolators. `cgroups/cpu`,
+    /// `cgroups/mem` and `cgroups/pids` make cgroups mandatory; `posix/cpu` and `posix/mem` disable limits;
+    /// `filesystem/linux` gives each task a private /tmp; `namespaces/pid` gives it a PID namespace; `network/ports`
+    /// kills it if it listens on an agent port that it was not allocated.
     #[arg(long, value_name = "LIST", default_value = "auto")]
     isolation: String,
-    /// Folder with images of containers: NAME.tar as `docker save` writes it, or NAME/ as an OCI layout.
-    #[arg(long, value_name = "FOLDER")]
+    /// Directory of container images: NAME.tar as written by `docker save`, or NAME/ as an OCI layout.
+    #[arg(long, value_name = "DIR")]
     image_dir: Option<PathBuf>,
-    /// Give a container never more processor time than it asked for, even if nobody else wants it.
+    /// Cap each container at the CPUs it requested (CFS quota), even when the host has idle CPU time.
     #[arg(long)]
     cgroups_enable_cfs: bool,
-    /// Processes and threads that one container may have; 0: as many as it likes.
-    #[arg(long, value_name = "NUMBER")]
+    /// Maximum number of processes and threads per container; 0 for no limit [default: 8192].
+    #[arg(long, value_name = "N")]
     container_pids_max: Option<u64>,
-    /// End containers whose sandbox takes more than the disk that they asked for.
+    /// Kill containers whose sandbox exceeds the disk space they requested.
     #[arg(long)]
     enforce_container_disk_quota: bool,
-    /// Pause between two looks at how much disk sandboxes take [15secs].
+    /// Interval between checks of sandbox disk usage [default: 15secs].
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     container_disk_watch_interval: Option<Duration>,
-    /// Pause between two looks at which ports tasks listen on, with --isolation network/ports [30secs].
+    /// Interval between checks of the ports that tasks listen on, with --isolation network/ports [default: 30secs].
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     container_ports_watch_interval: Option<Duration>,
-    /// What each output file of a task may take on disk; of a longer one the beginning goes. 0: as much as it likes [1GB].
+    /// Maximum disk usage of a container's stdout and stderr files, each. Beyond it the oldest output is discarded; 0
+    /// for no limit [default: 1GB].
     #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
     container_output_max: Option<u64>,
-    /// Run commands as the user that they or their framework name, if the agent runs as root.
+    /// Run each command as the user that it or its framework specifies. Applies only if the agent runs as root.
     #[arg(long, value_name = "BOOL", default_value_t = true, action = clap::ArgAction::Set)]
     switch_user: bool,
-    /// Capabilities that programs of tasks can get at all, such as `CHOWN,NET_BIND_SERVICE`; all of the agent's if not given.
+    /// Comma-separated Linux capability bounding set for tasks, such as `CHOWN,NET_BIND_SERVICE` [default: the agent's
+    /// capabilities].
     #[arg(long, value_name = "NAMES")]
     bounding_capabilities: Option<String>,
-    /// Bytes of fetched files that are kept for the next task that wants them [2GB].
+    /// Size of the cache for fetched files [default: 2GB].
     #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
     fetcher_cache_size: Option<u64>,
-    /// Time that the source of a file may say nothing [1mins].
+    /// Abort a download that receives no data for this long [default: 1mins].
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     fetcher_stall_timeout: Option<Duration>,
-    /// Folder in which relative paths of files to be fetched begin.
-    #[arg(long, value_name = "FOLDER")]
+    /// Base directory for relative paths of files to fetch.
+    #[arg(long, value_name = "DIR")]
     frameworks_home: Option<PathBuf>,
 }
 
-/// As in Mesos: meanwhile nobody knows what the executors of the agent do.
+/// The same limit as in Mesos. Until the timeout expires, the state of the agent's executors is unknown.
 const REREGISTRATION_TIMEOUT_MAX: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Timers")]
 struct TimerArgs {
-    /// Longest wait before a master is tried again [2secs].
+    /// Maximum backoff between attempts to connect to a master [default: 2secs].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     registration_backoff_max: Option<Duration>,
-    /// First wait before an update without acknowledgement is sent again [10secs].
+    /// Initial delay before an unacknowledged status update is resent [default: 10secs].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     update_retry_min: Option<Duration>,
-    /// Grace of a kill, if neither the kill nor the task says otherwise [3secs].
+    /// Time between SIGTERM and SIGKILL if neither the kill request nor the task sets a grace period [default: 3secs].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     kill_grace: Option<Duration>,
-    /// Time in which an executor must subscribe, from its start [1mins].
+    /// Kill an executor that has not subscribed this long after it started [default: 1mins].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     executor_registration_timeout: Option<Duration>,
-    /// Time in which executors must subscribe again after a restart of the agent, at most 15secs [2secs].
+    /// How long executors have to resubscribe after an agent restart; at most 15secs [default: 2secs].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     executor_reregistration_timeout: Option<Duration>,
-    /// Grace between asking an executor to end and forcing it, if it names none [5secs].
+    /// Time between asking an executor to shut down and killing it, unless it sets its own grace period [default:
+    /// 5secs].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     executor_shutdown_grace_period: Option<Duration>,
-    /// Time that executors are told to wait for an agent that is away [15mins].
+    /// How long executors of checkpointing frameworks are asked to wait for the agent to come back [default: 15mins].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     recovery_timeout: Option<Duration>,
-    /// Age at which the sandbox of an ended task goes from an empty disk [1weeks].
+    /// Maximum time to keep the sandbox of a terminated task. It shrinks as the disk fills; see --gc-disk-headroom
+    /// [default: 1weeks].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     gc_delay: Option<Duration>,
-    /// Share of the disk that is to stay free, 0 to 1: the fuller it is, the earlier sandboxes of ended tasks go [0.1].
-    #[arg(long, value_parser = parse_share, value_name = "SHARE")]
+    /// Fraction of the disk to keep free, from 0 to 1. Sandboxes are kept for `gc-delay * (1 - headroom - disk usage)`
+    /// [default: 0.1].
+    #[arg(long, value_parser = parse_share, value_name = "FRACTION")]
     gc_disk_headroom: Option<f64>,
 }
 
-/// Runs an agent until it is told to stop. Its tasks go on.
+/// Runs an agent until it receives a termination signal. Its tasks keep running.
 ///
 /// # Errors
-/// When it cannot start, or cannot go on.
+/// Fails if the agent cannot start or hits a fatal error.
 pub async fn run(args: AgentArgs, verbosity: SetVerbosity) -> anyhow::Result<ExitCode> {
     let mut config = config(&args)?;
     config.log_level = Some(LogLevel::new(move |level| verbosity(level)));

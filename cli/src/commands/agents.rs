@@ -1,4 +1,4 @@
-//! `tepui agents`.
+//! `tepui agents`: lists the agents with their state and allocated resources.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -28,10 +28,10 @@ pub struct AgentsArgs {
     client: ClientArgs,
 }
 
-/// Shows agents with what is allocated of them.
+/// Lists the agents, or runs a subcommand on one of them.
 ///
 /// # Errors
-/// When no leading master answers.
+/// Fails if no leading master responds.
 pub async fn run(args: AgentsArgs) -> anyhow::Result<ExitCode> {
     if let Some(action) = args.action {
         return super::fate::run(action).await;

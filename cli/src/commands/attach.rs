@@ -1,4 +1,4 @@
-//! `tepui attach`: what a task writes from now on, as it writes it; and, if it has a terminal, what is typed for it here.
+//! `tepui attach`: streams the new output of a task and, if the task has a terminal, forwards standard input to it.
 
 use std::future::pending;
 use std::pin::pin;
@@ -16,26 +16,26 @@ use crate::terminal::{self, Raw, Typing};
 /// Flags of `tepui attach`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    after_help = "What is typed here goes to a task that has a terminal (`tepui run --tty`), Ctrl-C too. Ctrl-P and Ctrl-Q, one
-after the other, leave it; it goes on."
+    after_help = "If the task has a terminal (`tepui run --tty`), all input is forwarded to it, including Ctrl-C.
+Press Ctrl-P and then Ctrl-Q to detach and leave the task running."
 )]
 pub struct AttachArgs {
-    /// A task's id, or a driver's name.
+    /// Task ID or driver name.
     task: String,
-    /// Only listen, even if the task has a terminal.
+    /// Do not forward standard input, even if the task has a terminal.
     #[arg(long)]
     no_stdin: bool,
-    /// The framework, if several have a task of this id.
+    /// Framework ID; required if several frameworks have a task with this ID.
     #[arg(long, value_name = "ID")]
     framework: Option<String>,
     #[command(flatten)]
     client: ClientArgs,
 }
 
-/// Prints what a task writes, errors to standard error, until it ends.
+/// Copies a task's stdout and stderr to this process's until the task terminates or the user detaches.
 ///
 /// # Errors
-/// No leading master answers, the task does not run, or its agent refuses.
+/// Fails if no leading master responds, the task is not running, or its agent rejects the request.
 pub async fn run(args: AttachArgs) -> anyhow::Result<ExitCode> {
     terminal::guarded(Box::pin(attach(args))).await
 }
@@ -53,8 +53,8 @@ async fn attach(args: AttachArgs) -> anyhow::Result<ExitCode> {
     }
     let at_terminal = terminal::is_here();
     let (leave, left) = oneshot::channel();
-    let mut raw = at_terminal.then(Raw::start).transpose().context("prepare the terminal")?;
-    // The end of a file here is not to end the task.
+    let mut raw = at_terminal.then(Raw::start).transpose().context("put the terminal in raw mode")?;
+    // EOF on local standard input must not terminate the task.
     let typing = Typing { at_terminal, tells_end: false };
     let input = terminal::input(typing, at_terminal.then_some(leave))?;
     let left = async {
@@ -74,7 +74,7 @@ async fn attach(args: AttachArgs) -> anyhow::Result<ExitCode> {
                 is_told = true;
                 if let Err(error) = told {
                     raw = None;
-                    note(&format!("nothing that is typed here arrives: {error:#}"));
+                    note(&format!("failed to forward input to the task: {error:#}"));
                 }
             }
         }
@@ -82,7 +82,7 @@ async fn attach(args: AttachArgs) -> anyhow::Result<ExitCode> {
     drop(raw);
     match printed {
         Some(printed) => printed?,
-        None => note("\nleft; the task goes on"),
+        None => note("\ndetached; the task is still running"),
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -1,4 +1,4 @@
-//! `tepui config show`.
+//! `tepui config show`: prints the effective settings of a master or an agent, and the source of each.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -15,7 +15,7 @@ pub struct ConfigArgs {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 enum ConfigCommand {
-    /// Show what a server would be started with, and where each value comes from.
+    /// Show the settings that a server would start with, and the source of each value.
     #[command(after_help = "Examples:
   tepui config show master
   tepui config show agent --config tepui.toml
@@ -25,30 +25,30 @@ enum ConfigCommand {
 
 #[derive(Clone, Debug, clap::Args)]
 struct ShowArgs {
-    /// Which server.
+    /// Server whose settings to show.
     #[arg(value_parser = settings::SERVERS)]
     server: String,
-    /// The same as --config.
+    /// Settings file to read; the same as --config.
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// What to print.
+    /// Output format.
     #[arg(long, short, value_enum, default_value_t = Format::Table)]
     output: Format,
-    /// Further flags of that server, after `--`.
-    #[arg(last = true)]
+    /// Flags to apply as if they were passed to the server, after `--`.
+    #[arg(last = true, value_name = "FLAGS")]
     further: Vec<String>,
 }
 
-/// Shows settings; `config` is the file that every command may be given.
+/// Prints the settings. `config` is the value of the global `--config` flag.
 ///
 /// # Errors
-/// When the settings file is wrong.
+/// Fails if the settings file is invalid.
 pub fn run(args: ConfigArgs, config: Option<PathBuf>) -> anyhow::Result<ExitCode> {
     let ConfigCommand::Show(args) = args.command;
     let file = args.file.or(config);
     let settings = settings::explain(&args.server, file.as_ref(), &args.further)?;
     output::print(args.output, &settings, || {
-        let mut table = Table::new(["SETTING", "VALUE", "FROM"], "no settings");
+        let mut table = Table::new(["SETTING", "VALUE", "SOURCE"], "no settings");
         for setting in &settings {
             table.row([
                 setting.name.clone(),

@@ -1,4 +1,4 @@
-//! What a master asks of the disk under its log, as flags.
+//! Flags of `tepui master` that set free-space and latency thresholds for the disk of the Raft log.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,21 +8,25 @@ use tepui_scheduler::Config;
 use crate::args::parse_duration;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(next_help_heading = "The disk of the log")]
+#[command(next_help_heading = "Raft log disk")]
 pub(super) struct DiskArgs {
-    /// With less room than this a master gives the leadership away and does not seek it, bytes; 0 looks at no room at all [1073741824].
+    /// Free space in bytes below which this master transfers leadership and stops seeking it; 0 disables all free-space
+    /// checks [default: 1073741824].
     #[arg(long, value_name = "BYTES")]
     disk_low: Option<u64>,
-    /// With less room than this the leading master takes no writes, bytes; a quarter of it is held in reserve [268435456].
+    /// Free space in bytes below which the leader rejects writes. A quarter of this amount is held in reserve [default:
+    /// 268435456].
     #[arg(long, value_name = "BYTES")]
     disk_full: Option<u64>,
-    /// A second in which one of a hundred syncs takes longer than this is a slow one; 0secs for never [100ms].
+    /// Treat the disk as slow when p99 fsync latency over one second exceeds this; 0secs disables the check [default:
+    /// 100ms].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     slow_sync: Option<Duration>,
-    /// So long everything must be slow before a master gives the leadership away for it, once a minute at most [10secs].
+    /// Transfer leadership, at most once a minute, after the disk has been slow for this long. Whole seconds, at most
+    /// 59 [default: 10secs].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     slow_sync_for: Option<Duration>,
-    /// A file that tells the disk to misbehave: lines `delay MILLISECONDS`, `fail`, `free BYTES`. For tests.
+    /// File of disk faults to inject in tests, with lines `delay MILLISECONDS`, `fail` or `free BYTES`.
     #[arg(long, hide = true, value_name = "FILE")]
     disk_faults: Option<PathBuf>,
 }

@@ -1,4 +1,4 @@
-//! `tepui doctor`.
+//! `tepui doctor`: checks the host features that an agent depends on.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -10,29 +10,29 @@ use crate::output::{self, Format, Table};
 
 /// Flags of `tepui doctor`.
 #[derive(Clone, Debug, clap::Args)]
-#[command(after_help = "Exit code: 1 if no agent could run here.")]
+#[command(after_help = "Exits with 1 if this host cannot run an agent.")]
 pub struct DoctorArgs {
-    /// The work folder that the agent is to have.
-    #[arg(long, value_name = "FOLDER", default_value = "/var/lib/tepui/agent")]
+    /// Work directory that the agent would use.
+    #[arg(long, value_name = "DIR", default_value = "/var/lib/tepui/agent")]
     work_dir: PathBuf,
-    /// What to print.
+    /// Output format.
     #[arg(long, short, value_enum, default_value_t = Format::Table)]
     output: Format,
 }
 
-/// Tells what this host offers an agent, and what is missing.
+/// Checks the host and prints the findings.
 ///
 /// # Errors
-/// When standard output cannot be written.
+/// Fails if standard output cannot be written.
 pub fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
     let findings = examine(&args.work_dir);
     output::print(args.output, &findings, || {
-        let mut table = Table::new(["WHAT", "", "FOUND", "ADVICE"], "nothing to look at");
+        let mut table = Table::new(["CHECK", "STATUS", "DETAILS", "ADVICE"], "no checks");
         for finding in &findings {
             let sign = match finding.fitness {
                 Fitness::Good => "ok",
-                Fitness::Less => "less",
-                Fitness::Bad => "BAD",
+                Fitness::Less => "degraded",
+                Fitness::Bad => "FAILED",
             };
             table.row([
                 finding.what.to_owned(),

@@ -1,4 +1,4 @@
-//! `tepui drivers`, also spelled `tepui status`.
+//! `tepui drivers` (alias `tepui status`): lists the supervised drivers, or shows one with its launches and registers.
 
 use std::process::ExitCode;
 
@@ -14,10 +14,10 @@ use crate::output::{self, Table, milliseconds};
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:
   tepui drivers
-  tepui status flights            one driver with its launches and registers
+  tepui status flights            show one driver with its launches and registers
   tepui drivers --output json")]
 pub struct DriversArgs {
-    /// Only this driver, in detail.
+    /// Show only this driver, with its launch history and registers.
     name: Option<String>,
     #[command(flatten)]
     client: ClientArgs,
@@ -28,15 +28,15 @@ struct Drivers<'a> {
     drivers: &'a [Driver],
 }
 
-/// Shows supervised drivers.
+/// Prints the supervised drivers.
 ///
 /// # Errors
-/// When no leading master answers, or the named driver does not exist.
+/// Fails if no leading master responds or the named driver does not exist.
 pub async fn run(args: DriversArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let drivers = client.get_drivers(args.name.as_deref()).await.context("get the drivers")?;
     if let Some(name) = &args.name {
-        anyhow::ensure!(!drivers.is_empty(), "there is no driver {name:?}");
+        anyhow::ensure!(!drivers.is_empty(), "driver {name:?} not found");
     }
     output::print(args.client.output, &Drivers { drivers: &drivers }, || {
         let mut text = overview(&drivers);
@@ -48,23 +48,23 @@ pub async fn run(args: DriversArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns a driver's state without its prefix.
+/// Returns a driver's state without the `DRIVER_` prefix.
 pub(crate) fn state(driver: &Driver) -> &'static str {
     let name = driver.state().as_str_name();
     name.strip_prefix("DRIVER_").unwrap_or(name)
 }
 
-/// Whether the masters launch a driver no more.
+/// Returns whether a driver is in a terminal state, in which the masters no longer launch it.
 pub(crate) fn has_ended(driver: &Driver) -> bool {
     use DriverState::{DriverFailed, DriverFinished, DriverKilled};
     matches!(driver.state(), DriverFinished | DriverFailed | DriverKilled)
 }
 
-/// Says what a driver waits for that is to be launched now.
+/// Describes the resources that a queued driver is waiting for.
 fn lacks(driver: &Driver) -> Option<String> {
     let spec = driver.spec.as_ref().filter(|_| driver.state() == DriverState::DriverQueued)?;
     let resources = Resources::from_proto(&spec.resources).ok()?;
-    Some(format!("waits for an agent with {resources} free for role {}", spec.role()))
+    Some(format!("waiting for an agent with {resources} free for role {}", spec.role()))
 }
 
 fn overview(drivers: &[Driver]) -> String {
@@ -88,7 +88,7 @@ fn overview(drivers: &[Driver]) -> String {
 
 fn detail(driver: &Driver) -> String {
     let mut attempts =
-        Table::new(["GENERATION", "TASK", "AGENT", "ENDED AS", "LASTED", "MESSAGE"], "no launches yet");
+        Table::new(["GENERATION", "TASK", "AGENT", "FINAL STATE", "DURATION", "MESSAGE"], "no launches yet");
     for attempt in &driver.attempts {
         attempts.row([
             attempt.generation().to_string(),

@@ -1,4 +1,4 @@
-//! `tepui exec`: a command, or a shell, in the container of a task that runs.
+//! `tepui exec`: runs a command or a shell in a container nested in that of a running task.
 
 use std::process::ExitCode;
 
@@ -14,31 +14,31 @@ use crate::terminal::{self, Raw, Typing};
 /// Flags of `tepui exec`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:
-  tepui exec flights                       a shell beside the driver
+  tepui exec flights                       open a shell in the driver's container
   tepui exec run-5f0c2a1e -- ps aux
   tepui exec run-5f0c2a1e -- sh -c 'cat > words' <words
 
-Exit code: that of the command, or 128 and the number of the signal that ended it.")]
+Exits with the command's exit code, or 128 + n if signal n terminated it.")]
 pub struct ExecArgs {
-    /// A task's id, or a driver's name.
+    /// Task ID or driver name.
     task: String,
-    /// What to run, with its arguments [a shell].
+    /// Program to run and its arguments, after `--` [default: /bin/sh].
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
-    /// Use pipes, even if there is a terminal here.
+    /// Do not allocate a terminal, even if standard input and output are one.
     #[arg(long)]
     no_tty: bool,
-    /// The framework, if several have a task of this id.
+    /// Framework ID; required if several frameworks have a task with this ID.
     #[arg(long, value_name = "ID")]
     framework: Option<String>,
     #[command(flatten)]
     client: ClientArgs,
 }
 
-/// Runs a command beside a task.
+/// Runs a command in a task's container and returns the command's exit code.
 ///
 /// # Errors
-/// No leading master answers, the task does not run, or its agent refuses.
+/// Fails if no leading master responds, the task is not running, or its agent rejects the request.
 pub async fn run(args: ExecArgs) -> anyhow::Result<ExitCode> {
     terminal::guarded(Box::pin(exec(args))).await
 }
@@ -61,10 +61,10 @@ async fn exec(args: ExecArgs) -> anyhow::Result<ExitCode> {
     let r#type = Some(call::Type::LaunchNestedContainerSession.into());
     let call = Call { r#type, launch_nested_container_session: Some(session), ..Default::default() };
     let said = container.listen(&call).await?;
-    let raw = at_terminal.then(Raw::start).transpose().context("prepare the terminal")?;
+    let raw = at_terminal.then(Raw::start).transpose().context("put the terminal in raw mode")?;
     let input = terminal::input(Typing { at_terminal, tells_end: true }, None)?;
     let tell = async {
-        // A command that ends does not listen to the end of its input; what it says counts.
+        // A command may exit before it has read all its input, so input errors are ignored.
         let _told = container.tell(&id, input).await;
         std::future::pending().await
     };
@@ -74,19 +74,19 @@ async fn exec(args: ExecArgs) -> anyhow::Result<ExitCode> {
     let wait = call::WaitContainer { container_id: Some(id.clone()) };
     let r#type = Some(call::Type::WaitContainer.into());
     let ended = container.call(&Call { r#type, wait_container: Some(wait), ..Default::default() }).await?;
-    let ended = ended.wait_container.context("the agent answered something else")?;
+    let ended = ended.wait_container.context("unexpected response to WAIT_CONTAINER")?;
     let remove = call::RemoveContainer { container_id: Some(id) };
     let r#type = Some(call::Type::RemoveContainer.into());
-    // It goes with the task in any case.
+    // A failure is harmless: the nested container is removed with the task.
     let _removed =
         container.call(&Call { r#type, remove_container: Some(remove), ..Default::default() }).await;
     match ended.exit_status {
         Some(status) => Ok(code(status)),
-        None => anyhow::bail!("nobody saw how the command ended: {}", ended.message()),
+        None => anyhow::bail!("the command's exit status is unknown: {}", ended.message()),
     }
 }
 
-/// As shells count it.
+/// Converts a wait status to an exit code as shells do: 128 + n for signal n.
 fn code(wait_status: i32) -> ExitCode {
     let code = match wait_status & 0x7f {
         0 => (wait_status >> 8) & 0xff,
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ends_have_the_codes_of_shells() {
+    fn wait_statuses_map_to_shell_exit_codes() {
         assert_eq!(code(3 << 8), ExitCode::from(3));
         assert_eq!(code(9), ExitCode::from(137));
         assert_eq!(code(0), ExitCode::SUCCESS);

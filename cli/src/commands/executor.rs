@@ -1,7 +1,7 @@
-//! `tepui executor`: what Mesos calls the default executor. It runs groups of tasks in one container; agents start it, not people.
+//! `tepui executor`: Mesos' default executor, which runs task groups in one container. Started by the agent.
 //!
-//! Owns what tasks of a group mean for each other: if one of them fails or is killed, the others end, too; and when none is left, so does the
-//! executor. How a task runs is the agent's library.
+//! If one task of a group fails or is killed, the executor kills the others. It exits when no task is left. Running a
+//! single task is left to `GroupTask` in the agent crate.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -16,31 +16,31 @@ use tepui_sdk::v1::{self, TaskState};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-/// As with commands that agents run themselves.
+/// Default kill grace period, the same as for command tasks.
 const GRACE: Duration = Duration::from_secs(3);
-/// Of the grace that an agent gives an executor, what is left for telling how its tasks ended.
+/// Part of the executor's shutdown grace period that is reserved for reporting the tasks' terminal states.
 const PARTING: Duration = Duration::from_secs(1);
-/// Updates that may wait for the agent.
+/// Capacity of the queue of status updates for the agent.
 const UPDATES: usize = 64;
 const KILLS: usize = 4;
 
-/// Flags: none; everything is in the environment.
+/// Flags of `tepui executor`. There are none: it is configured through the environment.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ExecutorArgs {}
 
-/// A task that has not ended.
+/// A task that has not terminated.
 struct Live {
     task_id: Option<v1::TaskId>,
-    /// Inside that of this executor.
+    /// The task's container, nested in the executor's.
     container_id: v1::ContainerId,
-    /// Number of the launch that brought it.
+    /// Sequence number of its task group.
     group: u64,
     kills: mpsc::Sender<Option<Duration>>,
     killed: bool,
 }
 
 impl Live {
-    /// What each update says of its container; the agent adds the rest.
+    /// Returns the container status for the task's updates. It has only the ID; the agent adds the rest.
     fn container_status(&self) -> Option<Box<v1::ContainerStatus>> {
         let container_id = Some(self.container_id.clone());
         Some(Box::new(v1::ContainerStatus { container_id, ..Default::default() }))
@@ -53,21 +53,21 @@ struct Executor {
     handle: Handle,
     live: BTreeMap<String, Live>,
     groups: u64,
-    /// That of this process, as the agent has told.
+    /// The executor's container, as reported by the agent.
     container_id: Option<v1::ContainerId>,
     tasks: JoinSet<()>,
     updates: mpsc::Sender<v1::TaskStatus>,
-    /// The framework understands TASK_KILLING.
+    /// Whether the framework supports `TASK_KILLING`.
     tells_killing: bool,
 }
 
 /// Runs tasks until none is left.
 ///
 /// # Errors
-/// This process was not started by an agent, or the agent is gone for good.
+/// Fails if this process was not started by an agent, or the agent is permanently gone.
 pub async fn run() -> anyhow::Result<ExitCode> {
-    let environment = ExecutorEnvironment::from_env().context("executors are started by agents")?;
-    let program = std::env::current_exe().context("find this program")?;
+    let environment = ExecutorEnvironment::from_env().context("this command must be started by an agent")?;
+    let program = std::env::current_exe().context("locate the current executable")?;
     let (driver, handle, events) = Driver::new(environment.clone())?;
     let (updates, told) = mpsc::channel(UPDATES);
     let executor = Executor {
@@ -121,9 +121,9 @@ impl Executor {
                     self.handle.stop().await?;
                 }
             }
-            Event::Disconnected { reason } => tracing::info!(reason, "the agent went away"),
+            Event::Disconnected { reason } => tracing::info!(reason, "disconnected from the agent"),
             Event::Refused { status, reason, .. } => {
-                tracing::warn!(status, reason, "the agent refused an update")
+                tracing::warn!(status, reason, "the agent rejected an update")
             }
             Event::Message(_) => {}
         }
@@ -194,7 +194,7 @@ impl Executor {
     async fn kill(&mut self, id: &str, grace: Option<Duration>) -> Result<(), DriverGone> {
         let Some(live) = self.live.get_mut(id) else { return Ok(()) };
         let first = !std::mem::replace(&mut live.killed, true);
-        // A full queue means that it has been asked more often than it can matter.
+        // A full queue already holds enough kill requests.
         let _asked = live.kills.try_send(grace);
         if first && self.tells_killing {
             let killing = v1::TaskStatus {

@@ -1,4 +1,4 @@
-//! `tepui explain`.
+//! `tepui explain`: reports, for each role of a framework, what keeps it from receiving offers.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -17,19 +17,19 @@ use crate::output::{self, Table, milliseconds, quantity};
   tepui explain 3a1f…-0004
   tepui explain 3a1f…-0004 --output json
 
-`tepui frameworks` shows the ids.")]
+`tepui frameworks` lists the framework IDs.")]
 pub struct ExplainArgs {
-    /// Id of the framework.
+    /// Framework ID.
     #[arg(value_name = "FRAMEWORK")]
     framework: String,
     #[command(flatten)]
     client: ClientArgs,
 }
 
-/// Tells why a framework is not getting offers.
+/// Prints why a framework is not receiving offers.
 ///
 /// # Errors
-/// When no leading master answers, or the framework is not known.
+/// Fails if no leading master responds or the framework is unknown.
 pub async fn run(args: ExplainArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let explained = client.explain_offers(&args.framework).await.context("explain the framework's offers")?;
@@ -44,9 +44,7 @@ fn text(explained: &ExplainOffers) -> String {
     let state = if explained.connected() { "connected" } else { "not connected" };
     line(format!("{} ({id}), {state}", explained.name()));
     if explained.awaits_agents() {
-        line(
-            "nothing is offered to anybody until most agents are back after the change of leader".to_owned(),
-        );
+        line("all offers are paused until most agents have re-registered with the new leader".to_owned());
     }
     for role in &explained.roles {
         line(String::new());
@@ -73,27 +71,27 @@ fn role_lines(role: &RoleOffers, line: &mut impl FnMut(String)) {
     ));
     if role.filters() > 0 {
         let until = role.filters_end_in_ms.map(milliseconds).unwrap_or_default();
-        line(format!("  refusals alive: {}, the last one for {until}", role.filters()));
+        line(format!("  active decline filters: {}, the last expires in {until}", role.filters()));
     }
     let share = role.dominant_share() * 100.0;
     line(format!("  share: {}% of the cluster, weight {}", quantity(share), quantity(role.weight())));
     if let Some(quota_role) = &role.quota_role {
         line(format!(
-            "  quota of {quota_role}: guaranteed {}, limited to {}, used {}",
+            "  quota of {quota_role}: guarantee {}, limit {}, used {}",
             amounts(&role.guarantees),
             amounts(&role.limits),
             amounts(&role.consumed)
         ));
     }
     line(format!(
-        "  largest free on one agent: {}; least that is offered: {}",
+        "  most free on one agent: {}; minimum offer: {}",
         amounts(&role.largest_free),
         role.min_allocatable()
     ));
 }
 
 fn obstacles(obstacles: &[OfferObstacle]) -> String {
-    let mut table = Table::new(["AGENTS", "WHY", "UNTIL", "FOR EXAMPLE"], "no agents");
+    let mut table = Table::new(["AGENTS", "REASON", "EXPIRES", "EXAMPLES"], "no agents");
     for one in obstacles {
         let examples: Vec<&str> = one.examples.iter().map(|id| id.value()).collect();
         table.row([
@@ -108,7 +106,7 @@ fn obstacles(obstacles: &[OfferObstacle]) -> String {
 
 fn amounts(amounts: &BTreeMap<String, Scalar>) -> String {
     if amounts.is_empty() {
-        return "nothing".to_owned();
+        return "none".to_owned();
     }
     let one = |(name, scalar): (&String, &Scalar)| format!("{name}:{}", quantity(scalar.value()));
     amounts.iter().map(one).collect::<Vec<_>>().join(";")
@@ -119,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_explanation_reads_from_the_framework_down_to_agents() {
+    fn an_explanation_covers_the_framework_its_roles_and_the_agents() {
         let role = RoleOffers {
             role: Some("a".to_owned()),
             filters: Some(2),
@@ -137,7 +135,7 @@ mod tests {
         };
         let explained = ExplainOffers { name: Some("f".to_owned()), roles: vec![role], ..Default::default() };
         let text = text(&explained);
-        for part in ["f (), not connected", "role a", "1 min 1 s", "limited to cpus:1.5", "in 900 ms"] {
+        for part in ["f (), not connected", "role a", "1 min 1 s", "limit cpus:1.5", "in 900 ms"] {
             assert!(text.contains(part), "{part} in {text}");
         }
     }

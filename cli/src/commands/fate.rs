@@ -1,4 +1,4 @@
-//! `tepui agents drain`, `deactivate`, `reactivate`, `gone`: what operators do with one agent.
+//! Agent lifecycle commands: `tepui agents drain`, `deactivate`, `reactivate` and `gone`.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -12,43 +12,43 @@ use tepui_sdk::v1::master::call::DrainAgent;
 use crate::args::{ClientArgs, parse_duration};
 use crate::output;
 
-/// Changes of one agent.
+/// Subcommands of `tepui agents`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Action {
-    /// End the tasks of an agent and offer nothing of it any more.
+    /// Kill the tasks of an agent and stop offering its resources.
     Drain {
-        /// Id of the agent.
+        /// Agent ID.
         agent: String,
-        /// The longest time between SIGTERM and SIGKILL; by default what each task asks for.
+        /// Maximum time between SIGTERM and SIGKILL [default: each task's own grace period].
         #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
         max_grace: Option<Duration>,
-        /// When it is empty, treat it as gone for good.
+        /// Mark the agent as permanently gone once it is drained.
         #[arg(long)]
         mark_gone: bool,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Offer nothing of an agent any more; its tasks go on.
+    /// Stop offering an agent's resources. Its tasks keep running.
     Deactivate(AgentArgs),
-    /// Offer an agent again that was deactivated or drained.
+    /// Resume offering the resources of a deactivated or drained agent.
     Reactivate(AgentArgs),
-    /// Say that an agent will never come back.
+    /// Mark an agent as permanently gone. It cannot re-register under this ID.
     Gone(AgentArgs),
 }
 
-/// One agent.
+/// Arguments of the subcommands that take only an agent ID.
 #[derive(Clone, Debug, clap::Args)]
 pub struct AgentArgs {
-    /// Id of the agent.
+    /// Agent ID.
     agent: String,
     #[command(flatten)]
     client: ClientArgs,
 }
 
-/// Does it, and says what was done.
+/// Sends the request and prints a confirmation.
 ///
 /// # Errors
-/// When no leading master answers, or it refuses.
+/// Fails if no leading master responds or it rejects the request.
 pub async fn run(action: Action) -> anyhow::Result<ExitCode> {
     let id = |agent: &str| AgentId { value: Some(agent.to_owned()) };
     match action {
@@ -60,7 +60,7 @@ pub async fn run(action: Action) -> anyhow::Result<ExitCode> {
             let drain =
                 DrainAgent { agent_id: Some(id(&agent)), max_grace_period, mark_gone: Some(mark_gone) };
             client.client()?.drain_agent(drain).await.with_context(|| format!("drain agent {agent}"))?;
-            output::note(&format!("agent {agent} is being drained; `tepui agents` shows how far it is"));
+            output::note(&format!("agent {agent} is being drained; `tepui agents` shows the progress"));
         }
         Action::Deactivate(args) => {
             let client = args.client.client()?;

@@ -1,4 +1,4 @@
-//! `tepui frameworks`.
+//! `tepui frameworks`: lists the frameworks with their roles, task counts and allocated resources.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -15,17 +15,17 @@ use crate::output::{self, Table};
   tepui frameworks
   tepui frameworks --all")]
 pub struct FrameworksArgs {
-    /// Completed frameworks, too.
+    /// Include completed frameworks.
     #[arg(long, short)]
     all: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
 
-/// Shows frameworks.
+/// Prints the frameworks.
 ///
 /// # Errors
-/// When no leading master answers.
+/// Fails if no leading master responds.
 pub async fn run(args: FrameworksArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let mut frameworks = client.get_frameworks().await.context("get the frameworks")?;

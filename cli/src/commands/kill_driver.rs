@@ -1,4 +1,4 @@
-//! `tepui kill-driver`.
+//! `tepui kill-driver`: terminates a supervised driver without restarting it.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -14,19 +14,19 @@ use crate::output;
   tepui kill-driver flights
   tepui kill-driver flights --grace 30secs")]
 pub struct KillDriverArgs {
-    /// The driver's name.
+    /// Driver name.
     name: String,
-    /// Time between SIGTERM and SIGKILL.
+    /// Time between SIGTERM and SIGKILL [default: the agent's --kill-grace].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     grace: Option<Duration>,
     #[command(flatten)]
     client: ClientArgs,
 }
 
-/// Ends a driver for good.
+/// Asks the leader to kill a driver. Does not wait for it to exit.
 ///
 /// # Errors
-/// When no leading master answers, or the driver does not exist.
+/// Fails if no leading master responds or the driver does not exist.
 pub async fn run(args: KillDriverArgs) -> anyhow::Result<ExitCode> {
     let grace_ms = args.grace.map(|grace| u64::try_from(grace.as_millis()).unwrap_or(u64::MAX));
     args.client

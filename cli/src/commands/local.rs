@@ -1,4 +1,4 @@
-//! `tepui local`: a cluster on this host that stays up until Ctrl-C.
+//! `tepui local`: runs a cluster on this host until Ctrl-C.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -16,46 +16,50 @@ const START_LIMIT: Duration = Duration::from_secs(60);
 /// Flags of `tepui local`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:
-  tepui local                              three masters, two agents, data in a temporary folder
+  tepui local                              three masters, two agents, data in a temporary directory
   tepui local --masters 1 --agents 1
   tepui local --dir ./cluster --resources 'cpus:8;mem:8192'")]
 pub struct LocalArgs {
-    /// Number of masters.
+    /// Number of masters, from 1 to 9.
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=9))]
     masters: u8,
-    /// Number of agents.
+    /// Number of agents, from 0 to 50.
     #[arg(long, default_value_t = 2, value_name = "N", value_parser = clap::value_parser!(u8).range(0..=50))]
     agents: u8,
-    /// Resources of each agent.
+    /// Resources of each agent, with mem and disk in MiB.
     #[arg(long, default_value = "cpus:2;mem:2048;disk:4096;ports:[31000-32000]", value_name = "RESOURCES")]
     resources: String,
-    /// Folder for data and logs, in which the cluster goes on when it is started again; a temporary one, removed at the end, if not given.
+    /// Directory for data and logs. A later run with the same directory resumes the cluster [default: a temporary
+    /// directory, removed on exit].
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Log filter of the servers, whose logs are in the folder.
+    /// Log filter of the masters and agents, which log to DIR/logs.
     #[arg(long, env = "TEPUI_LOG", default_value = SERVER_LOG, value_name = "FILTER")]
     log: String,
-    /// How to print the addresses.
+    /// Output format of the cluster's addresses.
     #[arg(long, short, value_enum, default_value_t = Format::Table)]
     output: Format,
 }
 
-/// Runs the cluster.
+/// Runs the cluster until a termination signal arrives.
 ///
 /// # Errors
-/// When it does not come up.
+/// Fails if the cluster does not start.
 pub async fn run(args: LocalArgs) -> anyhow::Result<ExitCode> {
     let mut stop = StopRequests::listen().context("listen for Ctrl-C")?;
     let temporary = match &args.dir {
         Some(_) => None,
         None => Some(
-            tempfile::Builder::new().prefix("tepui-local-").tempdir().context("make a temporary folder")?,
+            tempfile::Builder::new()
+                .prefix("tepui-local-")
+                .tempdir()
+                .context("create a temporary directory")?,
         ),
     };
     let dir = args.dir.clone().or_else(|| temporary.as_ref().map(|dir| dir.path().to_path_buf()));
     let mut options = Options::new(
-        std::env::current_exe().context("find the own executable")?,
-        dir.context("choose a folder")?,
+        std::env::current_exe().context("locate the current executable")?,
+        dir.context("choose a directory")?,
     );
     options.masters = args.masters.into();
     options.agents = args.agents.into();
@@ -88,7 +92,7 @@ fn announce(cluster: &LocalCluster, leader: usize, format: Format) -> anyhow::Re
         let list = masters.join(",");
         format!(
             "masters    {list}\nagents     {}\ndashboard  http://{}/\ndata       {}\n\n\
-             In another terminal:\n  export TEPUI_MASTERS={list}\n  tepui run -- echo hello\n\nCtrl-C stops everything.\n",
+             In another terminal:\n  export TEPUI_MASTERS={list}\n  tepui run -- echo hello\n\nPress Ctrl-C to stop the cluster.\n",
             agents.join(","),
             masters[leader],
             cluster.dir().display(),

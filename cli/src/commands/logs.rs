@@ -1,4 +1,5 @@
-//! `tepui logs`.
+//! `tepui logs`: prints or follows a file in a task's sandbox. Also resolves task IDs and driver names for other
+//! commands.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -15,46 +16,47 @@ use crate::output::note;
 use crate::sandbox::{Place, SandboxFile};
 
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
-/// Looks at the file between two looks at the task's state.
+/// Number of file polls per poll of the task's state.
 const LOOKS_PER_STATE: u32 = 5;
 
 /// Flags of `tepui logs`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:
   tepui logs run-5f0c2a1e
-  tepui logs flights -f             the newest launch of a driver
+  tepui logs flights -f             follow the latest generation of a driver
   tepui logs flights --generation 2 --stderr
-  tepui logs --framework 5f0c2a1e-0003 -f     all its tasks, each line with its task")]
+  tepui logs --framework 5f0c2a1e-0003 -f     follow all its tasks, prefixing lines with the task ID")]
 pub struct LogsArgs {
-    /// A task's id, or a driver's name. Without one, all tasks of --framework.
+    /// Task ID or driver name. If omitted, prints the output of all tasks of --framework.
     #[arg(required_unless_present = "framework")]
     task: Option<String>,
-    /// Go on until the task has ended, or the framework. How each task ended is said on standard error.
+    /// Keep printing until the task or the framework terminates. Reports each task's final state on standard error.
     #[arg(long, short)]
     follow: bool,
-    /// Standard error instead of standard output.
+    /// Print the task's stderr instead of its stdout.
     #[arg(long)]
     stderr: bool,
-    /// Another file of the sandbox.
+    /// Print this file from the sandbox instead of stdout.
     #[arg(long, value_name = "NAME", conflicts_with = "stderr")]
     file: Option<String>,
-    /// Only the last so many bytes of what is there already.
+    /// Start this many bytes before the current end of the file. Applies only with TASK.
     #[arg(long, value_name = "BYTES")]
     tail: Option<u64>,
-    /// Which launch of a driver; the newest if not given.
+    /// Generation of the driver whose output to print [default: the latest].
     #[arg(long, value_name = "N")]
     generation: Option<u64>,
-    /// The framework, if several have a task of this id.
+    /// Framework ID. Without TASK, selects all its tasks; with TASK, required if several frameworks have a task with
+    /// this ID.
     #[arg(long, value_name = "ID")]
     framework: Option<String>,
     #[command(flatten)]
     client: ClientArgs,
 }
 
-/// Prints what a task has written.
+/// Prints a task's output.
 ///
 /// # Errors
-/// When no leading master answers, the task is unknown, or its agent does not answer.
+/// Fails if no leading master responds, the task is unknown, or its agent does not respond.
 pub async fn run(args: LogsArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let name = args.file.as_deref().unwrap_or(if args.stderr { "stderr" } else { "stdout" });
@@ -74,10 +76,10 @@ pub async fn run(args: LogsArgs) -> anyhow::Result<ExitCode> {
     let (mut looks, mut is_away) = (0, false);
     let mut end = ending(&task);
     loop {
-        // What was written before the task ended is read after that is known.
+        // The file is read once more after the task is known to have terminated, so no output is missed.
         match copy(&mut file).await? {
             Ok(()) => is_away = false,
-            // Tasks outlive their agent's process, and leaders.
+            // Tasks survive agent restarts and leader changes, so keep polling.
             Err(error) if args.follow && end.is_none() && may_pass(&error) => {
                 if !std::mem::replace(&mut is_away, true) {
                     note(&format!("waiting for the agent: {}", error.root_cause()));
@@ -101,11 +103,11 @@ pub async fn run(args: LogsArgs) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// Returns how a task ended, for people; nothing while it has not.
+/// Describes how a task terminated. Returns `None` if it has not.
 pub(super) fn ending(task: &v1::Task) -> Option<String> {
     let state = Some(task.state()).filter(|state| state.is_terminal())?;
     let id = task.task_id.as_ref().map_or("", v1::TaskId::value);
-    // Masters know the state before its update if the framework has not acknowledged an earlier one.
+    // The masters learn the state before they store its update if the framework has not acknowledged an earlier one.
     let status = task.statuses.iter().rfind(|status| status.state() == state);
     Some(match status.map_or("", v1::TaskStatus::message) {
         "" => format!("{id} ended as {}", state.as_str_name()),
@@ -117,7 +119,7 @@ fn may_pass(error: &anyhow::Error) -> bool {
     !matches!(error.downcast_ref(), Some(CallError::Refused { status: 400..500, .. }))
 }
 
-/// The inner error is that of reading, the outer one that of printing.
+/// Copies the new data to standard output. The inner error is a read error, the outer one a write error.
 async fn copy(file: &mut SandboxFile) -> io::Result<anyhow::Result<()>> {
     loop {
         let data = match file.read().await {
@@ -130,9 +132,9 @@ async fn copy(file: &mut SandboxFile) -> io::Result<anyhow::Result<()>> {
     }
 }
 
-/// A driver's task is named after its launch.
+/// Resolves a driver name to the task ID of the given or latest generation. Returns any other name unchanged.
 pub(crate) async fn task_id(client: &Client, name: &str, generation: Option<u64>) -> anyhow::Result<String> {
-    // A foreign master has no drivers.
+    // An Apache Mesos master has no driver API.
     let drivers = client.get_drivers(Some(name)).await.unwrap_or_default();
     let Some(driver) = drivers.first() else { return Ok(name.to_owned()) };
     if let Some(generation) = generation {
@@ -165,7 +167,7 @@ pub(crate) async fn find(
         found.len() <= 1,
         "several frameworks have a task {task_id}: choose one with --framework"
     );
-    found.pop().with_context(|| format!("there is no task or driver {task_id}"))
+    found.pop().with_context(|| format!("task or driver {task_id} not found"))
 }
 
 /// Returns `host:port` of an agent.
@@ -175,6 +177,6 @@ pub(crate) async fn agent_address(client: &Client, agent_id: &str) -> anyhow::Re
     let info = infos
         .chain(&agents.recovered_agents)
         .find(|info| info.id.as_ref().is_some_and(|id| id.value() == agent_id))
-        .with_context(|| format!("agent {agent_id} is not there any more"))?;
+        .with_context(|| format!("agent {agent_id} is no longer registered"))?;
     Ok(format!("{}:{}", info.hostname(), info.port.unwrap_or(5051)))
 }

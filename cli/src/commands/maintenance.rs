@@ -1,4 +1,4 @@
-//! `tepui maintenance`: which machines are to be worked on, when, and which are down.
+//! `tepui maintenance`: edits the maintenance schedule, and takes machines down and brings them up.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use crate::output::{self, Table};
 
 /// Flags of `tepui maintenance`.
 #[derive(Clone, Debug, clap::Args)]
-#[command(after_help = "Machines are named by host name, by address, or by both as host/address.
+#[command(after_help = "A machine is identified by HOSTNAME, IP or HOSTNAME/IP.
 
 Examples:
   tepui maintenance plan node-7 10.0.0.8 --in 1hrs --for 2hrs
@@ -29,47 +29,49 @@ pub struct MaintenanceArgs {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 enum Action {
-    /// Show the schedule as JSON, as `schedule --file` takes it.
+    /// Print the maintenance schedule as JSON, or replace it with --file.
     Schedule {
-        /// Replace the whole schedule by what stands in this file.
+        /// Replace the whole schedule with this JSON file, in the format that this command prints.
         #[arg(long, value_name = "FILE")]
         file: Option<PathBuf>,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Add machines to the schedule.
+    /// Add a maintenance window for the given machines to the schedule.
     Plan {
+        /// Machines, each as HOSTNAME, IP or HOSTNAME/IP.
         #[arg(required = true, value_parser = machine)]
         machines: Vec<MachineId>,
-        /// When the work begins, from now.
+        /// Time from now until the window starts.
         #[arg(long = "in", default_value = "0secs", value_parser = parse_duration, value_name = "DURATION")]
         begin: Duration,
-        /// How long it lasts; without an end if it is left out.
+        /// Length of the window [default: unbounded].
         #[arg(long = "for", value_parser = parse_duration, value_name = "DURATION")]
         length: Option<Duration>,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Show scheduled machines with what frameworks answered, and those that are down.
+    /// List the scheduled machines with the frameworks' responses to inverse offers, and the machines that are down.
     Status {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Take scheduled machines down; their agents are told to leave.
+    /// Start maintenance on scheduled machines. Their agents are shut down.
     Down(MachinesArgs),
-    /// Bring machines up, and take them off the schedule.
+    /// End maintenance on machines and remove them from the schedule.
     Up(MachinesArgs),
 }
 
 #[derive(Clone, Debug, clap::Args)]
 struct MachinesArgs {
+    /// Machines, each as HOSTNAME, IP or HOSTNAME/IP.
     #[arg(required = true, value_parser = machine)]
     machines: Vec<MachineId>,
     #[command(flatten)]
     client: ClientArgs,
 }
 
-/// Reads `host`, `10.0.0.1` or `host/10.0.0.1`.
+/// Parses `host`, `10.0.0.1` or `host/10.0.0.1`.
 fn machine(text: &str) -> Result<MachineId, String> {
     let (hostname, ip) = match text.split_once('/') {
         Some((hostname, ip)) => (Some(hostname), Some(ip)),
@@ -77,15 +79,15 @@ fn machine(text: &str) -> Result<MachineId, String> {
         None => (Some(text), None),
     };
     if hostname.is_some_and(str::is_empty) || ip.is_some_and(|ip| ip.parse::<IpAddr>().is_err()) {
-        return Err(format!("{text:?} is not host, address or host/address"));
+        return Err(format!("{text:?} is not of the form HOSTNAME, IP or HOSTNAME/IP"));
     }
     Ok(MachineId { hostname: hostname.map(str::to_owned), ip: ip.map(str::to_owned) })
 }
 
-/// Does it.
+/// Runs a subcommand.
 ///
 /// # Errors
-/// When no leading master answers, or it refuses.
+/// Fails if no leading master responds or it rejects the request.
 pub async fn run(args: MaintenanceArgs) -> anyhow::Result<ExitCode> {
     match args.action {
         Action::Schedule { file: None, client } => {
@@ -95,7 +97,7 @@ pub async fn run(args: MaintenanceArgs) -> anyhow::Result<ExitCode> {
         Action::Schedule { file: Some(path), client } => {
             let text = std::fs::read(&path).with_context(|| format!("read {}", path.display()))?;
             let schedule: Schedule = wire::decode(MediaType::Json, &text)
-                .with_context(|| format!("understand the schedule in {}", path.display()))?;
+                .with_context(|| format!("parse the schedule in {}", path.display()))?;
             client.client()?.update_maintenance_schedule(schedule).await.context("replace the schedule")?;
         }
         Action::Plan { machines, begin, length, client } => {
@@ -108,7 +110,7 @@ pub async fn run(args: MaintenanceArgs) -> anyhow::Result<ExitCode> {
             let status = client.client()?.get_maintenance_status().await.context("get the status")?;
             output::print(client.output, &status, || {
                 let mut table =
-                    Table::new(["MACHINE", "STATE", "ACCEPTED", "DECLINED"], "no machine is scheduled");
+                    Table::new(["MACHINE", "STATE", "ACCEPTED", "DECLINED"], "no machines scheduled");
                 for machine in &status.draining_machines {
                     let count = |wanted: &str| {
                         let named =
@@ -155,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn machines_are_named_in_three_ways() {
+    fn a_machine_is_a_hostname_an_ip_or_both() {
         for text in ["node-7", "10.0.0.7", "node-7/10.0.0.7"] {
             assert_eq!(name(&machine(text).unwrap()), text);
         }

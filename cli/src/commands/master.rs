@@ -1,4 +1,4 @@
-//! `tepui master`.
+//! `tepui master`: builds the master's configuration from its flags and runs it.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
@@ -20,55 +20,56 @@ use crate::logging::LogArgs;
 /// Flags of `tepui master`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:
-  One master alone:
+  A single master:
     tepui master --node-id 1 --work-dir /var/lib/tepui/master --bootstrap
-  The first of three, each on its own host; the others the same without --bootstrap:
+  The first of three masters on separate hosts (start the others likewise, without --bootstrap):
     tepui master --node-id 1 --ip 10.0.0.1 --work-dir /var/lib/tepui/master --secret-file /etc/tepui/secret \\
       --masters 1=10.0.0.1:5060/5050,2=10.0.0.2:5060/5050,3=10.0.0.3:5060/5050 --bootstrap
-  A further one, which gets its number from the cluster:
+  An additional master, whose node ID the cluster assigns:
     tepui master --ip 10.0.0.4 --work-dir /var/lib/tepui/master --secret-file /etc/tepui/secret \\
       --join 10.0.0.1:5060,10.0.0.2:5060,10.0.0.3:5060
 
-Every flag can also be given as TEPUI_MASTER_<FLAG> or in the [master] table of a settings file.")]
+Every flag can also be set as TEPUI_MASTER_<FLAG> or in the [master] table of a settings file.")]
 pub struct MasterArgs {
-    /// Number of this master, one to the cluster; never reused after its disk was lost. A master that joins gets it from the cluster.
+    /// Node ID of this master, unique in the cluster. Never reuse the ID of a master that lost its disk. Required
+    /// unless --join is set, in which case the cluster assigns one.
     #[arg(long, value_name = "N", conflicts_with = "join")]
     node_id: Option<u64>,
-    /// Address to listen on.
+    /// IP address to listen on.
     #[arg(long, default_value_t = IpAddr::V4(Ipv4Addr::LOCALHOST))]
     ip: IpAddr,
-    /// Port of the public API; 0 takes a free one and writes it to endpoint.json in the work folder.
+    /// Port of the HTTP API. 0 picks a free port and writes it to endpoint.json in the work directory.
     #[arg(long, default_value_t = 5050)]
     port: u16,
-    /// Port for the other masters.
+    /// Port for Raft traffic between masters. 0 picks a free port.
     #[arg(long, default_value_t = 5060)]
     peer_port: u16,
-    /// Name or IPv4 address under which clients are sent here; by default the one in --masters, else --ip.
+    /// Hostname or IPv4 address to advertise to clients [default: this master's host in --masters, else --ip].
     #[arg(long, value_name = "HOST")]
     hostname: Option<String>,
-    /// The master's own folder: log, snapshots, identity.
-    #[arg(long, value_name = "FOLDER")]
+    /// Directory for the master's Raft log, snapshots and node identity.
+    #[arg(long, value_name = "DIR")]
     work_dir: PathBuf,
-    /// All masters, this one included; leave out for one alone.
+    /// Comma-separated list of all masters, including this one. Omit it for a single-master cluster.
     #[arg(long, value_name = "ID=HOST:PEER_PORT/API_PORT,…", value_delimiter = ',')]
     masters: Vec<MasterAddress>,
-    /// Create the cluster, if this master belongs to none yet. For exactly one of the masters.
+    /// Bootstrap a new cluster if this master does not belong to one yet. Set it on exactly one master.
     #[arg(long)]
     bootstrap: bool,
-    /// Come into a cluster that exists, with an empty --work-dir: where masters of it listen for the others, any of them. Given again
-    /// at every start.
+    /// Join an existing cluster through any of these peer addresses. The first start needs an empty --work-dir. Keep
+    /// the flag on restarts.
     #[arg(long, value_name = "HOST:PEER_PORT,…", value_delimiter = ',', conflicts_with_all = ["bootstrap", "masters"])]
     join: Vec<String>,
-    /// With --join: follow the log without a vote, until `tepui raft add`.
+    /// Join as a non-voting learner, until promoted with `tepui raft add`. Requires --join.
     #[arg(long, requires = "join")]
     learner: bool,
-    /// File with the secret that masters and agents of this cluster share.
+    /// File with the secret shared by the masters and agents of the cluster.
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
-    /// Name of the cluster, for people.
+    /// Display name of the cluster.
     #[arg(long, value_name = "NAME")]
     cluster: Option<String>,
-    /// Claim to be able to do less than this build can: stands for an older one in tests of upgrades.
+    /// Advertise a lower feature level than this build supports, to simulate an older version in upgrade tests.
     #[arg(long, value_name = "N", hide = true)]
     feature_level: Option<u32>,
     #[command(flatten)]
@@ -88,80 +89,88 @@ pub struct MasterArgs {
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Timers and limits")]
 struct TimerArgs {
-    /// Between heartbeats on the streams of frameworks and operators [15secs].
+    /// Interval between heartbeats on framework and operator event streams [default: 15secs].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     heartbeat_interval: Option<Duration>,
-    /// Between pings to an agent, each of which may stay unanswered this long [5secs].
+    /// Interval between pings to an agent, and the timeout of each ping [default: 5secs].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     agent_ping_timeout: Option<Duration>,
-    /// Unanswered pings until an agent counts as unreachable [5].
+    /// Number of consecutive ping timeouts after which an agent is marked unreachable [default: 5].
     #[arg(long, value_name = "N")]
     max_agent_ping_timeouts: Option<u32>,
-    /// How long agents may take to come back after a change of leader [60secs].
+    /// How long agents have to re-register after a leader change before they are marked unreachable. Never less than
+    /// the total ping timeout [default: 60secs].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     agent_failover_grace: Option<Duration>,
-    /// The least time that a connected framework gets after a change of leader [30secs].
+    /// Minimum time that a connected framework has to resubscribe after a leader change, even if its failover timeout
+    /// is shorter [default: 30secs].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     framework_failover_grace: Option<Duration>,
-    /// The least time that a disconnected framework gets after a change of leader [10secs].
+    /// Minimum time that an already disconnected framework has to resubscribe after a leader change [default: 10secs].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     framework_disconnected_grace: Option<Duration>,
-    /// Lease of a supervised driver that names none [10secs].
+    /// Lease duration of supervised drivers that do not specify one [default: 10secs].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     driver_lease: Option<Duration>,
-    /// How long reported task states are collected before they are committed [100ms].
+    /// How long task states reported by agents are batched before they are committed to the Raft log [default: 100ms].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     observe_interval: Option<Duration>,
-    /// How long changes are collected before resources are offered [20ms].
+    /// Delay between a change and the allocation that it triggers, so that several changes share one [default: 20ms].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     allocation_delay: Option<Duration>,
-    /// The least life of a refusal [1secs].
+    /// Minimum duration of an offer decline filter [default: 1secs].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     allocation_interval: Option<Duration>,
-    /// An unanswered offer is taken back after this long; 0secs keeps it for ever [5mins].
+    /// Rescind an offer that is neither accepted nor declined after this long; 0secs for never [default: 5mins].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     offer_timeout: Option<Duration>,
-    /// Until the status of an operation that its framework does not acknowledge is repeated; doubles each time [10secs].
+    /// Initial delay before an unacknowledged operation status update is resent. It doubles with each retry [default:
+    /// 10secs].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     operation_retry_min: Option<Duration>,
-    /// The longest pause between two such repetitions [10mins].
+    /// Maximum delay between retries of an operation status update [default: 10mins].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     operation_retry_max: Option<Duration>,
-    /// A leader without contact to a majority for this long steps down [1secs].
+    /// Step down as leader after this long without contact to a majority of the masters [default: 1secs].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     leader_contact_timeout: Option<Duration>,
-    /// How soon the masters miss their leader: `lan` is 30, 100 and 150 ms for the three flags below, `wan` 100, 500 and 1000 ms [lan].
+    /// Preset for --raft-heartbeat, --raft-election-min and --raft-election-max, each of which overrides it [default:
+    /// lan].
     #[arg(long, value_name = "PROFILE")]
     raft_profile: Option<RaftProfile>,
-    /// Between heartbeats of the leading master to the others [30ms].
+    /// Interval between Raft heartbeats from the leader [default: 30ms, or 100ms with the wan profile].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     raft_heartbeat: Option<Duration>,
-    /// Shortest silence of the leader before another master stands for election [100ms].
+    /// Minimum Raft election timeout. Must exceed three heartbeat intervals [default: 100ms, or 500ms with the wan
+    /// profile].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     raft_election_min: Option<Duration>,
-    /// Longest such silence [150ms].
+    /// Maximum Raft election timeout. Must exceed the minimum by at least 40ms [default: 150ms, or 1secs with the wan
+    /// profile].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     raft_election_max: Option<Duration>,
-    /// Entries of the log between two snapshots [100000].
+    /// Take a snapshot after this many Raft log entries, or after 64 MiB of entries if that comes first [default:
+    /// 100000].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     raft_snapshot_entries: Option<u64>,
-    /// Entries that stay in the log behind a snapshot: a master that lacks more gets the snapshot first [50000].
+    /// Number of Raft log entries to retain behind a snapshot, up to 256 MiB. A master that lags further catches up
+    /// from the snapshot [default: 50000].
     #[arg(long, value_name = "N")]
     raft_keep_entries: Option<u64>,
-    /// Whether frameworks may run as the user `root` [true].
+    /// Allow frameworks to run as the user `root` [default: true].
     #[arg(long, value_name = "BOOL")]
     root_submissions: Option<bool>,
-    /// Longest request body, bytes [83886080].
+    /// Maximum size of a request body in bytes. Larger requests get HTTP 413 [default: 83886080].
     #[arg(long, value_name = "BYTES")]
     max_body_bytes: Option<usize>,
 }
 
-/// How patient the masters are with each other.
+/// Presets of the Raft timers.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum RaftProfile {
-    /// Masters near each other, on disks that sync within milliseconds.
+    /// 30ms heartbeat and 100ms to 150ms election timeout, for nearby masters whose disks fsync within milliseconds.
     Lan,
-    /// Masters far apart, or on slow disks.
+    /// 100ms heartbeat and 500ms to 1secs election timeout, for distant masters or slow disks.
     Wan,
 }
 
@@ -174,10 +183,10 @@ impl RaftProfile {
     }
 }
 
-/// Runs a master until it is told to stop.
+/// Runs a master until it receives a termination signal.
 ///
 /// # Errors
-/// When it cannot start, or cannot go on.
+/// Fails if the master cannot start or hits a fatal error.
 pub async fn run(args: MasterArgs, verbosity: SetVerbosity) -> anyhow::Result<ExitCode> {
     let mut config = config(&args)?;
     config.log = Log { file: args.log.log_file.clone(), set_verbosity: Some(verbosity) };
@@ -187,13 +196,13 @@ pub async fn run(args: MasterArgs, verbosity: SetVerbosity) -> anyhow::Result<Ex
 }
 
 fn config(args: &MasterArgs) -> anyhow::Result<Config> {
-    // Not a required flag of the parser's, because `config show` tells what is still missing.
+    // Checked here and not by clap, so that `config show` can report the flag as unset.
     let node_id = match args.node_id {
         Some(number) => number,
-        // The cluster gives it one.
+        // Placeholder: the cluster assigns the node ID.
         None if !args.join.is_empty() => 0,
         None => {
-            anyhow::bail!("expecting --node-id, or --join for a master that comes into a running cluster")
+            anyhow::bail!("missing --node-id; set it, or use --join to join an existing cluster")
         }
     };
     let mut config = Config::new(node_id, &args.work_dir);
@@ -277,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn without_flags_the_house_defaults_apply() {
+    fn without_flags_the_library_defaults_apply() {
         let config = parsed("tepui master --node-id 1 --work_dir /x");
         let house = Config::new(1, "/x");
         assert_eq!(config.timers, house.timers);
@@ -288,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timer_of_its_own_goes_before_the_profile() {
+    fn an_explicit_raft_timer_overrides_the_profile() {
         let start = "tepui master --node-id 1 --work-dir /x --raft-profile wan";
         assert_eq!(parsed(start).raft_timing, Timing::WAN);
         let mixed = parsed(&format!("{start} --raft-heartbeat 50ms")).raft_timing;

@@ -1,4 +1,4 @@
-//! The part of `tepui master`'s flags that is about who may use its API.
+//! Flags of `tepui master` for its HTTP API: authentication, rate limits, metrics and event stream limits.
 
 use std::path::{Path, PathBuf};
 
@@ -6,46 +6,47 @@ use anyhow::Context;
 use tepui_proto::basic::Credentials;
 use tepui_scheduler::{Authentication, Config, RateLimits, parse_rate_limits};
 
-/// Flags about the API.
+/// HTTP API flags.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "API")]
 pub(crate) struct HttpArgs {
-    /// Ask for credentials on endpoints that only read.
+    /// Require HTTP basic authentication on read-only endpoints.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, action = clap::ArgAction::Set)]
     authenticate_http_readonly: bool,
-    /// Ask for credentials on endpoints that can change something, and on the operator API.
+    /// Require HTTP basic authentication on read-write endpoints and on the operator API.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, action = clap::ArgAction::Set)]
     authenticate_http_readwrite: bool,
-    /// Ask frameworks for credentials.
+    /// Require HTTP basic authentication on the scheduler API.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, action = clap::ArgAction::Set)]
     authenticate_http_frameworks: bool,
-    /// File that names who may come in: JSON, or lines of a principal and its secret.
+    /// File of accepted credentials: Mesos' JSON format, or one principal and its secret per line.
     #[arg(long, value_name = "FILE")]
     credentials: Option<PathBuf>,
-    /// How many calls the frameworks of a principal may send: Mesos' RateLimits as JSON, or the file with it; more get 429.
+    /// Rate limits on framework calls per principal: Mesos' RateLimits as JSON, or a file that contains it. Excess
+    /// calls get HTTP 429.
     #[arg(long, value_name = "JSON|FILE")]
     rate_limits: Option<String>,
-    /// Show numbers for each framework in /metrics/snapshot.
+    /// Include per-framework metrics in /metrics/snapshot.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = true, action = clap::ArgAction::Set)]
     publish_per_framework_metrics: bool,
-    /// Bytes that wait for one reader of a stream before it is disconnected [67108864].
+    /// Maximum bytes buffered for one event stream subscriber before it is disconnected [default: 67108864].
     #[arg(long, value_name = "BYTES")]
     max_stream_bytes: Option<usize>,
-    /// Subscribers of the operator event stream; when one more comes, the oldest goes [1000].
+    /// Maximum number of operator event stream subscribers. Beyond it the oldest is disconnected [default: 1000].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max_operator_event_stream_subscribers: Option<u32>,
 }
 
 impl HttpArgs {
-    /// Takes the flags over into the configuration.
+    /// Applies the flags to the configuration.
     ///
     /// # Errors
-    /// When the credentials or the rate limits cannot be read.
+    /// Fails if the credentials or the rate limits cannot be read.
     pub(crate) fn apply(&self, config: &mut Config) -> anyhow::Result<()> {
         let credentials = match &self.credentials {
             Some(path) => {
-                // Mesos takes a URL here, too.
-                // As text: a path would lose its root together with the scheme.
+                // Mesos also accepts a `file://` URL. Strip the scheme from the string: `Path::strip_prefix` would
+                // remove the leading slash too.
                 let path = path
                     .to_str()
                     .and_then(|text| text.strip_prefix("file://"))
@@ -53,7 +54,7 @@ impl HttpArgs {
                 let text = std::fs::read_to_string(path)
                     .with_context(|| format!("read the credentials {}", path.display()))?;
                 Credentials::parse(&text)
-                    .with_context(|| format!("understand the credentials {}", path.display()))?
+                    .with_context(|| format!("parse the credentials {}", path.display()))?
             }
             None => Credentials::default(),
         };
@@ -75,7 +76,7 @@ impl HttpArgs {
     }
 }
 
-/// Reads the flag's value: JSON, or as in Mesos the path of a file with it.
+/// Parses `--rate-limits`: inline JSON or, as in Mesos, the path of a JSON file.
 fn rate_limits(value: &str) -> anyhow::Result<RateLimits> {
     let text = match value.trim_start().starts_with('{') {
         true => value.to_owned(),
@@ -84,7 +85,7 @@ fn rate_limits(value: &str) -> anyhow::Result<RateLimits> {
             std::fs::read_to_string(path).with_context(|| format!("read the rate limits {path}"))?
         }
     };
-    parse_rate_limits(&text).map_err(|error| anyhow::anyhow!("rate_limits cannot be used: {error}"))
+    parse_rate_limits(&text).map_err(|error| anyhow::anyhow!("invalid rate_limits: {error}"))
 }
 
 #[cfg(test)]
@@ -103,7 +104,7 @@ mod tests {
             assert_eq!(rate_limits(&value).unwrap(), direct);
         }
         let error = rate_limits(r#"{"limits":[{"principal":"foo","qps":0}]}"#).unwrap_err().to_string();
-        assert_eq!(error, "rate_limits cannot be used: limits[0].qps must be a number above 0");
+        assert_eq!(error, "invalid rate_limits: limits[0].qps must be a number above 0");
         assert!(
             rate_limits("/nowhere/limits.json").unwrap_err().to_string().contains("/nowhere/limits.json")
         );

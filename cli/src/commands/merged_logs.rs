@@ -1,4 +1,4 @@
-//! What all tasks of a framework write, line by line. Owns which tasks there are and whose line it is.
+//! `tepui logs --framework`: merges the output of all tasks of a framework, prefixing each line with its task ID.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,26 +13,27 @@ use crate::output::{note, put};
 use crate::sandbox::{Place, SandboxFile};
 
 const LOOK_AGAIN: Duration = Duration::from_millis(300);
-/// Files read at once where lines are told as they come; else one task comes after the other.
+/// Number of files read concurrently with `--follow`. Without it, tasks are printed one after another.
 const AT_ONCE: usize = 16;
-/// A line that is longer is told in parts.
+/// Longer lines are printed in parts.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// One task, and what of its last line is there.
+/// Read state of one task: its file and its incomplete last line.
 struct Told {
     file: SandboxFile,
     line: Vec<u8>,
     has_ended: bool,
 }
 
-/// Prints what the tasks of a framework have written, and if `follow` what they write and how they end until the framework is gone.
+/// Prints the output of a framework's tasks. With `follow`, also prints new output and final states until the framework
+/// is removed.
 ///
 /// # Errors
-/// When no leading master answers, there is no such framework, or nobody reads the output.
+/// Fails if no leading master responds, the framework does not exist, or standard output is closed.
 pub(super) async fn run(client: &Client, framework: &str, name: &str, follow: bool) -> anyhow::Result<()> {
     let mut all: BTreeMap<String, Told> = BTreeMap::new();
     loop {
-        // Before the files are read: so nothing is missed of what was written by then.
+        // Checked before the files are read, so that no output written until then is missed.
         let lives = is_live(client, framework).await?;
         let tasks = client.get_tasks().await.context("get the tasks")?;
         let tasks = tasks.tasks.iter().chain(&tasks.unreachable_tasks).chain(&tasks.completed_tasks);
@@ -42,7 +43,7 @@ pub(super) async fn run(client: &Client, framework: &str, name: &str, follow: bo
             let file = || SandboxFile::new(client.caller(), &place, name);
             let told = || Told { file: file(), line: Vec::new(), has_ended: false };
             all.entry(place.task_id.clone()).or_insert_with(told);
-            // Of an id that was used again, the task that runs comes first.
+            // If a task ID was reused, the running task is listed first and takes precedence.
             ends.entry(place.task_id).or_insert_with(|| ending(task));
         }
         let reads = all.iter_mut().map(|(task_id, told)| told.copy(task_id));
@@ -53,7 +54,7 @@ pub(super) async fn run(client: &Client, framework: &str, name: &str, follow: bo
             told.conclude(task_id, ends.remove(task_id).flatten())?;
         }
         if !follow || !lives {
-            // The last line may have no end.
+            // The last line may lack a newline.
             return all.iter_mut().try_for_each(|(task_id, told)| told.tell(task_id, true));
         }
         tokio::time::sleep(LOOK_AGAIN).await;
@@ -66,14 +67,14 @@ async fn is_live(client: &Client, id: &str) -> anyhow::Result<bool> {
         one.framework_info.as_ref().and_then(|info| info.id.as_ref()).is_some_and(|found| found.value() == id)
     };
     let lives = known.frameworks.iter().any(of);
-    anyhow::ensure!(lives || known.completed_frameworks.iter().any(of), "there is no framework {id}");
+    anyhow::ensure!(lives || known.completed_frameworks.iter().any(of), "framework {id} not found");
     Ok(lives)
 }
 
 impl Told {
     async fn copy(&mut self, task_id: &str) -> anyhow::Result<()> {
         loop {
-            // An agent that does not answer now may do so later.
+            // An agent that does not respond is retried in the next round.
             let Ok(data) = self.file.read().await else { return Ok(()) };
             if data.is_empty() {
                 return Ok(());
@@ -83,7 +84,7 @@ impl Told {
         }
     }
 
-    /// Says once how the task ended, behind its last words.
+    /// Reports the task's final state once, after its remaining output.
     fn conclude(&mut self, task_id: &str, end: Option<String>) -> anyhow::Result<()> {
         let is_known = std::mem::replace(&mut self.has_ended, end.is_some());
         if let Some(end) = end.filter(|_| !is_known) {
@@ -93,7 +94,7 @@ impl Told {
         Ok(())
     }
 
-    /// Prints whole lines, or all there is.
+    /// Prints the buffered complete lines, or the whole buffer if `all` is set.
     fn tell(&mut self, task_id: &str, all: bool) -> anyhow::Result<()> {
         let whole = match self.line.iter().rposition(|byte| *byte == b'\n') {
             _ if all || self.line.len() > LINE_BYTES_MAX => self.line.len(),

@@ -1,4 +1,4 @@
-//! One file per command: its flags, and what it does with them.
+//! Subcommands of `tepui`. Each module defines one command's flags and its implementation.
 
 pub mod agent;
 pub mod agents;

@@ -1,4 +1,4 @@
-//! Flags of `tepui master` about offers, and the domain that masters and agents can have.
+//! Offer allocation flags of `tepui master`, and the `--domain` parser that masters and agents share.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -6,35 +6,39 @@ use std::path::PathBuf;
 use tepui_proto::v1::DomainInfo;
 use tepui_scheduler::{Config, Offers, Sorter};
 
-/// What is offered to whom, for the whole cluster.
+/// Cluster-wide offer allocation flags.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Offers")]
 pub(super) struct OfferArgs {
-    /// How roles are sorted when something is offered: by their shares (`drf`), or drawn by their weights (`random`) [drf].
+    /// Order in which roles receive offers: `drf` (dominant resource fairness) or `random` (weighted random) [default:
+    /// drf].
     #[arg(long, value_name = "SORTER")]
     role_sorter: Option<Sorter>,
-    /// How the frameworks of a role are sorted: `drf`, or `random` [drf].
+    /// Order in which the frameworks of a role receive offers: `drf` or `random` [default: drf].
     #[arg(long, value_name = "SORTER")]
     framework_sorter: Option<Sorter>,
-    /// The roles that can be used besides `*`; without the list, all can.
+    /// Comma-separated roles that may be used in addition to `*` [default: any role].
     #[arg(long, value_name = "ROLE,…", value_delimiter = ',')]
     roles: Option<Vec<String>>,
-    /// What an offer must hold, one of the alternatives; an empty text stands for anything [cpus:0.01|mem:32].
+    /// Minimum resources of an offer, as alternatives separated by `|`, one of which must be met. An empty value sets
+    /// no minimum [default: cpus:0.01|mem:32].
     #[arg(long, value_name = "RESOURCES|…")]
     min_allocatable_resources: Option<String>,
-    /// Kinds of resources that do not count when shares are compared, such as `gpus`.
+    /// Comma-separated resource names to ignore when computing fair shares, such as `gpus`.
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
     fair_sharing_excluded_resource_names: Vec<String>,
-    /// Offer agents with GPUs only to frameworks with the capability GPU_RESOURCES [true].
+    /// Offer agents with GPUs only to frameworks with the GPU_RESOURCES capability [default: true].
     #[arg(long, value_name = "BOOL")]
     filter_gpu_resources: Option<bool>,
-    /// File with the hosts whose agents may be offered, one a line; read again every second.
+    /// File with one hostname per line, re-read every second. Only agents on these hosts are offered [default: all
+    /// agents].
     #[arg(long, visible_alias = "whitelist", value_name = "FILE")]
     agent_whitelist: Option<PathBuf>,
-    /// Region and zone of this master as DomainInfo in JSON; agents of another region are for region-aware frameworks.
+    /// Fault domain (region and zone) of this master, as a Mesos DomainInfo in JSON. Agents in other regions are
+    /// offered only to region-aware frameworks.
     #[arg(long, value_name = "JSON", value_parser = parse_domain)]
     domain: Option<DomainInfo>,
-    /// Refuse agents without a domain.
+    /// Reject agents that have no fault domain. Requires --domain.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, action = clap::ArgAction::Set)]
     require_agent_domain: bool,
 }
@@ -59,18 +63,18 @@ impl OfferArgs {
     }
 }
 
-/// Nothing between two commas names no role: an empty list leaves `*`.
+/// Drops empty entries, so that `--roles=` allows only `*`.
 fn named(roles: &[String]) -> BTreeSet<String> {
     roles.iter().filter(|role| !role.is_empty()).cloned().collect()
 }
 
-/// Reads `{"fault_domain":{"region":{"name":"north"},"zone":{"name":"n-1"}}}`.
+/// Parses `{"fault_domain":{"region":{"name":"north"},"zone":{"name":"n-1"}}}`.
 pub(super) fn parse_domain(text: &str) -> Result<DomainInfo, String> {
     let domain: DomainInfo = serde_json::from_str(text).map_err(|error| error.to_string())?;
     let fault = domain.fault_domain.as_ref();
     let region = fault.and_then(|fault| fault.region.as_ref()).is_some_and(|one| !one.name().is_empty());
     let zone = fault.and_then(|fault| fault.zone.as_ref()).is_some_and(|one| !one.name().is_empty());
-    if region && zone { Ok(domain) } else { Err("the name of a region and of a zone are needed".to_owned()) }
+    if region && zone { Ok(domain) } else { Err("region and zone names are required".to_owned()) }
 }
 
 #[cfg(test)]
@@ -78,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_of_offers_are_read() {
+    fn offer_flags_reach_the_configuration() {
         #[derive(clap::Parser)]
         struct Command {
             #[command(flatten)]

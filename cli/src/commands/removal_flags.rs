@@ -1,4 +1,4 @@
-//! Flags of `tepui master` about agents that are given up and forgotten.
+//! Flags of `tepui master` that control when agents are marked unreachable and when they are removed from the registry.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use tepui_scheduler::Config;
 
 use crate::args::parse_duration;
 
-/// At most so many in this time.
+/// A limit of `count` events per `duration`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct RateLimit {
     count: u32,
@@ -29,28 +29,30 @@ impl FromStr for RateLimit {
     }
 }
 
-/// Reads `80%`.
+/// Parses a percentage such as `80%`.
 fn percent(text: &str) -> Result<u32, String> {
     let number = text.strip_suffix('%').unwrap_or(text).trim().parse().ok();
     number.filter(|number| *number <= 100).ok_or_else(|| format!("{text:?} is not a percentage up to 100%"))
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(next_help_heading = "Agents given up and forgotten")]
+#[command(next_help_heading = "Agent removal")]
 pub(super) struct RemovalArgs {
-    /// Give up no more than so many silent agents in this time, such as 1/10mins [no limit].
+    /// Maximum rate at which unresponsive agents are marked unreachable, such as `1/10mins` [default: no limit].
     #[arg(long, value_name = "N/DURATION")]
     agent_removal_rate_limit: Option<RateLimit>,
-    /// After a change of leader, give none up while more than this part of all agents is missing [100%].
+    /// After a leader change, mark no agent unreachable while more than this percentage of all agents has not
+    /// re-registered [default: 100%].
     #[arg(long, value_parser = percent, value_name = "PERCENT")]
     recovery_agent_removal_limit: Option<u32>,
-    /// Between two looks for unreachable and gone agents to be forgotten [15mins].
+    /// Interval between garbage collections of unreachable and gone agents in the registry [default: 15mins].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     registry_gc_interval: Option<Duration>,
-    /// Forget agents that have been unreachable or gone for longer than this [2weeks].
+    /// Remove agents from the registry that have been unreachable or gone for longer than this [default: 2weeks].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     registry_max_agent_age: Option<Duration>,
-    /// Forget the oldest unreachable agents, and gone ones, beyond this number [102400].
+    /// Maximum number of unreachable agents, and of gone agents, in the registry. The oldest are removed first
+    /// [default: 102400].
     #[arg(long, value_name = "N")]
     registry_max_agent_count: Option<usize>,
 }
@@ -78,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_are_read_as_mesos_writes_them() {
+    fn limits_are_parsed_in_mesos_syntax() {
         let limit = |text: &str| RateLimit::from_str(text).ok().map(|limit| limit.duration / limit.count);
         assert_eq!(limit("1/10mins"), Some(Duration::from_secs(600)));
         assert_eq!(limit("4/2secs"), Some(Duration::from_millis(500)));

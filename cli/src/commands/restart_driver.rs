@@ -1,4 +1,4 @@
-//! `tepui restart-driver`.
+//! `tepui restart-driver`: terminates a supervised driver and launches its next generation.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -14,19 +14,19 @@ use crate::output;
   tepui restart-driver flights
   tepui restart-driver flights --grace 30secs")]
 pub struct RestartDriverArgs {
-    /// The driver's name.
+    /// Driver name.
     name: String,
-    /// Time between SIGTERM and SIGKILL.
+    /// Time between SIGTERM and SIGKILL [default: the agent's --kill-grace].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     grace: Option<Duration>,
     #[command(flatten)]
     client: ClientArgs,
 }
 
-/// Ends the run of a driver and has the next one launched; it costs none of its restarts.
+/// Asks the leader to restart a driver. This does not count toward the driver's restart limit.
 ///
 /// # Errors
-/// When no leading master answers, or the driver does not exist or has ended.
+/// Fails if no leading master responds, or the driver does not exist or is in a terminal state.
 pub async fn run(args: RestartDriverArgs) -> anyhow::Result<ExitCode> {
     let grace_ms = args.grace.map(|grace| u64::try_from(grace.as_millis()).unwrap_or(u64::MAX));
     args.client

@@ -1,11 +1,11 @@
-//! Ctrl-C and its relatives.
+//! Handling of termination signals: SIGINT, SIGTERM and SIGHUP.
 
 use std::io;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// SIGINT, SIGTERM and SIGHUP. From the moment that this exists none of them ends the process by itself, so it is made before anything
-/// that would have to be cleaned up.
+/// Listener for SIGINT, SIGTERM and SIGHUP. Once it exists, these signals no longer terminate the process, so create it
+/// before anything that needs cleanup.
 pub(crate) struct StopRequests {
     interrupt: Signal,
     terminate: Signal,
@@ -13,10 +13,10 @@ pub(crate) struct StopRequests {
 }
 
 impl StopRequests {
-    /// Begins to listen.
+    /// Installs the signal handlers.
     ///
     /// # Errors
-    /// When the operating system refuses a handler.
+    /// Fails if a handler cannot be installed.
     pub(crate) fn listen() -> io::Result<Self> {
         Ok(StopRequests {
             interrupt: signal(SignalKind::interrupt())?,
@@ -25,7 +25,7 @@ impl StopRequests {
         })
     }
 
-    /// Waits for the next one since `listen`.
+    /// Waits for the next signal, including one that arrived since `listen`.
     pub(crate) async fn next(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
@@ -35,7 +35,7 @@ impl StopRequests {
     }
 }
 
-/// Waits for one of them, for whoever has nothing to clean up before.
+/// Waits for a termination signal. For callers that need no cleanup if one arrives before this is polled.
 pub(crate) async fn interrupted() {
     match StopRequests::listen() {
         Ok(mut requests) => requests.next().await,

@@ -1,4 +1,4 @@
-//! `tepui state`.
+//! `tepui state`: prints a summary of the cluster's agents, resources, frameworks, tasks and drivers.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -24,10 +24,10 @@ pub struct StateArgs {
     client: ClientArgs,
 }
 
-/// Shows the cluster at a glance; the JSON form is the whole state, as GET_STATE answers it.
+/// Prints the summary, or the full `GET_STATE` response with `--output json`.
 ///
 /// # Errors
-/// When no leading master answers.
+/// Fails if no leading master responds.
 pub async fn run(args: StateArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let state = client.get_state().await.context("get the state")?;
@@ -61,7 +61,7 @@ async fn glance(client: &Client, state: &GetState) -> String {
     }
     let _ = writeln!(text, "frameworks  {} ({connected} connected)", frameworks.len());
     let _ = writeln!(text, "tasks       {}", task_counts(state));
-    // An older or foreign master has none of these.
+    // Older masters and Apache Mesos masters have no driver API.
     if let Ok(all) = client.get_drivers(None).await {
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         all.iter().for_each(|driver| *counts.entry(drivers::state(driver)).or_default() += 1);

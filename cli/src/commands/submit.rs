@@ -1,4 +1,4 @@
-//! `tepui submit`: a streaming job, or any command, as a supervised driver.
+//! `tepui submit`: submits a streaming job, or any command, as a supervised driver.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -25,102 +25,107 @@ const SUBMIT_PATIENCE: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:
   tepui submit job.toml
-  tepui submit --check job.toml                    only say what is wrong with it, or what it guarantees
-  tepui submit --replace job.toml                  another description for a driver that runs
-  tepui submit --replace --savepoint old job.toml  the same, with a way back
-  tepui submit copy.toml --from old                a new job that begins from a savepoint
-  tepui submit --supervise -- /opt/bin/driver.sh --level 3    any program of the agents, launched again when it fails
+  tepui submit --check job.toml                    validate the job and print its guarantee
+  tepui submit --replace job.toml                  update a running job
+  tepui submit --replace --savepoint old job.toml  update it, taking a savepoint first
+  tepui submit copy.toml --from old                start a new job from a savepoint
+  tepui submit --supervise -- /opt/bin/driver.sh --level 3    supervise a program installed on the agents
   tepui submit --name nightly --max-restarts 3 --final-exit 2 -- /opt/bin/driver.sh --level 3")]
 pub struct SubmitArgs {
-    /// Description of a streaming job. Relative paths in it start at its own folder.
+    /// Job file (TOML) of a streaming job. Relative paths in it are resolved against the file's directory.
     #[arg(required_unless_present = "command", conflicts_with_all = ["command", "name"])]
     job: Option<PathBuf>,
-    /// Check the job, say what it guarantees, and submit nothing.
+    /// Validate the job and print its delivery guarantee without submitting it.
     #[arg(long, requires = "job")]
     check: bool,
-    /// If a driver of this name has not ended, end its run and go on with this description.
+    /// If a driver with this name is active, restart it with the new job or command.
     #[arg(long)]
     replace: bool,
-    /// Before that, make a savepoint of the job in this folder.
-    #[arg(long, requires = "replace", value_name = "FOLDER")]
+    /// Take a savepoint of the existing job in this directory before replacing it. Requires --replace.
+    #[arg(long, requires = "replace", value_name = "DIR")]
     savepoint: Option<PathBuf>,
-    /// Let the job begin from a savepoint; every agent has to see this folder. Only for a job that has no position yet.
-    #[arg(long, requires = "job", conflicts_with = "replace", value_name = "FOLDER")]
+    /// Start the job from the savepoint in this directory, which every agent must be able to access. Only for a job
+    /// that has no committed position yet.
+    #[arg(long, requires = "job", conflicts_with = "replace", value_name = "DIR")]
     from: Option<PathBuf>,
-    /// Name of the driver [that of its program].
+    /// Driver name, for a command [default: the program's name].
     #[arg(long, requires = "command")]
     name: Option<String>,
-    /// Role whose resources the driver takes.
+    /// Role whose resources the driver uses, for a command [default: *].
     #[arg(long, requires = "command")]
     role: Option<String>,
-    /// Resources of the driver.
+    /// Resources of the driver, with mem and disk in MiB [default: cpus:0.5;mem:128 for a job, cpus:0.1;mem:64 for a
+    /// command].
     #[arg(long, value_name = "RESOURCES")]
     resources: Option<String>,
-    /// Variable for the driver; may be repeated.
+    /// Set an environment variable for the command. May be repeated.
     #[arg(long, short, value_name = "NAME=VALUE", requires = "command")]
     env: Vec<String>,
-    /// Launch it again when it fails: this is what happens anyway if nothing else is said.
+    /// Restart the driver when it fails. The same as --policy on-failure, which is the default.
     #[arg(long, conflicts_with = "policy")]
     supervise: bool,
-    /// Exit code that another launch does not mend: two runs in a row that end with it are the last ones. May be repeated.
+    /// Non-retryable exit code of the command. The driver fails after two consecutive exits with such a code. May be
+    /// repeated.
     #[arg(long, value_name = "CODE", requires = "command", value_parser = clap::value_parser!(u8).range(1..))]
     final_exit: Vec<u8>,
-    /// When to launch the driver again.
+    /// When to restart the driver [default: on-failure].
     #[arg(long, value_enum)]
     policy: Option<Policy>,
-    /// Restarts allowed within the window.
+    /// Maximum number of restarts per --within window, after which the driver fails [default: 100 for a job, 10 for a
+    /// command].
     #[arg(long, value_name = "N")]
     max_restarts: Option<u32>,
-    /// The window.
+    /// Length of the sliding window for --max-restarts [default: 1mins].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     within: Option<Duration>,
-    /// First wait before a restart; it doubles.
+    /// Initial delay before a restart. It doubles with each restart [default: 200ms for a job, 1secs for a command].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     backoff: Option<Duration>,
-    /// Longest such wait.
+    /// Maximum delay before a restart [default: 10secs for a job, 1mins for a command].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     backoff_max: Option<Duration>,
-    /// The driver has to renew its lease within this time, or it is replaced [a command: 0secs, it does not have to].
+    /// Replace the driver if it does not renew its lease within this time; 0secs disables the lease [default: 10secs
+    /// for a job, 0secs for a command].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     lease: Option<Duration>,
     #[command(flatten)]
     client: ClientArgs,
-    /// Any command instead of a job, after `--`.
+    /// Command to supervise instead of a job, after `--`. A single argument is run by a shell.
     #[arg(last = true)]
     command: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Policy {
-    /// Whenever it ends.
+    /// Restart whenever it exits.
     Always,
-    /// When it ends with an exit code other than 0, or is lost.
+    /// Restart when it exits with a non-zero code or is lost.
     OnFailure,
-    /// Never.
+    /// Never restart.
     Never,
 }
 
-/// What any command gets that says nothing else.
+/// Default resources of a supervised command.
 const RESOURCES: &str = "cpus:0.1;mem:64";
 
 /// Submits a driver.
 ///
 /// # Errors
-/// When the description is wrong, or no leading master answers, or another driver has the name.
+/// Fails if the job is invalid, no leading master responds, or a different driver has the same name.
 pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
     let mut spec = match &args.job {
         Some(path) => {
             let job = read_job(path)?;
             let mut spec = driver_spec(&job)?;
             if let Some(folder) = &args.from {
-                // With --check no cluster is asked.
+                // `--check` contacts no cluster.
                 if !args.check {
                     has_no_position(&args.client.client()?, &job.name).await?;
                 }
                 begin_from(&mut spec, &job, folder)?;
             }
             if args.check {
-                output::note(&format!("{} is a good job, {}", job.name, job.guarantee()));
+                output::note(&format!("{} is a valid job, {}", job.name, job.guarantee()));
                 return Ok(ExitCode::SUCCESS);
             }
             spec
@@ -134,7 +139,10 @@ pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
         && args.from.is_none()
         && let Some(folder) = begin_as_before(&client, &mut spec).await?
     {
-        output::note(&format!("{} has not begun yet, and still begins from {folder}", spec.name()));
+        output::note(&format!(
+            "{} has no position yet and still starts from savepoint {folder}",
+            spec.name()
+        ));
     }
     if let Some(folder) = &args.savepoint {
         savepoint::take(&client, spec.name(), folder).await?;
@@ -142,26 +150,26 @@ pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
     if args.replace && lives(&client, spec.name()).await? {
         let name = spec.name().to_owned();
         client.update_driver(spec, None).await.context("update the driver")?;
-        output::note(&format!("driver {name} goes on with the new description"));
+        output::note(&format!("driver {name} is restarting with the new specification"));
         return Ok(ExitCode::SUCCESS);
     }
     let answer = client.submit_driver(spec).await.context("submit the driver")?;
     output::print(args.client.output, &answer, || {
-        let verb = if answer.created() { "submitted" } else { "had been submitted before" };
+        let verb = if answer.created() { "submitted" } else { "was already submitted" };
         format!("driver {} {verb}\n", answer.name())
     })?;
     Ok(ExitCode::SUCCESS)
 }
 
 async fn lives(client: &Client, name: &str) -> anyhow::Result<bool> {
-    let known = client.get_drivers(Some(name)).await.context("look for the driver")?;
+    let known = client.get_drivers(Some(name)).await.context("look up the driver")?;
     Ok(known.first().is_some_and(|driver| !drivers::has_ended(driver)))
 }
 
-/// Submits a checked job, whose paths must be absolute, to the masters at `host:port`.
+/// Submits a validated job, whose paths must be absolute, to the masters at `host:port`.
 ///
 /// # Errors
-/// When no leading master answers, or another driver has the name.
+/// Fails if no leading master responds or a different driver has the same name.
 pub async fn submit_job(masters: &[String], job: &Job) -> anyhow::Result<SubmitDriver> {
     let client = Client::new(masters.to_vec())?.patience(SUBMIT_PATIENCE);
     client.submit_driver(driver_spec(job)?).await.context("submit the driver")
@@ -170,10 +178,10 @@ pub async fn submit_job(masters: &[String], job: &Job) -> anyhow::Result<SubmitD
 pub(crate) fn read_job(path: &Path) -> anyhow::Result<Job> {
     let shown = path.display();
     let text = std::fs::read_to_string(path).with_context(|| format!("read {shown}"))?;
-    let job = Job::from_toml_str(&text).with_context(|| format!("{shown} is not a job"))?;
-    let path = std::path::absolute(path).with_context(|| format!("find the folder of {shown}"))?;
+    let job = Job::from_toml_str(&text).with_context(|| format!("invalid job file {shown}"))?;
+    let path = std::path::absolute(path).with_context(|| format!("resolve the directory of {shown}"))?;
     let folder = path.parent().unwrap_or(&path);
-    job.with_base(folder).with_context(|| format!("{shown} is not a job"))
+    job.with_base(folder).with_context(|| format!("invalid job file {shown}"))
 }
 
 fn command_spec(args: &SubmitArgs) -> anyhow::Result<DriverSpec> {
@@ -181,21 +189,21 @@ fn command_spec(args: &SubmitArgs) -> anyhow::Result<DriverSpec> {
         name: args.name.clone().or_else(|| Some(run::base_name(args.command.first()?).to_owned())),
         role: args.role.clone(),
         command: Some(run::command(&args.command, &args.env)?),
-        resources: Resources::parse(RESOURCES).context("read the default resources")?.to_proto(),
-        // Few programs renew one, and the others would be taken for hanging.
+        resources: Resources::parse(RESOURCES).context("parse the default resources")?.to_proto(),
+        // No lease by default: most programs do not renew one and would be treated as hung.
         lease_ms: Some(0),
         ..DriverSpec::default()
     })
 }
 
 impl SubmitArgs {
-    /// Puts the flags over what the description says.
+    /// Overrides the driver specification with the flags.
     fn adjust(&self, spec: &mut DriverSpec) -> anyhow::Result<()> {
         let milliseconds = |duration: Option<Duration>| {
             duration.map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
         };
         if let Some(resources) = &self.resources {
-            spec.resources = Resources::parse(resources).context("read --resources")?.to_proto();
+            spec.resources = Resources::parse(resources).context("parse --resources")?.to_proto();
         }
         spec.lease_ms = milliseconds(self.lease).or(spec.lease_ms);
         if !self.final_exit.is_empty() {
@@ -255,6 +263,6 @@ mod tests {
         assert_eq!((more.name(), more.lease_ms, more.supervise.unwrap().policy), ("n", Some(5_000), None));
         assert_eq!(more.labels, [final_exit::label(&[2, 65])]);
         let success = ["tepui", "submit", "--final-exit", "0", "--", "true"].map(Into::into);
-        assert!(crate::settings::parse(success).is_err(), "it is no failure");
+        assert!(crate::settings::parse(success).is_err(), "exit code 0 is not a failure");
     }
 }

@@ -1,25 +1,26 @@
-//! `tepui supervise`: the small process that stands by one task. Started by agents, not by people.
+//! `tepui supervise`: entry point of the shim, the small per-container process. Started by the agent.
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-/// The name of the command, which agents rely on.
+/// Name of the subcommand. Agents depend on it.
 pub(crate) const NAME: &str = "supervise";
 
-/// Arguments, as the agent wrote them.
+/// Arguments that the agent passes to the shim.
 #[derive(Clone, Debug, clap::Args)]
 pub struct SuperviseArgs {
+    /// Arguments of the shim, passed through unparsed.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     arguments: Vec<OsString>,
 }
 
-/// Stands by the task to its end.
+/// Runs the shim until its task terminates.
 pub fn run(args: SuperviseArgs) -> ExitCode {
     supervise(args.arguments)
 }
 
-/// The same from bare arguments: one such process stands by every task of a host, so none of them should spend time and
-/// memory on the whole command line.
+/// Runs the shim from raw arguments. A host has one shim per task, so this path avoids the time and memory that
+/// building the full command-line parser takes.
 pub(crate) fn supervise(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let code = tepui_agent::supervise_main(arguments);
     ExitCode::from(u8::try_from(code).unwrap_or(crate::exit::FAILED))

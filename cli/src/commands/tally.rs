@@ -1,4 +1,4 @@
-//! Sums over what the masters answer.
+//! Resource totals and role lists for the tables of the listing commands.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use tepui_sdk::v1;
 
 use crate::output::{megabytes, quantity};
 
-/// Scalars by their names.
+/// Totals of scalar resources, by name.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Scalars(BTreeMap<String, f64>);
 
@@ -19,7 +19,7 @@ impl Scalars {
     }
 
     pub(crate) fn add(&mut self, resources: &[v1::Resource]) {
-        // What the masters answer is well-formed; anything else counts as nothing.
+        // The masters return well-formed resources; a malformed list counts as empty.
         let resources = Resources::from_proto(resources).unwrap_or_default();
         for (name, amount) in resources.scalars() {
             *self.0.entry(name.to_string()).or_default() += amount.to_f64();
@@ -30,7 +30,7 @@ impl Scalars {
         self.0.get(name).copied().unwrap_or_default()
     }
 
-    /// Writes `used/total` of one resource.
+    /// Formats one resource as `used/total`.
     pub(crate) fn share(&self, total: &Scalars, name: &str) -> String {
         format!("{}/{}", amount(name, self.get(name)), amount(name, total.get(name)))
     }
@@ -47,12 +47,12 @@ fn amount(name: &str, value: f64) -> String {
     }
 }
 
-/// Returns what an agent has but for what is revocable: that is there a second time, in the hands of others.
+/// Returns the non-revocable resources. Revocable ones oversubscribe the same capacity and would count it twice.
 pub(crate) fn own(resources: &[v1::Resource]) -> Vec<v1::Resource> {
     resources.iter().filter(|one| one.revocable.is_none()).cloned().collect()
 }
 
-/// Returns the roles of a framework.
+/// Returns a framework's roles, separated by commas.
 pub(crate) fn roles(framework: &v1::FrameworkInfo) -> String {
     match framework.roles.as_slice() {
         [] => framework.role.clone().unwrap_or_else(|| "*".to_owned()),
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_are_told_in_units() {
+    fn shares_are_formatted_with_units() {
         let total = Scalars::of(&Resources::parse("cpus:4;mem:2048;ports:[1-2]").unwrap().to_proto());
         let mut used = Scalars::of(&Resources::parse("cpus:0.5;mem:512").unwrap().to_proto());
         used.add(&Resources::parse("cpus:0.5").unwrap().to_proto());
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_agent_lends_is_not_there_twice() {
+    fn revocable_resources_are_not_counted() {
         let mut all = Resources::parse("cpus:4").unwrap().to_proto();
         all.push(v1::Resource { revocable: Some(Default::default()), ..all[0].clone() });
         assert_eq!(Scalars::of(&own(&all)).amount("cpus"), "4");

@@ -1,4 +1,4 @@
-//! `tepui tasks`.
+//! `tepui tasks`: lists tasks, optionally filtered by framework or agent.
 
 use std::process::ExitCode;
 
@@ -16,23 +16,23 @@ use crate::output::{self, Table};
   tepui tasks --all --framework 6c2f…-0001
   tepui tasks --agent 6c2f…-S0 --output json")]
 pub struct TasksArgs {
-    /// Completed tasks, too.
+    /// Include completed tasks.
     #[arg(long, short)]
     all: bool,
-    /// Only tasks of this framework, by id or name of the framework.
-    #[arg(long, value_name = "ID")]
+    /// List only the tasks of the framework with this ID or name.
+    #[arg(long, value_name = "ID|NAME")]
     framework: Option<String>,
-    /// Only tasks on this agent.
+    /// List only the tasks on the agent with this ID.
     #[arg(long, value_name = "ID")]
     agent: Option<String>,
     #[command(flatten)]
     client: ClientArgs,
 }
 
-/// Shows tasks.
+/// Prints the tasks.
 ///
 /// # Errors
-/// When no leading master answers.
+/// Fails if no leading master responds.
 pub async fn run(args: TasksArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let mut tasks = client.get_tasks().await.context("get the tasks")?;
@@ -79,7 +79,7 @@ pub async fn run(args: TasksArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the ids of the frameworks that a person means by an id or a name.
+/// Returns the framework IDs that match `wanted`, which is an ID or a name.
 fn named(wanted: &str, frameworks: &v1::master::response::GetFrameworks) -> Vec<String> {
     let infos = frameworks.frameworks.iter().chain(&frameworks.completed_frameworks);
     let infos = infos.filter_map(|framework| framework.framework_info.as_ref());

@@ -1,4 +1,4 @@
-//! The demo's kills: what, when, and how long until the next committed batch. Kills only processes of the demo's own cluster.
+//! Fault injection of the demo: kills processes of the demo's own cluster and measures the time to the next commit.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,11 +11,11 @@ use super::picture::{self, Stream};
 use crate::cluster::{CLUSTER_VARIABLE, LocalCluster, find_processes};
 use crate::live::Live;
 
-/// The things that the demo kills, in this order.
+/// What the demo kills, in order, each with the fraction of the records after which it is killed.
 pub(super) const PLAN: [(Victim, f64); 3] =
     [(Victim::Leader, 0.15), (Victim::Driver, 0.40), (Victim::DriversAgent, 0.65)];
 
-/// No kill happens behind this part of the records: batches must be left to be committed after it.
+/// Fraction of the records after which it is too late to kill: batches must remain to be committed afterward.
 const LATEST: f64 = 0.92;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,39 +35,39 @@ impl Victim {
     }
 }
 
-/// One kill that has happened.
+/// Record of one kill.
 #[derive(Clone, Debug)]
 pub(super) struct Kill {
     pub(super) victim: Victim,
-    /// In words: which master, which generation, which agent.
+    /// Description of the killed master, driver generation or agent.
     pub(super) what: String,
-    /// Committed batch at that moment.
+    /// Last committed batch at the time of the kill.
     pub(super) batch: u64,
-    /// Wall clock, milliseconds since 1970.
+    /// Time of the kill, in milliseconds since the Unix epoch.
     pub(super) at_ms: u64,
-    /// Milliseconds until the commit of the next batch, once there is one.
+    /// Milliseconds from the kill to the next commit, once there is one.
     pub(super) gap_ms: Option<u64>,
-    /// Index of the master that was killed, to be started again.
+    /// Index of the killed master, so that it can be restarted.
     pub(super) master: Option<usize>,
 }
 
 impl Kill {
-    /// Looks whether a batch was committed after the kill.
+    /// Sets `gap_ms` if a batch has been committed since the kill.
     pub(super) fn observe(&mut self, stream: &Stream) {
         if self.gap_ms.is_some() || stream.batch <= self.batch {
             return;
         }
-        // The picture may be some batches old at the moment of the kill: only commits after it count.
+        // `batch` may have been stale at the time of the kill, so compare commit times instead.
         let next =
             stream.commits.iter().filter(|(_, at)| *at > self.at_ms).map(|(_, at)| at - self.at_ms).min();
         self.gap_ms = next;
     }
 }
 
-/// Carries out one kill.
+/// Performs one kill.
 ///
 /// # Errors
-/// When there is nothing to kill, or the stream is too far already.
+/// Fails if the victim cannot be found or the stream has progressed too far.
 pub(super) async fn strike(
     cluster: &mut LocalCluster,
     live: &Live,
@@ -116,12 +116,12 @@ pub(super) async fn strike(
             cluster.kill_agent_host(agent);
         }
     }
-    // Taken when the victim is gone: what it still answered before does not count as recovered.
+    // Taken after the victim is dead, so that a commit it still completed does not count as recovery.
     struck.at_ms = now_ms();
     Ok(struck)
 }
 
-/// The processes of one generation of the stream's driver.
+/// Returns the PIDs of one generation of the stream's driver.
 pub fn driver_processes(dir: &Path, generation: u64) -> Vec<i32> {
     let wanted = format!("TEPUI_DRIVER_GENERATION={generation}");
     find_processes(&[(CLUSTER_VARIABLE, dir)])
@@ -136,7 +136,7 @@ pub fn driver_processes(dir: &Path, generation: u64) -> Vec<i32> {
         .collect()
 }
 
-/// Wall clock, milliseconds since 1970.
+/// Returns the current time in milliseconds since the Unix epoch.
 pub(super) fn now_ms() -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     since.map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)).unwrap_or_default()

@@ -1,5 +1,5 @@
-//! The demo's input: the month of departures embedded in the binary, split into one CSV file a day, and the job that reads it.
-//! Owns only files below the folder it is given.
+//! Input data of the demo: an embedded month of flight departures, split into one CSV file per day, and the job that
+//! reads it. Writes only below the given directory.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,16 +8,16 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 
-/// All departures of January 2013 from New York City's airports; provenance beside the file.
+/// All departures from New York City's airports in January 2013. The provenance is documented next to the file.
 const MONTH: &[u8] = include_bytes!("../../../examples/data/flights/2013-01.csv.gz");
 
-/// The job as users find it in `examples/`.
+/// The example job from `examples/`.
 const JOB: &str = include_str!("../../../examples/flights.toml");
 
 /// Number of departures in the month, counted when the data was published.
 pub const RECORDS: u64 = 27_004;
 
-/// Where the demo's files lie.
+/// Paths of the demo's files.
 #[derive(Clone, Debug)]
 pub struct Files {
     pub input: PathBuf,
@@ -25,10 +25,10 @@ pub struct Files {
     pub job: PathBuf,
 }
 
-/// Writes the 31 daily files and the job description below `dir`.
+/// Writes the 31 daily files and the job file below `dir`.
 ///
 /// # Errors
-/// When a file cannot be written, or the embedded data is not what it should be.
+/// Fails if a file cannot be written or the embedded data is malformed.
 pub fn lay_out(dir: &Path) -> anyhow::Result<Files> {
     let files = Files { input: dir.join("input"), output: dir.join("output"), job: dir.join("flights.toml") };
     fs::create_dir_all(&files.input).with_context(|| format!("create {}", files.input.display()))?;
@@ -45,11 +45,11 @@ fn unpack() -> anyhow::Result<String> {
     let mut text = String::new();
     flate2::read::GzDecoder::new(MONTH)
         .read_to_string(&mut text)
-        .context("unpack the embedded departures")?;
+        .context("decompress the embedded departures")?;
     Ok(text)
 }
 
-/// The month's lines by day of scheduled departure (local date), each day with the header line.
+/// Groups the lines by the local date of scheduled departure. Each group starts with the header line.
 fn split_by_day(month: &str) -> anyhow::Result<BTreeMap<String, String>> {
     let mut lines = month.lines();
     let header = lines.next().context("the embedded departures are empty")?;
@@ -68,7 +68,7 @@ fn split_by_day(month: &str) -> anyhow::Result<BTreeMap<String, String>> {
     Ok(days)
 }
 
-/// The example job, its folders replaced by the demo's own.
+/// Returns the example job with its directories replaced by the demo's.
 fn job(files: &Files, dir: &Path) -> anyhow::Result<String> {
     let mut job: toml::Table = JOB.parse().context("parse the embedded job")?;
     for (section, key, value) in [
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn the_job_points_at_the_folders_of_the_demo() {
+    fn the_job_points_at_the_demo_directories() {
         let dir = tempfile::tempdir().unwrap();
         let files = lay_out(dir.path()).unwrap();
         let job: toml::Table = fs::read_to_string(&files.job).unwrap().parse().unwrap();

@@ -1,6 +1,8 @@
-//! `tepui demo`: the main job. A cluster of real processes on loopback runs a supervised stream over a month of departures while its leading
-//! master, its driver and its driver's agent are killed; at the end everything is counted again, independently.
-//! Owns the story and the exit code; the cluster lives in `cluster/`.
+//! `tepui demo`: end-to-end demonstration of exactly-once processing under failures.
+//!
+//! A local cluster runs a supervised stream over a month of flight departures while its leading master, its driver and
+//! the driver's agent are killed. An independent recount then verifies the output and determines the exit code. The
+//! cluster itself is implemented in `cluster/`.
 
 mod chaos;
 mod data;
@@ -22,23 +24,24 @@ pub use chaos::driver_processes;
 pub use data::{Files, RECORDS, lay_out};
 pub use recount::{Counts, Recount, recount};
 
-/// The whole demo is given up after this time, builds not included.
+/// Timeout of the whole demo.
 const LIMIT: Duration = Duration::from_secs(300);
 
 /// Flags of `tepui demo`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:
-  tepui demo                    run it, with three kills
-  tepui demo --no-chaos         run it in peace
+  tepui demo                    run with three injected failures
+  tepui demo --no-chaos         run without failures
   tepui demo --keep --dir d     leave the cluster running, with its data in d")]
 pub struct DemoArgs {
-    /// Folder for the cluster's data and logs; a temporary one, removed at the end, if not given.
+    /// Directory for the cluster's data and logs; must not hold an earlier run [default: a temporary directory, removed
+    /// on exit unless --keep is set].
     #[arg(long)]
     pub dir: Option<PathBuf>,
-    /// Leave the cluster and its dashboard running at the end.
+    /// Leave the cluster and its dashboard running after the demo.
     #[arg(long)]
     pub keep: bool,
-    /// Kill nothing.
+    /// Run the job without killing any process.
     #[arg(long)]
     pub no_chaos: bool,
 }
@@ -46,14 +49,17 @@ pub struct DemoArgs {
 /// Runs the demo.
 ///
 /// # Errors
-/// When it could not be carried out; a wrong result is an exit code of 1 and no error.
-#[expect(clippy::print_stdout, reason = "the demo talks to people")]
+/// Fails if the demo cannot be set up. A wrong result is not an error: it returns exit code 1.
+#[expect(clippy::print_stdout, reason = "the demo reports on standard output")]
 pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     let mut stop = StopRequests::listen().context("listen for Ctrl-C")?;
     let temporary = match &args.dir {
         Some(_) => None,
         None => Some(
-            tempfile::Builder::new().prefix("tepui-demo-").tempdir().context("make a temporary folder")?,
+            tempfile::Builder::new()
+                .prefix("tepui-demo-")
+                .tempdir()
+                .context("create a temporary directory")?,
         ),
     };
     let dir = match (&args.dir, &temporary) {
@@ -63,7 +69,7 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     };
     let fresh = !dir.join("input").exists();
     anyhow::ensure!(fresh, "{} holds an earlier run: choose another --dir", dir.display());
-    let executable = std::env::current_exe().context("find the own executable")?;
+    let executable = std::env::current_exe().context("locate the current executable")?;
     let mut options = Options::new(executable, &dir);
     options.log = std::env::var("TEPUI_LOG").unwrap_or(options.log);
     let mut cluster = LocalCluster::prepare(options)?;
@@ -100,8 +106,8 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     Ok(if good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// From the first process to the verdict.
-#[expect(clippy::print_stdout, reason = "the demo talks to people")]
+/// Starts the cluster, runs the job and verifies the output. Returns whether the result is correct.
+#[expect(clippy::print_stdout, reason = "the demo reports on standard output")]
 async fn story(cluster: &mut LocalCluster, args: &DemoArgs) -> anyhow::Result<bool> {
     let began = Instant::now();
     let files = data::lay_out(cluster.dir())?;
@@ -139,7 +145,7 @@ async fn submit(cluster: &LocalCluster, job: &tepui_streaming::Job) -> anyhow::R
     crate::commands::submit::submit_job(&cluster.masters(), job).await.map(|_answer| ())
 }
 
-/// Waits for something in the picture.
+/// Waits until a condition holds in the live view.
 async fn wait(
     live: &mut Live,
     began: Instant,
@@ -147,14 +153,14 @@ async fn wait(
     is_there: impl Fn(&Live) -> bool,
 ) -> anyhow::Result<()> {
     while !is_there(live) {
-        anyhow::ensure!(began.elapsed() < LIMIT, "no {what} after {LIMIT:?}");
+        anyhow::ensure!(began.elapsed() < LIMIT, "timed out after {LIMIT:?} waiting for {what}");
         live.changed(Duration::from_millis(200)).await;
     }
     Ok(())
 }
 
-/// Shows progress and kills, until the driver has finished.
-#[expect(clippy::print_stdout, reason = "the demo talks to people")]
+/// Prints progress and performs the kills until the driver has finished.
+#[expect(clippy::print_stdout, reason = "the demo reports on standard output")]
 async fn follow(
     cluster: &mut LocalCluster,
     live: &mut Live,
@@ -166,7 +172,7 @@ async fn follow(
     let mut kills: Vec<Kill> = Vec::new();
     let mut shown = (Instant::now(), 0);
     loop {
-        anyhow::ensure!(began.elapsed() < LIMIT, "the stream has not ended after {LIMIT:?}");
+        anyhow::ensure!(began.elapsed() < LIMIT, "the stream has not finished after {LIMIT:?}");
         live.changed(Duration::from_millis(200)).await;
         let stream = picture::stream(live, job);
         let driver = picture::driver(live, job);
@@ -174,7 +180,7 @@ async fn follow(
             kill.observe(&stream);
             if let (Some(gap), Some(master)) = (kill.gap_ms, kill.master) {
                 println!(
-                    "          the next batch was committed {gap} ms after the kill; master {} starts again",
+                    "          the next batch was committed {gap} ms after the kill; restarting master {}",
                     master + 1
                 );
                 cluster.start_master(master)?;
@@ -216,11 +222,11 @@ async fn follow(
             _going_on => {}
         }
     }
-    // The last picture may be newer than the last look at the kills.
+    // The live view may have changed since the kills were last checked.
     let stream = picture::stream(live, job);
     for kill in &mut kills {
         kill.observe(&stream);
     }
-    anyhow::ensure!(plan.is_empty(), "the stream ended before everything was killed");
+    anyhow::ensure!(plan.is_empty(), "the stream finished before all kills were performed");
     Ok(kills)
 }

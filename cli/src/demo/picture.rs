@@ -1,24 +1,25 @@
-//! What demo and tests read out of the live picture: how far the stream is, which driver runs where.
-//! Reads defensively; a field that is missing is a thing not known yet.
+//! Typed accessors over the live cluster view, for the demo and the tests: stream progress, driver state and agents.
+//!
+//! A missing field means that the value is not known yet, and reads as its default.
 
 use serde_json::Value;
 
 use crate::live::Live;
 
-/// How far the stream has come.
+/// Progress of a stream.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Stream {
     /// Records in committed batches.
     pub records: u64,
     /// Number of the last committed batch.
     pub batch: u64,
-    /// The stream has ended and everything is published.
+    /// Whether the stream has finished and all output is published.
     pub finished: bool,
-    /// Wall clock of the last batches' commits: batch, milliseconds since 1970.
+    /// Recent commits: the batch number, and the commit time in milliseconds since the Unix epoch.
     pub commits: Vec<(u64, u64)>,
 }
 
-/// The supervised driver.
+/// State of a supervised driver.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Driver {
     pub state: String,
@@ -35,7 +36,7 @@ fn text(value: &Value, path: &str) -> String {
     value.pointer(path).and_then(Value::as_str).unwrap_or_default().to_owned()
 }
 
-/// Reads the stream's register.
+/// Returns a stream's progress from its register.
 pub fn stream(live: &Live, job: &str) -> Stream {
     let registers = live.all("register");
     let found = registers.iter().find(|object| object["scope"] == job && object["key"] == "stream");
@@ -49,7 +50,7 @@ pub fn stream(live: &Live, job: &str) -> Stream {
     }
 }
 
-/// Reads the driver.
+/// Returns a driver's state.
 pub fn driver(live: &Live, name: &str) -> Driver {
     let drivers = live.all("driver");
     let Some(object) = drivers.iter().find(|object| object["name"] == name) else { return Driver::default() };
@@ -61,12 +62,12 @@ pub fn driver(live: &Live, name: &str) -> Driver {
     }
 }
 
-/// Number of agents that are registered.
+/// Returns the number of registered agents.
 pub fn registered_agents(live: &Live) -> usize {
     live.all("agent").iter().filter(|agent| agent["state"] == "registered").count()
 }
 
-/// `host:port` of an agent.
+/// Returns `host:port` of an agent.
 pub fn agent_address(live: &Live, agent_id: &str) -> Option<String> {
     let agents = live.all("agent");
     let agent = agents.iter().find(|agent| agent["agent_id"] == agent_id)?;

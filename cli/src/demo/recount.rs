@@ -1,5 +1,7 @@
-//! The independent recount: reads the input files and the published output files, and nothing else, and compares them.
-//! Shares no code with the streaming framework on purpose; a mistake there must not hide itself here.
+//! Independent verification of the demo's output: recomputes the result from the input files and compares it with the
+//! published files.
+//!
+//! It deliberately shares no code with the streaming framework, so that a bug there cannot be masked here.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,12 +9,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 
-/// What is counted for one carrier (and one window).
+/// Aggregates of one carrier, in one window or in total.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Flights, cancelled ones included.
+    /// Flights, including canceled ones.
     pub flights: u64,
-    /// Flights that were not cancelled: those with a recorded departure delay, which may be zero or negative.
+    /// Flights that were not canceled: those with a recorded departure delay, which may be zero or negative.
     pub departed: u64,
     /// Sum of the departure delays in minutes; early departures count as negative.
     pub delay_minutes: i64,
@@ -33,18 +35,18 @@ pub struct Recount {
     pub records_in: u64,
     /// Flights counted in the output files.
     pub counted: u64,
-    /// Flights of the input that the output does not have.
+    /// Flights in the input that are missing from the output.
     pub lost: u64,
-    /// Flights that the output has too often.
+    /// Excess flights in the output.
     pub duplicated: u64,
-    /// Other differences, in words: wrong sums, rows that occur twice, unreadable rows.
+    /// Descriptions of other differences: wrong sums, duplicate rows and unparsable rows.
     pub differences: Vec<String>,
-    /// Per carrier, as the output has it.
+    /// Totals per carrier, from the output.
     pub carriers: BTreeMap<String, Counts>,
 }
 
 impl Recount {
-    /// Tells whether output and input agree in every figure.
+    /// Returns whether the output matches the input in every figure.
     pub fn agrees(&self) -> bool {
         self.lost == 0
             && self.duplicated == 0
@@ -55,10 +57,10 @@ impl Recount {
 
 type Key = (String, String);
 
-/// Compares the input folder with the output folder.
+/// Compares the input directory with the output directory.
 ///
 /// # Errors
-/// When a folder or file cannot be read, or a column is missing.
+/// Fails if a directory or file cannot be read, or a column is missing.
 pub fn recount(input: &Path, output: &Path) -> anyhow::Result<Recount> {
     let mut result = Recount::default();
     let expected = count_input(input, &mut result)?;
@@ -82,7 +84,7 @@ pub fn recount(input: &Path, output: &Path) -> anyhow::Result<Recount> {
     Ok(result)
 }
 
-/// Counts per (UTC day of scheduled departure, carrier), straight from the input.
+/// Aggregates the input by UTC day of scheduled departure and carrier.
 fn count_input(input: &Path, result: &mut Recount) -> anyhow::Result<BTreeMap<Key, Counts>> {
     let mut expected: BTreeMap<Key, Counts> = BTreeMap::new();
     for path in files_below(input)? {
@@ -104,7 +106,7 @@ fn count_input(input: &Path, result: &mut Recount) -> anyhow::Result<BTreeMap<Ke
     Ok(expected)
 }
 
-/// Reads what was published. A window and carrier that occur in two rows are a duplicate, even if the sum happens to be right.
+/// Reads the published output. Two rows for the same window and carrier are a duplicate, even if their sum is correct.
 fn read_output(output: &Path, result: &mut Recount) -> anyhow::Result<BTreeMap<Key, Counts>> {
     let mut found: BTreeMap<Key, Counts> = BTreeMap::new();
     for path in files_below(output)? {
@@ -120,7 +122,7 @@ fn read_output(output: &Path, result: &mut Recount) -> anyhow::Result<BTreeMap<K
                 result.differences.push(format!("{}: unreadable row {row:?}", path.display()));
                 continue;
             };
-            // The sum over no values is empty.
+            // An empty sum counts as 0.
             let counts = Counts { flights, departed, delay_minutes: minutes.parse().unwrap_or(0) };
             let key = (day.to_owned(), carrier.to_owned());
             if found.contains_key(&key) {
@@ -132,7 +134,7 @@ fn read_output(output: &Path, result: &mut Recount) -> anyhow::Result<BTreeMap<K
     Ok(found)
 }
 
-/// All published CSV files below a folder, in order. Names that begin with `.` or `_` are not published.
+/// Returns all published CSV files below a directory, sorted. Names that begin with `.` or `_` are unpublished.
 fn files_below(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     let entries = fs::read_dir(folder).with_context(|| format!("list {}", folder.display()))?;
@@ -152,7 +154,7 @@ fn files_below(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Where the wanted columns stand in a file.
+/// Indexes of the required columns in a file.
 struct Columns<const N: usize>([usize; N]);
 
 impl<const N: usize> Columns<N> {
@@ -191,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_folders_agree() {
+    fn matching_input_and_output_agree() {
         let result = compare("2013-01-01T00:00:00Z,UA,2,1,2\n2013-01-01T00:00:00Z,AA,1,1,-3\n");
         assert!(result.agrees(), "{result:?}");
         assert_eq!((result.records_in, result.counted), (3, 3));

@@ -1,4 +1,4 @@
-//! The demo's words: progress lines, the table of carriers, the verdict. Prints to standard output only.
+//! Formatting of the demo's output: progress lines, the carrier table, the kills and the verdict.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::chaos::Kill;
 use super::recount::Recount;
 
-/// One line of progress.
+/// Formats one progress line.
 pub(super) fn progress(
     elapsed: Duration,
     records: u64,
@@ -23,7 +23,7 @@ pub(super) fn progress(
     )
 }
 
-/// The table of flights and delays per carrier.
+/// Formats the table of flights and delays per carrier.
 pub(super) fn table(recount: &Recount) -> String {
     let mut text = String::from("carrier   flights  departed   delay minutes   mean delay (min)\n");
     for (carrier, counts) in &recount.carriers {
@@ -39,13 +39,13 @@ pub(super) fn table(recount: &Recount) -> String {
     text
 }
 
-/// The kills and how long each interrupted the stream.
+/// Formats the kills and how long each interrupted the stream.
 pub(super) fn kills(kills: &[Kill]) -> String {
     let mut text = String::new();
     for kill in kills {
         let gap = match kill.gap_ms {
             Some(gap) => format!("next batch committed {:.2} s later", gap as f64 / 1000.0),
-            None => "no batch was committed afterwards".to_owned(),
+            None => "no batch was committed afterward".to_owned(),
         };
         let _never = writeln!(
             text,
@@ -58,7 +58,7 @@ pub(super) fn kills(kills: &[Kill]) -> String {
     text
 }
 
-/// The last line.
+/// Formats the final verdict line.
 pub(super) fn verdict(recount: &Recount) -> String {
     format!(
         "{} records in, {} counted, {} lost, {} duplicated",

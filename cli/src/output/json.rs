@@ -1,9 +1,9 @@
-//! JSON for programs: indented, one document per answer.
+//! JSON output: one pretty-printed document per result.
 
 use anyhow::Context;
 use serde::Serialize;
 
-/// Writes a value as an indented document.
+/// Serializes a value as pretty-printed JSON.
 pub(super) fn pretty<T: Serialize>(value: &T) -> anyhow::Result<String> {
     serde_json::to_string_pretty(value).context("write JSON")
 }

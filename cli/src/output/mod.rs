@@ -1,4 +1,4 @@
-//! What commands print: tables for people, JSON for programs.
+//! Command output: table or JSON rendering, status messages, and formatting of sizes and durations.
 
 mod json;
 mod table;
@@ -9,19 +9,19 @@ use serde::Serialize;
 
 pub use table::Table;
 
-/// The form of an answer.
+/// Value of `--output`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {
-    /// Columns for people.
+    /// Human-readable text.
     Table,
-    /// JSON for programs.
+    /// Machine-readable JSON.
     Json,
 }
 
-/// Prints an answer in the wanted form.
+/// Prints a result in the requested format.
 ///
 /// # Errors
-/// When standard output cannot be written.
+/// Fails if standard output cannot be written.
 pub fn print<T: Serialize>(format: Format, value: &T, text: impl FnOnce() -> String) -> anyhow::Result<()> {
     match format {
         Format::Table => put(&text()),
@@ -29,10 +29,10 @@ pub fn print<T: Serialize>(format: Format, value: &T, text: impl FnOnce() -> Str
     }
 }
 
-/// Prints text, with an error instead of a panic when nobody reads it.
+/// Prints text with a final newline. Unlike `println!`, it does not panic on a closed pipe.
 ///
 /// # Errors
-/// When standard output cannot be written.
+/// Fails if standard output cannot be written.
 pub fn put(text: &str) -> anyhow::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(text.as_bytes())?;
@@ -42,29 +42,29 @@ pub fn put(text: &str) -> anyhow::Result<()> {
     Ok(out.flush()?)
 }
 
-/// Tells people something beside the output proper.
+/// Prints a status message to standard error.
 pub(crate) fn note(text: &str) {
-    // Without a standard error there is nobody to tell.
+    // A failure to write to standard error cannot be reported.
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-/// Whether the user wants no colour anywhere (no-color.org).
+/// Returns whether `NO_COLOR` is set (no-color.org).
 pub(crate) fn no_color() -> bool {
     std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
 }
 
-/// Whether standard output may be coloured.
+/// Returns whether standard output may be colored.
 pub(crate) fn is_colored() -> bool {
     io::stdout().is_terminal() && !no_color()
 }
 
-/// Writes a quantity with at most three decimals and no idle zeros.
+/// Formats a number with at most three decimals and no trailing zeros.
 pub(crate) fn quantity(value: f64) -> String {
     let text = format!("{value:.3}");
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
-/// Writes megabytes in the largest unit that keeps the number readable.
+/// Formats an amount of MiB as MiB, GiB or TiB.
 pub(crate) fn megabytes(value: f64) -> String {
     let (value, unit) = match value {
         value if value >= 1024.0 * 1024.0 => (value / 1024.0 / 1024.0, "TiB"),
@@ -75,7 +75,7 @@ pub(crate) fn megabytes(value: f64) -> String {
     format!("{} {unit}", text.trim_end_matches(".0"))
 }
 
-/// Writes milliseconds for people.
+/// Formats milliseconds as a human-readable duration.
 pub(crate) fn milliseconds(value: u64) -> String {
     match value {
         0..=999 => format!("{value} ms"),

@@ -1,6 +1,6 @@
-//! Columns for people.
+//! Text table renderer: column widths, alignment, and colors for well-known states.
 //!
-//! Owns widths, alignment and the colour of a few words. Widths count characters, so letters beyond ASCII line up too.
+//! Widths count characters, not bytes, so non-ASCII text lines up too.
 
 use std::fmt::Write;
 
@@ -15,7 +15,7 @@ pub struct Table {
 }
 
 impl Table {
-    /// Begins a table; `empty` is said instead of a table without rows.
+    /// Creates a table. `empty` is printed instead if it has no rows.
     pub fn new<const N: usize>(headings: [&'static str; N], empty: &'static str) -> Self {
         Table { headings: headings.to_vec(), rows: Vec::new(), empty }
     }
@@ -30,12 +30,12 @@ impl Table {
         self.rows.len()
     }
 
-    /// Whether there is no row.
+    /// Returns whether the table has no rows.
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
-    /// Writes the table, coloured if standard output wants colour.
+    /// Renders the table, with colors if standard output supports them.
     pub fn render(&self) -> String {
         self.render_with(super::is_colored())
     }
@@ -73,7 +73,7 @@ impl Table {
         text
     }
 
-    /// Columns of numbers are easier to compare with their ends in line.
+    /// Returns whether a column holds only numbers. Such columns are right-aligned.
     fn is_numeric(&self, column: usize) -> bool {
         let mut cells = self.rows.iter().filter_map(|row| row.get(column)).filter(|cell| !cell.is_empty());
         cells.clone().next().is_some()
@@ -92,7 +92,7 @@ fn paint(cell: &str, is_heading: bool) -> String {
         _ if is_heading => "1",
         "RUNNING" | "TASK_RUNNING" | "FINISHED" | "TASK_FINISHED" | "leader" | "yes" | "registered" => "32",
         "FAILED" | "TASK_FAILED" | "TASK_LOST" | "TASK_ERROR" | "TASK_DROPPED" | "TASK_GONE"
-        | "unreachable" | "silent" => "31",
+        | "unreachable" | "unresponsive" => "31",
         "BACKOFF" | "UNREACHABLE" | "TASK_UNREACHABLE" | "disconnected" | "KILLED" | "TASK_KILLED" => "33",
         _ => return cell.to_owned(),
     };
@@ -116,14 +116,14 @@ mod tests {
     }
 
     #[test]
-    fn colour_changes_no_width_and_only_known_words() {
+    fn color_applies_to_known_words_and_keeps_widths() {
         let colored = table().render_with(true);
         assert!(colored.contains("\u{1b}[32mTASK_RUNNING\u{1b}[0m"));
         assert!(colored.contains("zwölf  12"));
     }
 
     #[test]
-    fn nothing_is_said_in_words() {
+    fn an_empty_table_prints_its_placeholder() {
         assert_eq!(Table::new(["A"], "nothing runs").render_with(false), "nothing runs\n");
     }
 }

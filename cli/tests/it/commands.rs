@@ -1,4 +1,4 @@
-//! The executable against a scripted master: what it prints and how it exits.
+//! Tests of the executable's output and exit codes against a scripted master.
 
 use std::process::{Command, Output};
 
@@ -22,7 +22,7 @@ async fn tepui(masters: &str, arguments: &[&str]) -> Output {
             .expect("the executable runs")
     })
     .await
-    .expect("the executable ends")
+    .expect("the executable exits")
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -125,7 +125,7 @@ async fn master() -> ScriptedMaster {
 }
 
 #[tokio::test]
-async fn tables_are_for_people() {
+async fn listing_commands_print_tables() {
     let master = master().await;
     let cases: [(&[&str], &[&str], &[&str]); 7] = [
         (&["tasks"], &["ID", "t-1", "name of t-1", "TASK_RUNNING", "64 MiB"], &["t-0", "\u{1b}"]),
@@ -150,7 +150,7 @@ async fn tables_are_for_people() {
 }
 
 #[tokio::test]
-async fn json_is_for_programs() {
+async fn listing_commands_print_json() {
     let master = master().await;
     for (arguments, pointer, expected) in [
         (["tasks", "--output", "json"], "/tasks/0/task_id/value", "t-1"),
@@ -167,13 +167,13 @@ async fn json_is_for_programs() {
 }
 
 #[tokio::test]
-async fn exit_codes_tell_what_kind_of_trouble_it_was() {
+async fn exit_codes_distinguish_kinds_of_error() {
     let master = master().await;
     let good = master.address();
     let cases: [(&str, &[&str], i32, &str); 8] = [
         (good, &["tasks"], 0, ""),
         (good, &["status", "flights"], 0, ""),
-        (good, &["status", "gone"], 1, "there is no driver"),
+        (good, &["status", "gone"], 1, "driver \"gone\" not found"),
         (good, &["logs", "nothing"], 1, ""),
         (good, &["task"], 2, "unrecognized subcommand"),
         (good, &["tasks", "--timeout", "soon"], 2, "10secs"),
@@ -189,7 +189,7 @@ async fn exit_codes_tell_what_kind_of_trouble_it_was() {
 }
 
 #[tokio::test]
-async fn a_cluster_that_nobody_leads_is_not_waited_for_for_ever() {
+async fn commands_time_out_without_a_leader() {
     let master = master().await;
     master.stand_by(None);
     for arguments in [
@@ -226,11 +226,11 @@ async fn help_has_examples() {
 }
 
 #[tokio::test]
-async fn config_show_reads_the_file_wherever_the_flag_stands() {
-    let folder = tempfile::tempdir().expect("a folder");
+async fn config_show_accepts_the_config_flag_in_any_position() {
+    let folder = tempfile::tempdir().expect("a directory");
     let path = folder.path().join("c.toml");
     std::fs::write(&path, "[master]\nport = 7123\n").expect("the file is written");
-    let path = path.to_str().expect("a path of text");
+    let path = path.to_str().expect("a UTF-8 path");
     for arguments in [
         ["--config", path, "config", "show", "master"],
         ["config", "show", "master", "--config", path],

@@ -1,4 +1,4 @@
-//! What the executable asks of a master when operators change agents and machines, and what it says.
+//! Tests of the agent and maintenance commands against a scripted master: the calls they send and their output.
 
 use std::process::{Command, Output};
 use std::sync::{Arc, Mutex};
@@ -23,7 +23,7 @@ async fn tepui(masters: &str, arguments: &[&str]) -> Output {
             .expect("the executable runs")
     })
     .await
-    .expect("the executable ends")
+    .expect("the executable exits")
 }
 
 fn machine(hostname: &str) -> v1::MachineId {
@@ -82,7 +82,7 @@ fn answer(call: &Call) -> Response {
 }
 
 #[tokio::test]
-async fn changes_reach_the_master_as_they_were_meant() {
+async fn agent_and_maintenance_commands_send_the_expected_calls() {
     let master = ScriptedMaster::start().await.expect("a master");
     let seen: Arc<Mutex<Vec<Call>>> = Arc::default();
     let log = Arc::clone(&seen);
@@ -118,12 +118,12 @@ async fn changes_reach_the_master_as_they_were_meant() {
         Type::StopMaintenance,
     ];
     assert_eq!(kinds, expected);
-    let drain = seen[0].drain_agent.clone().expect("the member");
-    let grace = drain.max_grace_period.expect("a grace");
+    let drain = seen[0].drain_agent.clone().expect("the drain_agent field");
+    let grace = drain.max_grace_period.expect("a grace period");
     assert_eq!((grace.seconds, grace.nanos, drain.mark_gone), (Some(1), Some(500_000_000), Some(true)));
     let schedule = seen[4].update_maintenance_schedule.clone().and_then(|update| update.schedule);
     let windows = schedule.expect("a schedule").windows;
-    assert_eq!(windows.len(), 2, "what was planned before stays");
+    assert_eq!(windows.len(), 2, "the existing window is kept");
     let machines = &windows[1].machine_ids;
     assert_eq!((machines[0].hostname(), machines[1].ip()), ("node-7", "10.0.0.8"));
     let time = windows[1].unavailability.expect("a time");
@@ -132,7 +132,7 @@ async fn changes_reach_the_master_as_they_were_meant() {
 }
 
 #[tokio::test]
-async fn states_are_shown_to_people() {
+async fn drain_and_maintenance_states_are_printed() {
     let master = ScriptedMaster::start().await.expect("a master");
     master.on_operator(|call, _| Ok(answer(call)));
     let cases: [(&[&str], &[&str]); 3] = [
@@ -148,6 +148,6 @@ async fn states_are_shown_to_people() {
         }
     }
     let output = tepui(master.address(), &["maintenance", "down", "/"]).await;
-    assert_eq!(output.status.code(), Some(2), "no machine");
+    assert_eq!(output.status.code(), Some(2), "an invalid machine is a usage error");
     master.stop().await;
 }

@@ -1,4 +1,4 @@
-//! The executable on a cluster of real processes.
+//! Tests of the executable against a local cluster of real processes.
 
 use std::io::Read;
 use std::path::Path;
@@ -17,14 +17,15 @@ struct Fixture {
     _dir: tempfile::TempDir,
 }
 
-/// Uses the slower election timers of the `wan` profile: the default ones cause spurious elections in a debug build on a busy machine.
+/// Uses the slower election timers of the `wan` profile: the default ones cause spurious elections in a debug build on
+/// a busy machine.
 fn options(dir: &Path, masters: usize, agents: usize) -> Options {
     let master_args = ["--raft-profile", "wan"].map(str::to_owned).to_vec();
     Options { masters, agents, master_args, ..Options::new(EXECUTABLE, dir) }
 }
 
 async fn cluster(masters: usize, agents: usize) -> Fixture {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let cluster = LocalCluster::start(options(dir.path(), masters, agents)).expect("the cluster starts");
     cluster.wait_for_leader(LIMIT).await.expect("a leader");
     Fixture { cluster, _dir: dir }
@@ -45,14 +46,17 @@ fn command(cluster: &LocalCluster, arguments: &[&str]) -> Command {
 
 async fn tepui(cluster: &LocalCluster, arguments: &[&str]) -> Output {
     let mut command = command(cluster, arguments);
-    tokio::task::spawn_blocking(move || command.output()).await.expect("it ends").expect("it runs")
+    tokio::task::spawn_blocking(move || command.output())
+        .await
+        .expect("the command exits")
+        .expect("the command starts")
 }
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Waits until a command prints what is wanted.
+/// Reruns a command until it succeeds and its output satisfies `is_good`.
 async fn until(cluster: &LocalCluster, arguments: &[&str], is_good: impl Fn(&str) -> bool) -> String {
     let deadline = Instant::now() + LIMIT;
     loop {
@@ -71,7 +75,7 @@ async fn until(cluster: &LocalCluster, arguments: &[&str], is_good: impl Fn(&str
     }
 }
 
-/// Reads a child's output up to a word.
+/// Reads a child's standard output up to and including `word`.
 fn read_until(child: &mut Child, word: &str) -> String {
     let stdout = child.stdout.as_mut().expect("a pipe");
     let (mut seen, mut byte) = (Vec::new(), [0]);
@@ -87,7 +91,7 @@ fn interrupt(child: &Child) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_runs_as_if_it_ran_here() {
+async fn run_relays_the_output_and_the_exit_code() {
     let Fixture { cluster, _dir } = cluster(1, 1).await;
     let output =
         tepui(&cluster, &["run", "--env", "WHO=you", "echo hello $WHO; echo oops >&2; exit 7"]).await;
@@ -117,14 +121,16 @@ async fn a_command_runs_as_if_it_ran_here() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_running_command_does_not_notice_that_its_leader_dies() {
+async fn a_running_command_survives_a_leader_crash() {
     let Fixture { mut cluster, _dir } = cluster(3, 1).await;
-    let mut child = command(&cluster, &["run", "echo begin; sleep 3; echo end"]).spawn().expect("it runs");
+    let mut child =
+        command(&cluster, &["run", "echo begin; sleep 3; echo end"]).spawn().expect("the command starts");
     read_until(&mut child, "begin\n");
     let leader = cluster.leader().await.expect("a leader");
     cluster.kill_master(leader);
-    let output = tokio::task::spawn_blocking(move || child.wait_with_output()).await.expect("it ends");
-    let output = output.expect("it ends");
+    let output =
+        tokio::task::spawn_blocking(move || child.wait_with_output()).await.expect("the command exits");
+    let output = output.expect("the command exits");
     assert_eq!(text(&output.stdout), "end\n", "{}\n{}", text(&output.stderr), cluster.tails());
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
 }
@@ -132,10 +138,14 @@ async fn a_running_command_does_not_notice_that_its_leader_dies() {
 #[tokio::test(flavor = "multi_thread")]
 async fn ctrl_c_kills_the_task_with_all_its_processes() {
     let Fixture { cluster, _dir } = cluster(1, 1).await;
-    let mut child = command(&cluster, &["run", "sleep 1000 & echo begin; wait"]).spawn().expect("it runs");
+    let mut child =
+        command(&cluster, &["run", "sleep 1000 & echo begin; wait"]).spawn().expect("the command starts");
     read_until(&mut child, "begin\n");
     interrupt(&child);
-    let status = tokio::task::spawn_blocking(move || child.wait()).await.expect("it ends").expect("it ends");
+    let status = tokio::task::spawn_blocking(move || child.wait())
+        .await
+        .expect("the command exits")
+        .expect("the command exits");
     assert_eq!(status.code(), Some(130));
     let work_dir = cluster.agent_dir(0).to_path_buf();
     let is_task = |pid: &i32| {
@@ -144,18 +154,18 @@ async fn ctrl_c_kills_the_task_with_all_its_processes() {
     };
     let deadline = Instant::now() + LIMIT;
     while find_processes(&[("TEPUI_WORK_DIR", &work_dir)]).iter().any(is_task) {
-        assert!(Instant::now() < deadline, "the task lives on");
+        assert!(Instant::now() < deadline, "the task is still running");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_supervised_command_is_launched_again_followed_and_ended() {
+async fn a_supervised_command_is_restarted_followed_and_killed() {
     let Fixture { cluster, _dir } = cluster(1, 1).await;
     let script =
         "echo generation $TEPUI_DRIVER_GENERATION; test $TEPUI_DRIVER_GENERATION -ge 2 && sleep 1000; exit 1";
     let submit = ["submit", "--name", "job", "--backoff", "50ms", "--", "sh", "-c", script];
-    for expected in ["submitted", "before"] {
+    for expected in ["submitted", "was already submitted"] {
         let output = tepui(&cluster, &submit).await;
         assert!(text(&output.stdout).contains(expected), "{}", text(&output.stderr));
     }
@@ -166,36 +176,40 @@ async fn a_supervised_command_is_launched_again_followed_and_ended() {
     assert_eq!(text(&first.stdout), "generation 1\n", "{}", text(&first.stderr));
     until(&cluster, &["logs", "job"], |out| out == "generation 2\n").await;
 
-    let following = command(&cluster, &["logs", "job", "-f"]).spawn().expect("it runs");
+    let following = command(&cluster, &["logs", "job", "-f"]).spawn().expect("the command starts");
     let killed = tepui(&cluster, &["kill-driver", "job", "--grace", "100ms"]).await;
     assert!(killed.status.success(), "{}", text(&killed.stderr));
     until(&cluster, &["drivers"], |out| out.contains("KILLED")).await;
-    let followed = tokio::task::spawn_blocking(move || following.wait_with_output()).await.expect("it ends");
-    assert_eq!(text(&followed.expect("it ends").stdout), "generation 2\n");
+    let followed =
+        tokio::task::spawn_blocking(move || following.wait_with_output()).await.expect("the command exits");
+    assert_eq!(text(&followed.expect("the command exits").stdout), "generation 2\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_local_cluster_ends_with_everything_on_it() {
-    let dir = tempfile::tempdir().expect("a folder");
-    let dir = dir.path().canonicalize().expect("a folder");
+async fn ctrl_c_stops_a_local_cluster_and_its_tasks() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let dir = dir.path().canonicalize().expect("a directory");
     let mut local = Command::new(EXECUTABLE)
         .args(["local", "--masters", "1", "--agents", "1", "--output", "json", "--dir"])
         .arg(&dir)
         .stdout(Stdio::piped())
         .spawn()
-        .expect("it runs");
+        .expect("the command starts");
     let addresses: serde_json::Value = serde_json::from_str(&read_until(&mut local, "\n}\n")).expect("JSON");
     let masters = addresses["masters"][0].as_str().expect("an address").to_owned();
     let mut task = Command::new(EXECUTABLE)
         .args(["run", "--masters", &masters, "--", "sh", "-c", "echo begin; exec sleep 1000"])
         .stdout(Stdio::piped())
         .spawn()
-        .expect("it runs");
+        .expect("the command starts");
     read_until(&mut task, "begin\n");
     let markers = [("LOCAL_TEPUI_CLUSTER", dir.as_path())];
-    assert!(find_processes(&markers).len() >= 4, "master, agent, supervisor, task");
+    assert!(find_processes(&markers).len() >= 4, "master, agent, shim, task");
     interrupt(&local);
-    let status = tokio::task::spawn_blocking(move || local.wait()).await.expect("it ends").expect("it ends");
+    let status = tokio::task::spawn_blocking(move || local.wait())
+        .await
+        .expect("the command exits")
+        .expect("the command exits");
     assert!(status.success());
     assert_eq!(left_over(&dir), Vec::<String>::new());
     let _ = task.kill();
@@ -208,18 +222,19 @@ fn left_over(dir: &Path) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_goes_on_in_its_folder_and_a_driver_without_room_says_so() {
+async fn a_restarted_cluster_keeps_a_driver_that_is_waiting_for_resources() {
     let Fixture { cluster, _dir: dir } = cluster(3, 1).await;
     let submitted =
         tepui(&cluster, &["submit", "--name", "big", "--resources", "cpus:64", "--", "true"]).await;
     assert!(submitted.status.success(), "{}", text(&submitted.stderr));
     let options = |masters| options(dir.path(), masters, 1);
-    for (masters, words) in [(3, "does it run already"), (1, "needs --masters 3")] {
-        let refused = LocalCluster::start(options(masters)).expect_err("a second cluster in one folder");
+    for (masters, words) in [(3, "is it already running"), (1, "needs --masters 3")] {
+        let refused =
+            LocalCluster::start(options(masters)).expect_err("a second cluster in the same directory");
         assert!(refused.to_string().contains(words), "{refused:#}");
     }
     drop(cluster);
     let again = LocalCluster::start(options(3)).expect("the cluster starts again");
     again.wait_for_leader(LIMIT).await.expect("a leader");
-    until(&again, &["drivers", "big"], |out| out.contains("waits for an agent with cpus:64")).await;
+    until(&again, &["drivers", "big"], |out| out.contains("waiting for an agent with cpus:64")).await;
 }

@@ -1,6 +1,7 @@
-//! `tepui raft backup`: carries a copy of the masters' state away, or verifies one.
+//! `tepui raft backup`: downloads a backup of the masters' replicated state, or verifies one.
 //!
-//! Owns the file: written beside, synced, verified, and only then given its name. The copy comes from a standby if one answers.
+//! The backup is written to a temporary file, fsynced and verified before it gets its final name. It is taken from a
+//! follower if one responds.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{BufWriter, Write};
@@ -25,17 +26,18 @@ use crate::output::{self, Table};
   tepui raft backup /backup/tepui-$(date +%F) --masters m1:5050,m2:5050,m3:5050
   tepui raft backup --verify /backup/tepui-2026-11-28 --output json
 
-The file holds all that was submitted, environments and drivers' tokens included: it is made readable by its owner only.")]
+A backup contains everything submitted to the cluster, including environment variables and driver tokens,
+so the file is readable only by its owner.")]
 pub(crate) struct BackupArgs {
-    /// The file to be written, or to be verified.
+    /// Backup file to write, or to check with --verify.
     file: PathBuf,
-    /// Ask no master: verify that the file is whole and that this build understands it.
+    /// Check that an existing backup is intact and readable by this build. Contacts no master.
     #[arg(long, conflicts_with_all = ["force", "from"])]
     verify: bool,
-    /// Replace the file if it exists.
+    /// Overwrite the file if it exists.
     #[arg(long)]
     force: bool,
-    /// The master that gives the copy; by default the standby that has the most.
+    /// API address of the master to back up [default: the most up-to-date follower, else the leader].
     #[arg(long, value_name = "HOST:PORT")]
     from: Option<String>,
     #[command(flatten)]
@@ -45,24 +47,24 @@ pub(crate) struct BackupArgs {
 #[derive(Serialize)]
 struct Done {
     file: PathBuf,
-    /// The master that it is from; absent if it was only verified.
+    /// Source master; absent with `--verify`.
     #[serde(skip_serializing_if = "Option::is_none")]
     from: Option<String>,
     #[serde(flatten)]
     report: BackupReport,
 }
 
-/// Writes or verifies a copy.
+/// Writes or verifies a backup.
 ///
 /// # Errors
-/// When no master gives one, the file cannot be written, or it is not whole.
+/// Fails if no master returns a backup, the file cannot be written, or it is corrupt.
 pub(crate) async fn run(args: BackupArgs) -> anyhow::Result<ExitCode> {
     let done = if args.verify {
         Done { report: verified(&args.file).await?, file: args.file, from: None }
     } else {
         anyhow::ensure!(
             args.force || !args.file.exists(),
-            "{} exists already; --force replaces it",
+            "{} already exists; use --force to overwrite it",
             args.file.display()
         );
         let client = args.client.client()?;
@@ -77,7 +79,7 @@ pub(crate) async fn run(args: BackupArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The standby that has the most, else the leading master.
+/// Returns the follower with the highest applied index, or the leader if no follower responds.
 async fn giver(client: &Client, masters: Vec<String>) -> anyhow::Result<String> {
     let reports = ask_all(client, masters).await;
     let reason = reports.iter().find_map(|report| report.error.clone());
@@ -86,12 +88,12 @@ async fn giver(client: &Client, masters: Vec<String>) -> anyhow::Result<String> 
         Some((status.role() == "follower", status.applied_index()))
     };
     let best = reports.into_iter().filter(|report| report.status.is_some()).max_by_key(rank);
-    let best = best.ok_or_else(|| NoLeader(reason.unwrap_or_else(|| "no master is named".to_owned())))?;
+    let best = best.ok_or_else(|| NoLeader(reason.unwrap_or_else(|| "--masters is empty".to_owned())))?;
     Ok(best.asked)
 }
 
 async fn take(client: &Client, from: &str, file: &Path, force: bool) -> anyhow::Result<BackupReport> {
-    let mut name = file.file_name().context("the file has no name")?.to_owned();
+    let mut name = file.file_name().context("the backup path has no file name")?.to_owned();
     name.push(".partial");
     let draft = file.with_file_name(name);
     let taken = receive(client, from, &draft).await;
@@ -100,13 +102,13 @@ async fn take(client: &Client, from: &str, file: &Path, force: bool) -> anyhow::
         Err(error) => Err(error),
     };
     if kept.is_err() {
-        // Half a copy is worth nothing; if it cannot be taken away, the next attempt replaces it.
+        // A partial backup is useless. If it cannot be removed, the next attempt overwrites it.
         drop(fs::remove_file(&draft));
     }
     kept
 }
 
-/// Writes what the master sends, piece by piece, and verifies it.
+/// Streams the backup from the master into `draft`, then fsyncs and verifies it.
 async fn receive(client: &Client, from: &str, draft: &Path) -> anyhow::Result<BackupReport> {
     let mut response = client.backup(from).await.with_context(|| format!("get a backup from {from}"))?;
     let mut options = OpenOptions::new();
@@ -117,7 +119,7 @@ async fn receive(client: &Client, from: &str, draft: &Path) -> anyhow::Result<Ba
     }
     let file = out.into_inner().with_context(|| format!("write {}", draft.display()))?;
     file.sync_all().with_context(|| format!("sync {}", draft.display()))?;
-    verified(draft).await.context("what arrived is not whole")
+    verified(draft).await.context("the downloaded backup failed verification")
 }
 
 async fn verified(file: &Path) -> anyhow::Result<BackupReport> {
@@ -125,15 +127,15 @@ async fn verified(file: &Path) -> anyhow::Result<BackupReport> {
     Ok(tokio::task::spawn_blocking(move || verify_backup(&file)).await??)
 }
 
-/// Gives the file its name, for good.
+/// Durably gives the file its final name.
 fn keep(draft: &Path, file: &Path, force: bool) -> anyhow::Result<()> {
     let named = if force {
         fs::rename(draft, file)
     } else {
-        // Unlike a rename, a link never replaces what somebody else put there meanwhile.
+        // Unlike a rename, a hard link never replaces a file that another process created in the meantime.
         fs::hard_link(draft, file).and_then(|()| fs::remove_file(draft))
     };
-    named.with_context(|| format!("name the backup {}", file.display()))?;
+    named.with_context(|| format!("rename the backup to {}", file.display()))?;
     let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     File::open(folder)
         .and_then(|folder| folder.sync_all())

@@ -1,7 +1,8 @@
-//! `tepui raft add | remove | move | transfer | snapshot`: who the masters are, which of them leads, and a snapshot now.
+//! `tepui raft add`, `remove`, `move`, `transfer` and `snapshot`: membership changes, leadership transfer and on-demand
+//! snapshots.
 //!
-//! Owns the way to the right master and the words about it: a master that leads hands over before it is removed, and what takes
-//! longer than one call is asked for again. What is allowed is decided by the masters.
+//! Each command finds the right master and retries operations that take longer than one request. A leader transfers
+//! leadership before it is removed. The masters decide which changes are allowed.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -22,12 +23,16 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 /// Flags of `tepui raft add`.
 #[derive(Clone, Debug, clap::Args)]
-#[command(after_help = "A new master gets its number from the cluster:
+#[command(
+    after_help = "A master that joins gets a node ID from the cluster and becomes a voter once it has caught up with the log:
   tepui master --join m1:5060,m2:5060,m3:5060 --work-dir /var/lib/tepui/master --secret-file /etc/tepui/secret
-and its vote as soon as it has the log. With --learner it follows without one; this command gives it, and waits for the log if need be:
-  tepui raft add 4 --timeout 10mins")]
+
+With --learner it stays a learner until this command promotes it, waiting up to --timeout for it to catch up:
+  tepui raft add 4 --timeout 10mins"
+)]
 pub(crate) struct AddArgs {
-    /// Number of the master, see `tepui raft status`.
+    /// Node ID of the learner, as shown by `tepui raft status`.
+    #[arg(value_name = "NODE_ID")]
     node: u64,
     #[command(flatten)]
     client: ClientArgs,
@@ -37,10 +42,11 @@ pub(crate) struct AddArgs {
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:
   tepui raft remove 2
-The master need not run. If it does it ends by itself, with the reason as its last words; if it leads it hands over first. Its number is
-never given again, and its folder is of no further use.")]
+The master does not have to be running. If it is, it logs the reason and exits; if it is the leader, it first
+transfers leadership. Its node ID is never reused, and its work directory cannot be used again.")]
 pub(crate) struct RemoveArgs {
-    /// Number of the master, see `tepui raft status`.
+    /// Node ID of the master, as shown by `tepui raft status`.
+    #[arg(value_name = "NODE_ID")]
     node: u64,
     #[command(flatten)]
     client: ClientArgs,
@@ -48,12 +54,13 @@ pub(crate) struct RemoveArgs {
 
 /// Flags of `tepui raft move`.
 #[derive(Clone, Debug, clap::Args)]
-#[command(after_help = "Example, for a master that was stopped and whose folder was carried to another host:
+#[command(after_help = "Example, after stopping a master and moving its work directory to another host:
   tepui raft move 2 10.0.0.9:5060/5050")]
 pub(crate) struct MoveArgs {
-    /// Number of the master, see `tepui raft status`.
+    /// Node ID of the master, as shown by `tepui raft status`.
+    #[arg(value_name = "NODE_ID")]
     node: u64,
-    /// Where it is reached from now on.
+    /// New address of the master.
     #[arg(value_name = "HOST:PEER_PORT/API_PORT")]
     to: String,
     #[command(flatten)]
@@ -63,10 +70,11 @@ pub(crate) struct MoveArgs {
 /// Flags of `tepui raft transfer`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:
-  tepui raft transfer        to the master that has the most of the log
+  tepui raft transfer        transfer to the most up-to-date follower
   tepui raft transfer 3")]
 pub(crate) struct TransferArgs {
-    /// Number of the master that is to lead.
+    /// Node ID of the new leader [default: the most up-to-date follower].
+    #[arg(value_name = "NODE_ID")]
     node: Option<u64>,
     #[command(flatten)]
     client: ClientArgs,
@@ -78,14 +86,14 @@ pub(crate) struct TransferArgs {
   tepui raft snapshot
   tepui raft snapshot --node 3 --output json")]
 pub(crate) struct SnapshotArgs {
-    /// The master that takes it; by default the one that leads.
-    #[arg(long, value_name = "N")]
+    /// Node ID of the master that takes the snapshot [default: the leader].
+    #[arg(long, value_name = "NODE_ID")]
     node: Option<u64>,
     #[command(flatten)]
     client: ClientArgs,
 }
 
-/// What was done, for programs.
+/// Result for `--output json`.
 #[derive(Serialize)]
 struct Done {
     node_id: u64,
@@ -103,24 +111,24 @@ impl Done {
     }
 }
 
-/// Gives a master its vote.
+/// Promotes a learner to voter.
 ///
 /// # Errors
-/// When there is no such master, or it does not have the log in time.
+/// Fails if the master does not exist or does not catch up with the log in time.
 pub(crate) async fn add(args: AddArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let deadline = Instant::now() + args.client.timeout;
     let known = leader(&client, &args.client).await?;
     match known.members.iter().find(|member| member.node_id() == args.node) {
-        Some(member) if member.voter() => anyhow::bail!("master {} votes already", args.node),
+        Some(member) if member.voter() => anyhow::bail!("master {} is already a voter", args.node),
         Some(_) => {}
         None => {
             let waiting = known.members.iter().filter(|member| !member.voter());
             let waiting: Vec<String> = waiting.map(|member| member.node_id().to_string()).collect();
             let waiting = if waiting.is_empty() { "none".to_owned() } else { waiting.join(", ") };
             anyhow::bail!(
-                "there is no master {}; without a vote: {waiting}. A new one is started with `tepui master --join …` and gets its \
-                 number then",
+                "master {} not found (learners: {waiting}); start a new master with `tepui master --join …`, \
+                 which assigns its node ID",
                 args.node
             );
         }
@@ -130,17 +138,19 @@ pub(crate) async fn add(args: AddArgs) -> anyhow::Result<ExitCode> {
         match outcome {
             Ok(()) => break,
             Err(error) if may_help(&error) && Instant::now() < deadline => tokio::time::sleep(PAUSE).await,
-            Err(error) => return Err(error).with_context(|| format!("give master {} its vote", args.node)),
+            Err(error) => return Err(error).with_context(|| format!("promote master {}", args.node)),
         }
     }
-    output::print(args.client.output, &Done::of(args.node), || format!("master {} has a vote\n", args.node))?;
+    output::print(args.client.output, &Done::of(args.node), || {
+        format!("master {} is now a voter\n", args.node)
+    })?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Removes a master for good.
+/// Permanently removes a master.
 ///
 /// # Errors
-/// When there is no such master, or the others would be no majority without it.
+/// Fails if the master does not exist or the remaining masters would have no majority.
 pub(crate) async fn remove(args: RemoveArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let deadline = Instant::now() + args.client.timeout;
@@ -149,7 +159,7 @@ pub(crate) async fn remove(args: RemoveArgs) -> anyhow::Result<ExitCode> {
         let known = leader(&client, &args.client).await?;
         let member = known.members.iter().any(|member| member.node_id() == args.node);
         if tried && !member {
-            // An earlier attempt whose outcome nobody knew.
+            // An earlier attempt with an unknown outcome succeeded.
             break;
         }
         let outcome = if known.leader == Some(args.node) && known.members.len() > 1 {
@@ -166,15 +176,15 @@ pub(crate) async fn remove(args: RemoveArgs) -> anyhow::Result<ExitCode> {
         }
     }
     output::print(args.client.output, &Done::of(args.node), || {
-        format!("master {} is removed; its number is never given again\n", args.node)
+        format!("master {} removed; its node ID will not be reused\n", args.node)
     })?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Tells all where a master is.
+/// Changes a master's address in the cluster membership.
 ///
 /// # Errors
-/// When there is no such master, or the address is another one's.
+/// Fails if the master does not exist or the address belongs to another master.
 pub(crate) async fn relocate(args: MoveArgs) -> anyhow::Result<ExitCode> {
     let parts = args.to.rsplit_once('/').and_then(|(peer, api)| Some((peer, peer.rsplit_once(':')?.0, api)));
     let (peer, host, api) =
@@ -183,40 +193,40 @@ pub(crate) async fn relocate(args: MoveArgs) -> anyhow::Result<ExitCode> {
     let moved = client.raft_move(args.node, peer, &format!("{host}:{api}")).await;
     moved.with_context(|| format!("move master {}", args.node))?;
     output::print(args.client.output, &Done::of(args.node), || {
-        format!("master {} is expected at {}\n", args.node, args.to)
+        format!("address of master {} changed to {}\n", args.node, args.to)
     })?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Hands the leadership over.
+/// Transfers leadership.
 ///
 /// # Errors
-/// When the one that is named cannot take it.
+/// Fails if the target master cannot become leader.
 pub(crate) async fn transfer(args: TransferArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let known = leader(&client, &args.client).await?;
     let to = match args.node {
-        // Asked again after an unknown outcome, it may have happened already.
+        // On a retry after an unknown outcome, the transfer may already have happened.
         Some(node) if known.leader == Some(node) => node,
-        node => client.raft_transfer(node).await.context("hand the leadership over")?,
+        node => client.raft_transfer(node).await.context("transfer leadership")?,
     };
     let done = Done { leader: Some(to), ..Done::of(to) };
-    output::print(args.client.output, &done, || format!("master {to} leads\n"))?;
+    output::print(args.client.output, &done, || format!("master {to} is the leader\n"))?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Takes a snapshot now.
+/// Takes a snapshot immediately.
 ///
 /// # Errors
-/// When that master does not answer, or has nothing to write.
+/// Fails if the master does not respond or has nothing to write.
 pub(crate) async fn snapshot(args: SnapshotArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let known = leader(&client, &args.client).await?;
-    let node = args.node.or(known.leader).context("no master leads")?;
+    let node = args.node.or(known.leader).context("no leading master")?;
     let member = known.members.iter().find(|member| member.node_id() == node);
-    let member = member.with_context(|| format!("there is no master {node}"))?;
+    let member = member.with_context(|| format!("master {node} not found"))?;
     let taken = client.raft_snapshot(member.api_addr()).await;
-    let taken = taken.with_context(|| format!("take a snapshot at master {node}"))?;
+    let taken = taken.with_context(|| format!("take a snapshot on master {node}"))?;
     let done = Done { index: taken.index, bytes: taken.bytes, ..Done::of(node) };
     output::print(args.client.output, &done, || {
         format!("snapshot of master {node} through entry {}: {} bytes\n", taken.index(), taken.bytes())
@@ -224,7 +234,7 @@ pub(crate) async fn snapshot(args: SnapshotArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// What the leading master knows, as soon as there is one.
+/// Waits for a leader and returns its Raft status.
 async fn leader(client: &Client, args: &ClientArgs) -> anyhow::Result<GetRaft> {
     let deadline = Instant::now() + args.timeout;
     loop {
@@ -235,13 +245,13 @@ async fn leader(client: &Client, args: &ClientArgs) -> anyhow::Result<GetRaft> {
         }
         if Instant::now() >= deadline {
             let reason = reports.iter().find_map(|report| report.error.clone());
-            return Err(NoLeader(reason.unwrap_or_else(|| "none of them leads".to_owned())).into());
+            return Err(NoLeader(reason.unwrap_or_else(|| "no master is the leader".to_owned())).into());
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-/// Whether asking again may help.
+/// Returns whether an error is retryable.
 fn may_help(error: &OperatorError) -> bool {
     matches!(error, OperatorError::Call(CallError::Unreachable(_) | CallError::Unknown(_)))
 }

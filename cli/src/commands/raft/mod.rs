@@ -1,4 +1,4 @@
-//! `tepui raft`: the replication of the masters. One file per subcommand; owns only the list of them.
+//! `tepui raft`: subcommands that inspect and manage the masters' Raft cluster.
 
 mod backup;
 mod members;
@@ -18,30 +18,30 @@ pub struct RaftArgs {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 enum RaftCommand {
-    /// Show what each master knows about the log and who leads.
+    /// Show each master's Raft role, term and log position.
     Status(status::StatusArgs),
-    /// Give a master that follows without a vote its vote.
+    /// Promote a learner to voter.
     Add(members::AddArgs),
-    /// Take a master out of the cluster for good.
+    /// Permanently remove a master from the cluster.
     Remove(members::RemoveArgs),
-    /// Tell all masters where one of them is from now on.
+    /// Change the address of a master.
     Move(members::MoveArgs),
-    /// Hand the leadership to another master.
+    /// Transfer leadership to another master.
     Transfer(members::TransferArgs),
-    /// Have a master take a snapshot of its state now.
+    /// Make a master take a snapshot of its state now.
     Snapshot(members::SnapshotArgs),
-    /// Write a copy of the masters' state, or verify one.
+    /// Write a backup of the masters' state to a file, or verify one.
     Backup(backup::BackupArgs),
-    /// Begin a new cluster with a backup.
+    /// Bootstrap a new cluster from a backup.
     Restore(restore::RestoreArgs),
-    /// Begin a new cluster with what a survivor has, after most masters were lost.
+    /// Bootstrap a new cluster from a surviving master's data after the loss of a majority.
     Recover(recover::RecoverArgs),
 }
 
 /// Runs a subcommand.
 ///
 /// # Errors
-/// See the subcommands.
+/// Returns the subcommand's error.
 pub async fn run(args: RaftArgs) -> anyhow::Result<ExitCode> {
     match args.command {
         RaftCommand::Status(args) => status::run(args).await,

@@ -1,6 +1,7 @@
-//! `tepui raft recover`: when most masters are lost for good, a new cluster from what a survivor's folder has.
+//! `tepui raft recover`: bootstraps a new cluster from a surviving master's work directory after a majority is
+//! permanently lost.
 //!
-//! Owns the comparison of survivors and the question whether the operator means it. Asks no running master.
+//! Compares the survivors and asks the operator for confirmation. Works offline: it contacts no running master.
 
 use std::io::{BufRead, IsTerminal, Write};
 use std::path::PathBuf;
@@ -13,41 +14,44 @@ use tepui_scheduler::offline::{self, SurvivorReport};
 use super::restore;
 use crate::output::{self, Format, Table};
 
-/// What has to be typed.
+/// The word that the operator must type to confirm.
 const WORD: &str = "recover";
 
 /// Flags of `tepui raft recover`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:
-  Which survivor has the most (nothing is changed):
+  Find the most up-to-date survivor (changes nothing):
     tepui raft recover /var/lib/tepui/master /copied/from/m3/master
-  A new cluster from it; the survivor's folder is left as it is:
+  Bootstrap a new cluster from it (the survivor's directory is not modified):
     tepui raft recover /var/lib/tepui/master --into /var/lib/tepui/master-new
 
-Only for the loss of a majority, and only after every master has been stopped. Writes that were acknowledged but never
-reached the survivor are lost. Masters of the former cluster must never be started again.")]
+Use this only after the loss of a majority, and only after stopping every master. Acknowledged writes that
+never reached the survivor are lost. Never start a master of the former cluster again.")]
 pub(crate) struct RecoverArgs {
-    /// Work folders of stopped masters of one cluster.
-    #[arg(required = true, value_name = "FOLDER")]
+    /// Work directories of stopped masters of the same cluster. The most up-to-date one is used.
+    #[arg(required = true, value_name = "DIR")]
     survivors: Vec<PathBuf>,
-    /// The work folder of the new cluster's first master: empty, or not there yet. Without it survivors are only compared.
-    #[arg(long, value_name = "FOLDER")]
+    /// Work directory for the new cluster's first master; must be empty or not exist. Without it, the survivors are
+    /// only compared.
+    #[arg(long, value_name = "DIR")]
     into: Option<PathBuf>,
-    /// Where the first master is reached, as in --masters; by default where the survivor was, under its number.
+    /// Address of the first master, as in `tepui master --masters`. The ID must be the survivor's [default: the
+    /// survivor's address].
     #[arg(long, requires = "into", value_name = "ID=HOST:PEER_PORT/API_PORT")]
     master: Option<MasterAddress>,
-    /// Do not ask.
+    /// Skip the confirmation prompt.
     #[arg(long, requires = "into")]
     yes: bool,
-    /// What to print.
+    /// Output format.
     #[arg(long, short, value_enum, default_value_t = Format::Table)]
     output: Format,
 }
 
-/// Compares survivors, and founds a cluster from the best if told to.
+/// Compares the survivors and, with `--into`, bootstraps a cluster from the most up-to-date one.
 ///
 /// # Errors
-/// When a folder cannot be read, they are of different clusters, the operator does not confirm, or the new folder is not empty.
+/// Fails if a directory cannot be read, the survivors belong to different clusters, the operator does not confirm, or
+/// the new directory is not empty.
 pub(crate) async fn run(args: RecoverArgs) -> anyhow::Result<ExitCode> {
     let mut survivors = Vec::new();
     for folder in &args.survivors {
@@ -55,10 +59,10 @@ pub(crate) async fn run(args: RecoverArgs) -> anyhow::Result<ExitCode> {
         survivors.push(read.with_context(|| format!("read the survivor {}", folder.display()))?);
     }
     survivors.sort_by_key(|one| std::cmp::Reverse(one.reach()));
-    let best = survivors.first().context("name the folder of a survivor")?;
+    let best = survivors.first().context("no survivor directory given")?;
     if let Some(other) = survivors.iter().find(|one| one.cluster_id != best.cluster_id) {
         anyhow::bail!(
-            "{} is of cluster {}, {} of cluster {}: name survivors of one cluster",
+            "{} belongs to cluster {} but {} to cluster {}; pass survivors of one cluster only",
             best.folder.display(),
             best.cluster_id,
             other.folder.display(),
@@ -72,15 +76,15 @@ pub(crate) async fn run(args: RecoverArgs) -> anyhow::Result<ExitCode> {
     if let Some(master) = &args.master {
         anyhow::ensure!(
             master.node_id == best.node_id,
-            "the survivor is master {}, and keeps its number; --master names {}",
+            "the survivor must keep its node ID {}, but --master specifies {}",
             best.node_id,
             master.node_id
         );
     }
     output::note(&table(&survivors));
     output::note(&format!(
-        "A new cluster will begin with what master {} has up to entry {} of term {}.\n\
-         Writes that were acknowledged but are not there are lost. The former cluster must never run again.",
+        "The new cluster will start from the state of master {} at entry {} of term {}.\n\
+         Acknowledged writes after that entry will be lost. Never start the former cluster again.",
         best.node_id, best.index, best.term
     ));
     if !args.yes {
@@ -93,9 +97,9 @@ pub(crate) async fn run(args: RecoverArgs) -> anyhow::Result<ExitCode> {
 
 fn confirm() -> anyhow::Result<()> {
     let stdin = std::io::stdin();
-    anyhow::ensure!(stdin.is_terminal(), "nobody is there to confirm; --yes says that this is meant");
+    anyhow::ensure!(stdin.is_terminal(), "cannot confirm without a terminal; pass --yes to proceed");
     let mut out = std::io::stderr();
-    write!(out, "Type {WORD:?} to go on: ")?;
+    write!(out, "Type {WORD:?} to continue: ")?;
     out.flush()?;
     let mut line = String::new();
     stdin.lock().read_line(&mut line)?;
@@ -105,7 +109,7 @@ fn confirm() -> anyhow::Result<()> {
 
 fn table(survivors: &[SurvivorReport]) -> String {
     let headings =
-        ["FOLDER", "NODE", "TERM", "INDEX", "COMMITTED", "EPOCH", "AGENTS", "TASKS", "CLUSTER", "NOTE"];
+        ["DIR", "NODE", "TERM", "INDEX", "COMMITTED", "EPOCH", "AGENTS", "TASKS", "CLUSTER", "NOTE"];
     let mut table = Table::new(headings, "no survivors");
     for (number, one) in survivors.iter().enumerate() {
         table.row([
@@ -118,7 +122,7 @@ fn table(survivors: &[SurvivorReport]) -> String {
             one.contents.agents.to_string(),
             one.contents.tasks.to_string(),
             one.cluster_id.clone(),
-            if number == 0 { "has the most".to_owned() } else { String::new() },
+            if number == 0 { "most up to date".to_owned() } else { String::new() },
         ]);
     }
     table.render()

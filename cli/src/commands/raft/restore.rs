@@ -1,4 +1,5 @@
-//! `tepui raft restore`: a backup becomes the folder of the first master of a new cluster. Asks no running master.
+//! `tepui raft restore`: creates the work directory of a new cluster's first master from a backup. Contacts no running
+//! master.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -14,30 +15,30 @@ use crate::output::{self, Format, Table};
   tepui raft restore /backup/tepui-2026-11-28 --work-dir /var/lib/tepui/master --master 1=10.0.0.1:5060/5050
   tepui master --node-id 1 --work-dir /var/lib/tepui/master --masters 1=10.0.0.1:5060/5050 …
 
-What was acknowledged after the backup is lost. The new cluster has an id of its own: masters of the former one are
-strangers to it, and agents that come over never go back.")]
+Writes acknowledged after the backup are lost. The new cluster has a new cluster ID: it rejects masters of
+the former cluster, and agents that register with it never return to the former one.")]
 pub(crate) struct RestoreArgs {
-    /// The backup.
+    /// Backup file written by `tepui raft backup`.
     file: PathBuf,
-    /// The folder of the new cluster's first master: empty, or not there yet.
-    #[arg(long, value_name = "FOLDER")]
+    /// Work directory for the new cluster's first master; must be empty or not exist.
+    #[arg(long, value_name = "DIR")]
     work_dir: PathBuf,
-    /// The first master, as in --masters.
+    /// Node ID and address of the first master, as in `tepui master --masters`.
     #[arg(long, value_name = "ID=HOST:PEER_PORT/API_PORT")]
     master: MasterAddress,
-    /// A cluster that `restore` or `recover` has founded since the backup was taken: its agents come over as well. Name every one,
-    /// separated by commas.
+    /// Comma-separated IDs of all clusters that `restore` or `recover` has created since the backup was taken, so that
+    /// their agents also join the new cluster.
     #[arg(long, value_name = "CLUSTER_ID", value_delimiter = ',')]
     after: Vec<String>,
-    /// What to print.
+    /// Output format.
     #[arg(long, short, value_enum, default_value_t = Format::Table)]
     output: Format,
 }
 
-/// Founds the cluster.
+/// Bootstraps the new cluster's state from the backup.
 ///
 /// # Errors
-/// When the backup is not whole or the folder is not empty.
+/// Fails if the backup is corrupt or the directory is not empty.
 pub(crate) async fn run(args: RestoreArgs) -> anyhow::Result<ExitCode> {
     let me = args.master.peer();
     let founded = offline::restore(&args.file, &args.work_dir, args.master.node_id, me, &args.after).await?;
@@ -45,16 +46,16 @@ pub(crate) async fn run(args: RestoreArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints what was founded, and tells people how it goes on.
+/// Prints a summary of the new cluster and the next steps.
 pub(super) fn told(format: Format, founded: &Founded) -> anyhow::Result<()> {
     output::print(format, founded, || {
-        let mut table = Table::new(["FOUNDED", ""], "nothing");
+        let mut table = Table::new(["NEW CLUSTER", ""], "nothing");
         let rows = [
-            ("folder", founded.folder.display().to_string()),
+            ("directory", founded.folder.display().to_string()),
             ("cluster", founded.cluster_id.clone()),
             ("former cluster", founded.former_cluster_id.clone()),
             ("first master", founded.node_id.to_string()),
-            ("contains entries up to", format!("{} of term {}", founded.index, founded.term)),
+            ("last entry", format!("{} of term {}", founded.index, founded.term)),
             ("epoch", founded.contents.epoch.to_string()),
             ("agents", founded.contents.agents.to_string()),
             ("frameworks", founded.contents.frameworks.to_string()),

@@ -1,4 +1,4 @@
-//! `tepui raft status`: asks every master for itself. How the answers are shown is `view.rs`'.
+//! `tepui raft status`: queries every master for its own Raft status. `view.rs` formats the results.
 
 use std::process::ExitCode;
 
@@ -20,33 +20,33 @@ pub(crate) struct StatusArgs {
     client: ClientArgs,
 }
 
-/// What came of asking one master.
+/// Result of querying one master.
 pub(super) struct Report {
     pub(super) asked: String,
     pub(super) status: Option<GetRaft>,
     pub(super) error: Option<String>,
 }
 
-/// Asks every master for itself.
+/// Queries every master and prints the combined status.
 ///
 /// # Errors
-/// When no master answers at all.
+/// Fails if no master responds.
 pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let reports = ask_all(&client, args.client.masters()).await;
     if reports.iter().all(|report| report.status.is_none()) {
         let reason = reports.iter().find_map(|report| report.error.clone());
-        return Err(NoLeader(reason.unwrap_or_else(|| "no master is named".to_owned())).into());
+        return Err(NoLeader(reason.unwrap_or_else(|| "--masters is empty".to_owned())).into());
     }
     let view = View::of(reports);
     output::print(args.client.output, &view, || view.text())?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Asks these masters and all others that they know of.
+/// Queries these masters and all other members that they report.
 pub(super) async fn ask_all(client: &tepui_sdk::operator::Client, masters: Vec<String>) -> Vec<Report> {
     let mut reports = ask(client, &masters).await;
-    // One master is enough to ask: its member list names the others.
+    // One reachable master is enough: its member list names the others.
     let known = reports.iter().filter_map(|report| report.status.as_ref()).flat_map(|status| &status.members);
     let mut further: Vec<String> = known.filter_map(|member| member.api_addr.clone()).collect();
     further.sort();
@@ -64,7 +64,7 @@ async fn ask(client: &tepui_sdk::operator::Client, masters: &[String]) -> Vec<Re
     join_all(reports).await
 }
 
-/// A master may be asked by another name than the one in the member list.
+/// Returns whether the member at `address` has already responded, possibly under another address.
 fn is_listed(reports: &[Report], address: &str) -> bool {
     reports.iter().filter_map(|report| report.status.as_ref()).any(|status| {
         let own = status.members.iter().find(|member| member.node_id == status.node_id);

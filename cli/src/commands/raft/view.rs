@@ -1,6 +1,5 @@
-//! All masters in one picture: what each says of itself beside what the leading one says of it.
-//!
-//! Owns how the answers are put together, for people and for programs. Asks nobody.
+//! Table and JSON output of `tepui raft status`: merges each master's own status with the leader's view of it. Does no
+//! I/O.
 
 use std::collections::BTreeSet;
 
@@ -11,40 +10,40 @@ use tepui_sdk::tepui::operator::response::GetRaft;
 use super::status::Report;
 use crate::output::Table;
 
-/// What is shown of the whole cluster.
+/// Raft status of the whole cluster.
 #[derive(Serialize)]
 pub(super) struct View {
-    /// Number of the master that leads by its own word.
+    /// Node ID of the master that reports itself as leader.
     #[serde(skip_serializing_if = "Option::is_none")]
     leader: Option<u64>,
-    /// Whether one leads and hears from most voters: without that nothing is decided.
+    /// Whether there is a leader in contact with a majority of the voters. Otherwise nothing can be committed.
     majority: bool,
-    /// Whether a change of members is half done.
+    /// Whether a membership change is in progress (joint consensus).
     changing: bool,
     masters: Vec<Row>,
 }
 
-/// One master.
+/// Status of one master.
 #[derive(Default, Serialize)]
 struct Row {
     #[serde(skip_serializing_if = "Option::is_none")]
     node_id: Option<u64>,
-    /// Where it was asked, or is said to be.
+    /// The address that was queried, or else the one in the member list.
     address: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     peer_address: Option<String>,
-    /// `voter` or `learner`; absent for one that is no member.
+    /// `voter` or `learner`; absent for a non-member.
     #[serde(skip_serializing_if = "Option::is_none")]
     vote: Option<&'static str>,
     /// Milliseconds since the leader last heard from it.
     #[serde(skip_serializing_if = "Option::is_none")]
     heard_ms_ago: Option<u64>,
-    /// Whether the leader misses it.
+    /// Whether the leader has lost contact with it.
     silent: bool,
-    /// How far the leader knows it to have the log.
+    /// Highest log index that the leader knows to be replicated to it.
     #[serde(skip_serializing_if = "Option::is_none")]
     matched_index: Option<u64>,
-    /// What it says itself.
+    /// The status that it reports itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     status: Option<GetRaft>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -52,12 +51,12 @@ struct Row {
 }
 
 impl View {
-    /// Puts the answers together.
+    /// Merges the masters' responses.
     pub(super) fn of(reports: Vec<Report>) -> View {
         let leads = |status: &&GetRaft| status.leader.is_some() && status.leader == status.node_id;
         let all = || reports.iter().filter_map(|report| report.status.as_ref());
         let leader = all().filter(leads).max_by_key(|status| status.term()).cloned();
-        // Without a leader the one that has the most knows best who belongs to them.
+        // Without a leader, use the membership of the master with the longest log.
         let best = leader.clone().or_else(|| all().max_by_key(|status| status.last_log_index()).cloned());
         let best = best.unwrap_or_default();
         let member_of = |report: &Report| {
@@ -92,7 +91,7 @@ impl View {
         View { leader: leader.map(|status| status.node_id()), majority, changing, masters }
     }
 
-    /// The picture for people.
+    /// Renders the table and a summary line.
     pub(super) fn text(&self) -> String {
         let headings = [
             "NODE",
@@ -102,12 +101,12 @@ impl View {
             "VOTE",
             "TERM",
             "EPOCH",
-            "LAST",
+            "LAST INDEX",
             "COMMITTED",
             "APPLIED",
             "SNAPSHOT",
             "LEVEL",
-            "HEARD",
+            "LAST CONTACT",
             "NOTE",
         ];
         let mut table = Table::new(headings, "no masters");
@@ -117,7 +116,8 @@ impl View {
                 Some(status) => number(pick(status)),
                 None => String::new(),
             };
-            let role = row.status.as_ref().map_or("silent".to_owned(), |status| status.role().to_lowercase());
+            let role =
+                row.status.as_ref().map_or("unresponsive".to_owned(), |status| status.role().to_lowercase());
             let level = row.status.as_ref();
             table.row([
                 row.node_id.map_or_else(String::new, |id| id.to_string()),
@@ -140,13 +140,11 @@ impl View {
         }
         let state = match (self.leader, self.changing) {
             (Some(_), _) if !self.majority => {
-                "NO MAJORITY: the leader misses too many voters, and nothing can be decided"
+                "NO MAJORITY: the leader has lost contact with too many voters and cannot commit"
             }
-            (_, true) => {
-                "a change of masters is half done: the old and the new majority are needed until it is finished"
-            }
-            (Some(_), false) => "no change of masters is under way",
-            (None, false) => "no master leads",
+            (_, true) => "membership change in progress: both the old and the new majority are required",
+            (Some(_), false) => "no membership change in progress",
+            (None, false) => "no leading master",
         };
         format!("{}{state}\n", table.render())
     }
@@ -165,23 +163,23 @@ impl View {
 impl Row {
     fn note(&self) -> String {
         let unanswered = self.status.is_none();
-        let missed = (self.silent && !unanswered).then(|| "the leader misses it".to_owned());
+        let missed = (self.silent && !unanswered).then(|| "no contact with the leader".to_owned());
         let log =
-            self.matched_index.filter(|_| unanswered).map(|at| format!("has the log at least up to {at}"));
-        let stranger = self.vote.is_none().then(|| "no member".to_owned());
+            self.matched_index.filter(|_| unanswered).map(|at| format!("log replicated at least to {at}"));
+        let stranger = self.vote.is_none().then(|| "not a member".to_owned());
         let notes: Vec<String> = [stranger, missed, log, self.error.clone()].into_iter().flatten().collect();
         notes.join("; ")
     }
 }
 
-/// What is known of a member without its own word.
+/// Builds a member's row from the member list alone, without its own status.
 fn told(member: &RaftMember, leader: Option<&GetRaft>) -> Row {
     Row {
         node_id: member.node_id,
         address: member.api_addr().to_owned(),
         peer_address: member.peer_addr.clone(),
         vote: Some(if member.voter() { "voter" } else { "learner" }),
-        // Only the leader's figures are of the present.
+        // Only the leader has current values for these.
         heard_ms_ago: leader.and(member.heard_ms_ago),
         silent: leader.is_some() && member.silent(),
         matched_index: leader.and(member.matched_index),
@@ -221,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn each_member_has_a_line_with_what_it_and_the_leader_say() {
+    fn each_row_merges_the_members_status_with_the_leaders_view() {
         let leaders = [
             RaftMember { silent: None, ..member(1, true, None) },
             member(2, true, Some(12)),
@@ -242,29 +240,29 @@ mod tests {
         };
         has(1, &["h1:5050", "h1:5060", "leader", "voter", "49"]);
         has(2, &["h2:5050", "follower", "voter", "12 ms ago"]);
-        has(3, &["h3:5050", "silent", "voter", "61 s ago", "has the log at least up to 43", "refused"]);
-        has(4, &["h4:5050", "silent", "learner", "never"]);
-        has(5, &["old:5050", "no member", "refused"]);
-        has(6, &["no change of masters is under way"]);
+        has(3, &["h3:5050", "unresponsive", "voter", "61 s ago", "log replicated at least to 43", "refused"]);
+        has(4, &["h4:5050", "unresponsive", "learner", "never"]);
+        has(5, &["old:5050", "not a member", "refused"]);
+        has(6, &["no membership change in progress"]);
     }
 
     #[test]
-    fn a_change_that_is_half_done_and_the_lack_of_a_leader_are_told() {
+    fn a_membership_change_and_a_missing_leader_are_reported() {
         let members = [member(1, true, None), member(2, true, None)];
         let mut report = says(2, "follower", &members);
         let text = |report: &Report| {
             let copy = Report { asked: report.asked.clone(), status: report.status.clone(), error: None };
             View::of(vec![copy]).text()
         };
-        assert!(text(&report).ends_with("no master leads\n"), "{}", text(&report));
+        assert!(text(&report).ends_with("no leading master\n"), "{}", text(&report));
         if let Some(status) = &mut report.status {
             status.changing = Some(true);
         }
-        assert!(text(&report).contains("half done"), "{}", text(&report));
+        assert!(text(&report).contains("membership change in progress: both"), "{}", text(&report));
     }
 
     #[test]
-    fn a_leader_without_a_majority_does_not_look_well() {
+    fn a_leader_without_a_majority_is_reported() {
         let own = RaftMember { silent: None, ..member(1, true, None) };
         let members =
             [own, member(2, true, Some(2_000)), member(3, true, Some(61_000)), member(4, false, Some(1))];

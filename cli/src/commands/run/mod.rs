@@ -1,12 +1,12 @@
-//! `tepui run`: one command as a task, as if it ran here.
+//! `tepui run`: runs one command as a task and relays its output and exit code, as if it ran locally.
 //!
 //! ```text
-//! mod       flags, and the driver around it all
-//! request   what to run and what it needs
-//! runner    offers, updates, Ctrl-C
-//! output    the task's output, copied to our own
-//! typing    what is typed here, for a task with a terminal
-//! verdict   the task's end as an exit code
+//! mod       flags, and setup of the scheduler driver
+//! request   the task's command and resources
+//! runner    handling of offers, status updates and Ctrl-C
+//! output    copying of the task's stdout and stderr
+//! typing    forwarding of input to a task with a terminal
+//! verdict   mapping of the terminal status to an exit code
 //! ```
 
 mod output;
@@ -30,7 +30,7 @@ use request::Request;
 pub(super) use request::{base_name, command};
 use runner::Runner;
 
-/// A leader change is far quicker than this; a `tepui run` that was killed leaves its task this long.
+/// Far longer than a leader change takes. If `tepui run` is killed, its task keeps running for this long.
 const FAILOVER_TIMEOUT_SECONDS: f64 = 60.0;
 const LEAVE_LIMIT: Duration = Duration::from_secs(5);
 
@@ -41,51 +41,52 @@ const LEAVE_LIMIT: Duration = Duration::from_secs(5);
   tepui run --cpus 2 --mem 512 -- make test
   tepui run 'for i in 1 2 3; do echo $i; sleep 1; done'    one argument is a shell command
   tepui run --env LEVEL=3 --name nightly -- ./job.sh
-  tepui run --tty -- bash                                   a shell on some agent
+  tepui run --tty -- bash                                   open a shell on any agent
 
-The exit code is the task's, 128 + n if signal n ended it, and 130 after Ctrl-C, which kills the task.")]
+Exits with the task's exit code, or 128 + n if signal n terminated it. Ctrl-C kills the task and exits with 130.")]
 pub struct RunArgs {
-    /// CPUs of the task.
+    /// CPUs to allocate to the task.
     #[arg(long, default_value_t = 0.5)]
     cpus: f64,
-    /// Memory of the task, MiB.
+    /// Memory to allocate to the task, in MiB.
     #[arg(long, default_value_t = 128.0)]
     mem: f64,
-    /// Disk of the task, MiB.
+    /// Disk space to allocate to the task, in MiB.
     #[arg(long, default_value_t = 0.0)]
     disk: f64,
-    /// Resources as Mesos writes them, instead of the three flags above.
+    /// Resources in Mesos syntax, such as `cpus:2;mem:512`, instead of --cpus, --mem and --disk.
     #[arg(long, value_name = "RESOURCES", conflicts_with_all = ["cpus", "mem", "disk"])]
     resources: Option<String>,
-    /// Name of the task.
+    /// Task name [default: the program's name].
     #[arg(long)]
     name: Option<String>,
-    /// Role in which to ask for offers.
+    /// Role in which to receive offers.
     #[arg(long, default_value = "*")]
     role: String,
-    /// User to run the task as, where agents run as root; the one of this process if not given.
+    /// User to run the task as, on agents that run as root [default: the current user].
     #[arg(long)]
     user: Option<String>,
-    /// Variable for the task; may be repeated.
+    /// Set an environment variable for the task. May be repeated.
     #[arg(long, short, value_name = "NAME=VALUE")]
     env: Vec<String>,
-    /// Give the command a terminal, and pass on what is typed here, Ctrl-C too. This machine must reach the agent.
+    /// Allocate a terminal for the command and forward standard input, including Ctrl-C. The agent must be reachable
+    /// from this host.
     #[arg(long, short)]
     tty: bool,
-    /// Say less on standard error.
+    /// Do not print task status messages on standard error.
     #[arg(long, short)]
     quiet: bool,
     #[command(flatten)]
     client: ClientArgs,
-    /// The command: one argument for a shell, or a program with its arguments.
+    /// Command to run. A single argument is run by a shell; several are a program and its arguments.
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<String>,
 }
 
-/// Runs the command to its end.
+/// Runs the command to completion and returns its exit code.
 ///
 /// # Errors
-/// When no leading master is found, or the cluster refuses or loses the task.
+/// Fails if no leading master is found, or the cluster rejects or loses the task.
 pub async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     let request = Request::new(&args)?;
     let framework = v1::FrameworkInfo {
@@ -106,11 +107,11 @@ pub async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     let outcome = tokio::select! {
         outcome = Box::pin(runner.run(events)) => outcome,
         refused = &mut drive => match refused {
-            Ok(()) => Err(anyhow::anyhow!("the connection to the masters ended")),
+            Ok(()) => Err(anyhow::anyhow!("the connection to the masters was closed")),
             Err(error) => Err(error).context("stay connected to the masters"),
         },
     };
-    // Without a master there is nothing to leave.
+    // The teardown request fails if the driver has already stopped; then there is nothing to wait for.
     if handle.teardown().await.is_ok() {
         drop(handle);
         drop(runner);

@@ -1,4 +1,4 @@
-//! The task's output, copied to our own while it runs.
+//! Output relay of `tepui run`: copies the task's stdout and stderr to this process's while the task runs.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tracing::debug;
 
 use crate::sandbox::{Place, SandboxFile};
 
-/// How long an agent that does not answer is asked for the rest of the output.
+/// How long to retry an unresponsive agent for the remaining output.
 const REST_LIMIT: Duration = Duration::from_secs(10);
 
 /// Both output files of one task.
@@ -26,17 +26,17 @@ impl Output {
         Output { stdout: file("stdout"), stderr: file("stderr") }
     }
 
-    /// Copies what is there.
+    /// Copies all output that is available.
     ///
     /// # Errors
-    /// When our own output is closed. An agent that does not answer now may do so later.
+    /// Fails if this process's output is closed. An unresponsive agent is not an error, because it may recover.
     pub(super) async fn copy(&mut self) -> io::Result<Progress> {
         loop {
             let (out, err) = tokio::join!(self.stdout.read(), self.stderr.read());
             let (out, err) = match (out, err) {
                 (Ok(out), Ok(err)) => (out, err),
                 (out, err) => {
-                    // What one of the two gave is written in any case: it will not be given again.
+                    // Write what the successful read returned: its offset has advanced, so the data is not read again.
                     let (out, err) = (told(out), told(err));
                     write(&out, &err)?;
                     return Ok(Progress::Silent);
@@ -49,10 +49,10 @@ impl Output {
         }
     }
 
-    /// Copies the rest after the task has ended.
+    /// Copies the remaining output after the task has terminated.
     ///
     /// # Errors
-    /// When our own output is closed.
+    /// Fails if this process's output is closed.
     pub(super) async fn copy_rest(&mut self) -> io::Result<Progress> {
         let deadline = Instant::now() + REST_LIMIT;
         loop {
@@ -65,18 +65,18 @@ impl Output {
     }
 }
 
-/// How far the copy is.
+/// Result of a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Progress {
-    /// Everything that was there has been written.
+    /// All available output has been written.
     UpToDate,
-    /// The agent did not answer.
+    /// The agent did not respond.
     Silent,
 }
 
 fn told(read: anyhow::Result<Bytes>) -> Bytes {
     read.unwrap_or_else(|error| {
-        debug!(error = format!("{error:#}"), "cannot read the task's output now");
+        debug!(error = format!("{error:#}"), "failed to read the task's output");
         Bytes::new()
     })
 }

@@ -1,4 +1,4 @@
-//! What to run and what it needs, as the flags say and as it would run here.
+//! Task specification of `tepui run`: the command, user and resources, built from the flags and the local environment.
 
 use anyhow::Context;
 use tepui_proto::resources::{Millis, Resources};
@@ -7,21 +7,21 @@ use tepui_sdk::v1;
 use super::RunArgs;
 use crate::terminal;
 
-/// A checked request.
+/// A validated task specification.
 #[derive(Clone, Debug)]
 pub(super) struct Request {
     pub(super) name: String,
     pub(super) user: String,
     resources: Resources,
     command: v1::CommandInfo,
-    /// With a terminal, if it wants one.
+    /// Set if the task needs a terminal.
     container: Option<v1::ContainerInfo>,
 }
 
 impl Request {
     pub(super) fn new(args: &RunArgs) -> anyhow::Result<Self> {
         let resources = match &args.resources {
-            Some(text) => Resources::parse(text).context("read --resources")?,
+            Some(text) => Resources::parse(text).context("parse --resources")?,
             None => Resources::from_scalars([
                 ("cpus", amount("--cpus", args.cpus)?),
                 ("mem", amount("--mem", args.mem)?),
@@ -33,8 +33,8 @@ impl Request {
             Some(user) => user.clone(),
             None => own_user(),
         };
-        let base = base_name(args.command.first().context("name a command")?);
-        // Whoever names it as well wins.
+        let base = base_name(args.command.first().context("no command given")?);
+        // `TERM` comes first, so that `--env TERM=...` overrides it.
         let kind = std::env::var("TERM").ok().filter(|_| args.tty).map(|kind| format!("TERM={kind}"));
         let variables: Vec<String> = kind.into_iter().chain(args.env.iter().cloned()).collect();
         Ok(Request {
@@ -50,12 +50,12 @@ impl Request {
         })
     }
 
-    /// Whether the command is at a terminal.
+    /// Returns whether the task has a terminal.
     pub(super) fn has_terminal(&self) -> bool {
         self.container.is_some()
     }
 
-    /// Whether an offer has everything that the task needs, unreserved.
+    /// Returns whether an offer's unreserved resources cover the task's.
     pub(super) fn fits(&self, offer: &v1::Offer) -> bool {
         Resources::from_proto(&offer.resources)
             .is_ok_and(|offered| offered.unallocated().contains(&self.resources))
@@ -73,7 +73,7 @@ impl Request {
         }
     }
 
-    /// Writes the needs for people.
+    /// Formats the task's scalar resources for display.
     pub(super) fn needs(&self) -> String {
         let scalars = self.resources.scalars();
         scalars.iter().map(|(name, amount)| format!("{name}:{amount}")).collect::<Vec<_>>().join(";")
@@ -82,7 +82,7 @@ impl Request {
 
 fn amount(flag: &str, value: f64) -> anyhow::Result<Millis> {
     let millis = Millis::from_f64(value).filter(|_| value >= 0.0);
-    millis.with_context(|| format!("{flag} {value} is not an amount"))
+    millis.with_context(|| format!("{flag} {value} is not a valid non-negative amount"))
 }
 
 fn own_user() -> String {
@@ -93,18 +93,18 @@ fn own_user() -> String {
     }
 }
 
-/// Returns what a program is called, without its folder and what follows it.
+/// Returns a program's name without its directory and arguments.
 pub(crate) fn base_name(program: &str) -> &str {
     let first_word = program.split_whitespace().next().unwrap_or(program);
     first_word.rsplit('/').next().unwrap_or(first_word)
 }
 
-/// One argument is a text for a shell; several are a program and its arguments.
+/// Builds a `CommandInfo`. A single argument is a shell command; several are a program and its arguments.
 pub(crate) fn command(arguments: &[String], variables: &[String]) -> anyhow::Result<v1::CommandInfo> {
     let variable = |text: &String| -> anyhow::Result<v1::environment::Variable> {
         let (name, value) =
-            text.split_once('=').with_context(|| format!("--env {text} is not NAME=VALUE"))?;
-        anyhow::ensure!(!name.is_empty(), "--env {text} has no name");
+            text.split_once('=').with_context(|| format!("--env {text} is not of the form NAME=VALUE"))?;
+        anyhow::ensure!(!name.is_empty(), "--env {text} has an empty name");
         Ok(v1::environment::Variable {
             name: Some(name.to_owned()),
             value: Some(value.to_owned()),
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn one_argument_is_for_a_shell_and_several_are_a_program() {
+    fn one_argument_is_a_shell_command_and_several_are_a_program() {
         let shell = request(&["echo a; echo b"]).unwrap();
         assert_eq!((shell.command.shell(), shell.command.value()), (true, "echo a; echo b"));
         assert_eq!(shell.name, "echo");
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn an_offer_fits_if_it_has_everything() {
+    fn an_offer_fits_if_it_covers_all_resources() {
         let request = request(&["--cpus", "1", "--mem", "100", "true"]).unwrap();
         let offer = |text: &str| {
             let resources = Resources::parse(text).unwrap().allocate("*").to_proto();
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused_by_name() {
+    fn invalid_flags_are_rejected_with_a_specific_error() {
         for (line, expected) in [
             (vec!["--env", "A", "true"], "--env A"),
             (vec!["--cpus=-1", "true"], "--cpus"),

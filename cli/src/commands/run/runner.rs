@@ -1,4 +1,4 @@
-//! The framework behind `tepui run`: takes one offer, follows one task, listens to Ctrl-C.
+//! The framework behind `tepui run`: accepts one offer, follows the task until it terminates, and handles Ctrl-C.
 
 use std::time::Duration;
 
@@ -19,10 +19,10 @@ use crate::output::note;
 use crate::sandbox::Place;
 
 const COPY_INTERVAL: Duration = Duration::from_millis(100);
-/// Whoever types waits for each letter.
+/// Shorter poll interval for a task with a terminal, where the user waits for the echo of each key.
 const ECHO_INTERVAL: Duration = Duration::from_millis(30);
 const HINT_AFTER: Duration = Duration::from_secs(5);
-/// Launches of a command that never began, each under an id of its own.
+/// Maximum number of launches of a command that is dropped before it starts. Each launch has a new task ID.
 const LAUNCH_LIMIT: u32 = 5;
 
 pub(super) struct Runner {
@@ -32,7 +32,7 @@ pub(super) struct Runner {
     patience: Duration,
     is_quiet: bool,
     framework_id: String,
-    /// The launch under way, or the one that runs.
+    /// The task that is launching or running.
     task: Option<Launched>,
     launches: u32,
     output: Option<Output>,
@@ -80,7 +80,7 @@ impl Runner {
         }
     }
 
-    /// Follows the task to its end and returns the exit code.
+    /// Follows the task until it terminates and returns the exit code.
     pub(super) async fn run(&mut self, mut events: Events) -> anyhow::Result<u8> {
         let begun = Instant::now();
         let pause = if self.request.has_terminal() { ECHO_INTERVAL } else { COPY_INTERVAL };
@@ -92,7 +92,7 @@ impl Runner {
         loop {
             tokio::select! {
                 event = events.next() => {
-                    let event = event.context("the connection to the masters ended")?;
+                    let event = event.context("the connection to the masters was closed")?;
                     if let Some(code) = self.on_event(event).await? {
                         return Ok(code);
                     }
@@ -104,7 +104,7 @@ impl Runner {
                 }
                 failed = self.typist.failed() => {
                     let id = self.task.as_ref().map_or("", |task| task.task_id.value());
-                    note(&format!("nothing that is typed here arrives: {failed:#}; to try again: tepui attach {id}"));
+                    note(&format!("failed to forward input to the task: {failed:#}; retry with `tepui attach {id}`"));
                 }
                 () = &mut signal => {
                     signal = Box::pin(interrupted());
@@ -113,7 +113,7 @@ impl Runner {
                     }
                 }
                 () = tokio::time::sleep_until(begun + self.patience), if self.framework_id.is_empty() => {
-                    return Err(NoLeader(format!("none within {:?}", self.patience)).into());
+                    return Err(NoLeader(format!("timed out after {:?}", self.patience)).into());
                 }
                 () = &mut hint, if !is_hinted => {
                     is_hinted = true;
@@ -137,7 +137,7 @@ impl Runner {
             Event::Offers(offers) => self.on_offers(offers).await?,
             Event::Update(status) => return self.on_update(*status).await,
             Event::CallFailed(failed) => self.on_failed(failed).await?,
-            Event::Error(message) => anyhow::bail!("the master refuses: {message}"),
+            Event::Error(message) => anyhow::bail!("the master reported an error: {message}"),
             _ => {}
         }
         Ok(None)
@@ -178,18 +178,18 @@ impl Runner {
         {
             let id = task.task_id.value();
             self.output = Some(Output::new(&self.masters, &task.place(&self.framework_id)));
-            self.say(&format!("task {id} runs on {}", task.agent));
+            self.say(&format!("task {id} is running on {}", task.agent));
         }
         if state == v1::TaskState::TaskRunning && self.request.has_terminal() {
             self.typist.begin(&task.agent, &status)?;
         }
         if state == v1::TaskState::TaskUnreachable {
-            // Nobody hears what is typed, and Ctrl-C is for this program again until the task is back.
+            // Input cannot reach the task. Leave raw mode, so that Ctrl-C reaches this process until the task is back.
             self.typist = Typist::default();
             self.say("the task's agent is unreachable; waiting for it");
         }
         if never_began(&status) && self.interrupts == 0 && self.launches < LAUNCH_LIMIT {
-            self.say(&format!("the launch was dropped ({}); trying again", status.message()));
+            self.say(&format!("the launch was dropped ({}); retrying", status.message()));
             self.launch_again().await?;
             return Ok(None);
         }
@@ -201,7 +201,7 @@ impl Runner {
 
     async fn finish(&mut self, status: &v1::TaskStatus) -> anyhow::Result<u8> {
         let place = self.task.as_ref().map(|task| task.place(&self.framework_id));
-        // Short tasks end before their start was seen.
+        // A short task may terminate before any update reported it as running.
         if let (None, Some(place), true) = (&self.output, place, status.state() != v1::TaskState::TaskError) {
             self.output = Some(Output::new(&self.masters, &place));
         }
@@ -209,10 +209,10 @@ impl Runner {
             Some(output) => output.copy_rest().await.context("copy the task's output")?,
             None => Progress::UpToDate,
         };
-        // What follows is for people again.
+        // Leave raw mode before printing messages.
         self.typist = Typist::default();
         if copied == Progress::Silent {
-            note("the agent does not answer: the end of the output is missing");
+            note("the agent is not responding; the output may be incomplete");
         }
         if self.interrupts > 0 {
             return Ok(INTERRUPTED);
@@ -229,10 +229,10 @@ impl Runner {
         }
         match failed.outcome {
             Outcome::Refused { status, reason } if status != 403 => {
-                anyhow::bail!("the master refuses the launch: {status} {reason}")
+                anyhow::bail!("the master rejected the launch: {status} {reason}")
             }
             Outcome::Refused { .. } | Outcome::NotSent { .. } => self.launch_again().await,
-            // The driver asks the next leader; its answer comes as an update.
+            // The driver reconciles with the next leader, and the result arrives as a status update.
             Outcome::Unknown { .. } => Ok(()),
         }
     }
@@ -244,12 +244,12 @@ impl Runner {
         Ok(self.handle.revive(Vec::new()).await?)
     }
 
-    /// The first Ctrl-C ends the task, the second one ends this program.
+    /// Handles Ctrl-C: the first one kills the task, the second one exits. Returns whether to exit.
     async fn on_interrupt(&mut self) -> anyhow::Result<bool> {
         self.interrupts += 1;
         match &self.task {
             Some(task) if self.interrupts == 1 => {
-                self.say("killing the task; Ctrl-C again to leave at once");
+                self.say("killing the task; press Ctrl-C again to exit immediately");
                 self.handle.kill(task.task_id.clone(), task.agent_id.clone(), None).await?;
                 Ok(false)
             }

@@ -1,4 +1,5 @@
-//! What is typed here, passed on to the terminal of the task. Owns the mode of our own terminal meanwhile.
+//! Input forwarding of `tepui run --tty`: sends standard input to the task's terminal, and keeps the local terminal in
+//! raw mode meanwhile.
 
 use std::future::pending;
 use std::time::Duration;
@@ -11,10 +12,10 @@ use tepui_sdk::v1;
 use crate::container::Container;
 use crate::terminal::{self, Raw, Typing};
 
-/// A task that takes no input may have ended, of which its update tells a moment later.
+/// Delay before an input error is reported. The task may have just terminated, in which case its update arrives first.
 const END_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Passes on what is typed, once the task runs.
+/// Forwards input once the task is running.
 #[derive(Default)]
 pub(super) struct Typist {
     telling: Option<BoxFuture<'static, anyhow::Result<()>>>,
@@ -23,16 +24,16 @@ pub(super) struct Typist {
 }
 
 impl Typist {
-    /// Begins with the first update that names the container; later ones change nothing.
+    /// Starts forwarding on the first update that has a container ID. Later calls have no effect.
     ///
     /// # Errors
-    /// The terminal here cannot be used.
+    /// Fails if the local terminal cannot be set up.
     pub(super) fn begin(&mut self, agent: &str, running: &v1::TaskStatus) -> anyhow::Result<()> {
         let id = running.container_status.as_ref().and_then(|status| status.container_id.clone());
         let Some(id) = id.filter(|_| !self.begun) else { return Ok(()) };
         let container = Container::at(agent.to_owned(), id, true)?;
         let at_terminal = terminal::is_here();
-        self.raw = at_terminal.then(Raw::start).transpose().context("prepare the terminal")?;
+        self.raw = at_terminal.then(Raw::start).transpose().context("put the terminal in raw mode")?;
         let input = terminal::input(Typing { at_terminal, tells_end: true }, None)?;
         let tell = async move {
             let told = container.tell(&container.id, input).await;
@@ -46,7 +47,7 @@ impl Typist {
         Ok(())
     }
 
-    /// Passes on what is typed for as long as it is polled. Ready only if that fails.
+    /// Forwards input while it is polled. Completes only if forwarding fails.
     pub(super) async fn failed(&mut self) -> anyhow::Error {
         if let Some(telling) = &mut self.telling {
             let told = telling.await;

@@ -1,4 +1,4 @@
-//! A task's end as an exit code. Pure.
+//! Mapping from a task's terminal status to the exit code of `tepui run`.
 
 use std::str::FromStr;
 
@@ -6,7 +6,7 @@ use nix::sys::signal::Signal;
 use tepui_proto::final_exit;
 use tepui_sdk::v1::{TaskState, TaskStatus};
 
-/// Returns the exit code for a terminal status: the command's own where the agent tells it.
+/// Returns the exit code for a terminal status: the command's own, if the agent reported it.
 pub(super) fn exit_code(status: &TaskStatus) -> u8 {
     if status.state() == TaskState::TaskFinished {
         return 0;
@@ -22,9 +22,9 @@ pub(super) fn exit_code(status: &TaskStatus) -> u8 {
     1
 }
 
-/// Whether a task of this state certainly never began, so that launching it again cannot run it twice.
+/// Returns whether the task certainly never started, so that relaunching it cannot run it twice.
 pub(super) fn never_began(status: &TaskStatus) -> bool {
-    // LOST and GONE are also said of tasks that ran; DROPPED never is.
+    // LOST and GONE are also reported for tasks that ran; DROPPED never is.
     status.state() == TaskState::TaskDropped
 }
 
@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_code_is_the_commands_own() {
+    fn the_exit_code_is_taken_from_the_status_message() {
         let cases = [
             (TaskState::TaskFinished, "", 0),
             (TaskState::TaskFailed, "command exited with status 3", 3),

@@ -1,4 +1,5 @@
-//! `tepui stream`: jobs as people look at them. One file per subcommand; `process.rs` is what runs them.
+//! `tepui stream`: subcommands that inspect and manage streaming jobs. `process.rs` has the entry points of a job's
+//! driver and executors.
 
 mod plan;
 pub(crate) mod process;
@@ -19,22 +20,22 @@ pub struct StreamArgs {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 enum StreamCommand {
-    /// Say what a job does, step by step, and what it guarantees. Asks no cluster.
+    /// Show the steps of a job and its delivery guarantee. Contacts no cluster.
     Plan(plan::PlanArgs),
-    /// Show where streams are, how fast, and how far behind.
+    /// Show the progress, throughput and backlog of streaming jobs.
     Status(status::StatusArgs),
-    /// Copy the last committed point of a job to a folder from which another job can begin.
+    /// Copy a job's last committed state to a savepoint directory, from which another job can start.
     Savepoint(savepoint::SavepointArgs),
-    /// Give a job that runs more or fewer executors.
+    /// Change the number of executors of a running job.
     Scale(scale::ScaleArgs),
-    /// End a job once all that it has committed has arrived at its target.
+    /// Stop a job after all its committed output has been published to the sink.
     Stop(stop::StopArgs),
 }
 
 /// Runs a subcommand.
 ///
 /// # Errors
-/// See the subcommands.
+/// Returns the subcommand's error.
 pub async fn run(args: StreamArgs) -> anyhow::Result<ExitCode> {
     match args.command {
         StreamCommand::Plan(args) => plan::run(&args),

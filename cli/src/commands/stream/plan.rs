@@ -1,4 +1,4 @@
-//! `tepui stream plan`.
+//! `tepui stream plan`: prints the steps and the delivery guarantee of a job file.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -12,9 +12,9 @@ use crate::output::{self, Format, Table};
 /// Flags of `tepui stream plan`.
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct PlanArgs {
-    /// Description of a streaming job.
+    /// Job file (TOML).
     job: PathBuf,
-    /// What to print.
+    /// Output format.
     #[arg(long, short, value_enum, default_value_t = Format::Table)]
     output: Format,
 }
@@ -36,7 +36,7 @@ pub(super) fn run(args: &PlanArgs) -> anyhow::Result<ExitCode> {
     };
     let plan = Plan { name: job.name.clone(), guarantee, because, steps: job.steps() };
     output::print(args.output, &plan, || {
-        let mut table = Table::new(["STEP", "HOW"], "no steps");
+        let mut table = Table::new(["STEP", "DESCRIPTION"], "no steps");
         for step in &plan.steps {
             table.row([step.part.to_owned(), step.text.clone()]);
         }

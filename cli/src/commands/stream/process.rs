@@ -1,4 +1,5 @@
-//! `tepui stream-driver` and `tepui stream-executor`. Started by the masters' supervisor and by drivers, not by people.
+//! `tepui stream-driver` and `tepui stream-executor`: entry points of a streaming job's processes. The masters'
+//! supervisor starts the driver, and the driver starts the executors.
 
 use std::process::ExitCode;
 
@@ -6,25 +7,25 @@ use tepui_streaming::Program;
 
 use crate::logging::LogArgs;
 
-/// Flags of both; what to do stands in the environment.
+/// Flags of both commands. The job is passed in the environment.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ProcessArgs {
     #[command(flatten)]
     pub(crate) log: LogArgs,
 }
 
-/// Drives a job.
+/// Runs the driver of a job.
 ///
 /// # Errors
-/// When the job failed.
+/// Fails if the job fails.
 pub(crate) async fn driver() -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(tepui_streaming::driver_main(&Program::new()).await?))
 }
 
-/// Executes slots of a job.
+/// Runs an executor of a job.
 ///
 /// # Errors
-/// When the executor failed.
+/// Fails if the executor fails.
 pub(crate) async fn executor() -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(tepui_streaming::executor_main(&Program::new()).await?))
 }

@@ -1,4 +1,5 @@
-//! `tepui stream savepoint`, and savepoints that other commands make on their way.
+//! `tepui stream savepoint`: takes a savepoint of a job. Also used by `submit --savepoint` and `stream stop
+//! --savepoint`.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -15,20 +16,21 @@ use crate::args::ClientArgs;
 use crate::commands::drivers;
 use crate::output;
 
-/// For the output of a batch to arrive at its target.
+/// How long to wait for a batch's output to be published to the sink.
 pub(super) const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Flags of `tepui stream savepoint`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:
   tepui stream savepoint clicks /shared/savepoints/monday
-  tepui submit copy.toml --from /shared/savepoints/monday     another job that begins there
+  tepui submit copy.toml --from /shared/savepoints/monday     start another job from it
 
-Run it on a host that sees the job's `checkpoint.path`.")]
+Run this on a host that can access the job's `checkpoint.path`.")]
 pub(super) struct SavepointArgs {
-    /// Name of the job. It runs on meanwhile.
+    /// Job name. The job keeps running.
     name: String,
-    /// Folder that is made for the savepoint.
+    /// Directory to create for the savepoint.
+    #[arg(value_name = "DIR")]
     folder: PathBuf,
     #[command(flatten)]
     client: ClientArgs,
@@ -39,33 +41,33 @@ pub(super) async fn run(args: SavepointArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Makes a savepoint of a job, and says so.
+/// Takes a savepoint of a job and prints a confirmation.
 ///
 /// # Errors
-/// When there is no such job, or it has nothing to go on from, or its files are not seen from here.
+/// Fails if the job does not exist, has no committed state, or its files are not accessible from this host.
 pub(crate) async fn take(client: &Client, name: &str, folder: &Path) -> anyhow::Result<()> {
     let (driver, job) = find(client, name).await?;
-    // Whoever has ended brings nothing to its target any more.
+    // A terminated driver publishes no more output, so there is nothing to wait for.
     let patience = if drivers::has_ended(&driver) { Duration::ZERO } else { PATIENCE };
     let read = async || {
         let found = client.state_get(name, REGISTER_KEY).await;
         found.map(|found| found.value().to_vec()).map_err(|error| StoreError(error.to_string()))
     };
-    let folder = std::path::absolute(folder).context("find the folder")?;
+    let folder = std::path::absolute(folder).context("resolve the savepoint path")?;
     let taken = savepoint::take(&job, &folder, patience, read)
         .await
-        .with_context(|| format!("make a savepoint of {name}"))?;
+        .with_context(|| format!("take a savepoint of {name}"))?;
     let (batch, records) = (taken.committed.batch, taken.totals.records);
     output::note(&format!("{name} after batch {batch}, {records} records: {}", folder.display()));
     Ok(())
 }
 
-/// Returns the driver of a streaming job, and the job as it was submitted last.
+/// Returns the driver of a streaming job, and the job as last submitted.
 pub(super) async fn find(client: &Client, name: &str) -> anyhow::Result<(Driver, Job)> {
-    let found = client.get_drivers(Some(name)).await.context("look for the driver")?;
-    let driver = found.into_iter().next().with_context(|| format!("there is no driver {name:?}"))?;
+    let found = client.get_drivers(Some(name)).await.context("look up the driver")?;
+    let driver = found.into_iter().next().with_context(|| format!("driver {name:?} not found"))?;
     let spec = driver.spec.clone().unwrap_or_default();
     let job = submit::job_of(&spec).with_context(|| format!("read the job of driver {name}"))?;
-    let job = job.with_context(|| format!("driver {name} runs no streaming job"))?;
+    let job = job.with_context(|| format!("driver {name} is not a streaming job"))?;
     Ok((driver, job))
 }

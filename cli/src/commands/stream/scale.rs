@@ -1,4 +1,4 @@
-//! `tepui stream scale`: another number of executors for a job that runs.
+//! `tepui stream scale`: changes the number of executors of a running job.
 
 use std::process::ExitCode;
 
@@ -15,33 +15,34 @@ use crate::output;
 #[command(after_help = "Examples:
   tepui stream scale clicks 8
 
-The same as `tepui submit --replace` with another `executors.count`: it holds until the job gets another description.")]
+Equivalent to `tepui submit --replace` with a different `executors.count`. The next submit overrides it.")]
 pub(super) struct ScaleArgs {
-    /// Name of the job.
+    /// Job name.
     name: String,
-    /// How many executors it is to have.
+    /// New number of executors.
     executors: u32,
     #[command(flatten)]
     client: ClientArgs,
 }
 
-/// Ends the run of the driver; the next one goes on from the same position, with the executors that are there, and launches or ends others.
+/// Restarts the driver with the new count. The next generation resumes from the same position, keeps the existing
+/// executors, and launches or terminates executors to match.
 pub(super) async fn run(args: ScaleArgs) -> anyhow::Result<ExitCode> {
     let (client, name) = (args.client.client()?, args.name.as_str());
     let (driver, _) = savepoint::find(&client, name).await?;
     anyhow::ensure!(
         !drivers::has_ended(&driver),
-        "{name} is {}, so it has no executors; `tepui submit` lets it go on, with the number that its description says",
+        "{name} is {} and has no executors; set `executors.count` in the job file and resume it with `tepui submit`",
         drivers::state(&driver)
     );
     let mut spec = driver.spec.unwrap_or_default();
     let before = submit::scale(&mut spec, args.executors).with_context(|| format!("scale {name}"))?;
     let executors = if args.executors == 1 { "executor" } else { "executors" };
     if before == args.executors {
-        output::note(&format!("{name} is to have {before} {executors} already"));
+        output::note(&format!("{name} is already set to {before} {executors}"));
         return Ok(ExitCode::SUCCESS);
     }
     client.update_driver(spec, None).await.context("update the driver")?;
-    output::note(&format!("{name} goes on with {} {executors}, {before} before", args.executors));
+    output::note(&format!("scaling {name} to {} {executors} (was {before})", args.executors));
     Ok(ExitCode::SUCCESS)
 }

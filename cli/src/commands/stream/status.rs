@@ -1,4 +1,4 @@
-//! `tepui stream status`.
+//! `tepui stream status`: shows the progress, throughput and backlog of streaming jobs, read from their registers.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -22,18 +22,18 @@ const EVERY: Duration = Duration::from_secs(1);
 /// Flags of `tepui stream status`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:
-  tepui stream status             all streams
-  tepui stream status clicks -w   one with its last batches, again every second
+  tepui stream status             show all streams
+  tepui stream status clicks -w   show one with its recent batches, refreshed every second
   tepui stream status clicks --batches 1000 --output json
 
-AHEAD is what has not been read: messages of a topic, or what is left of files and of received records.")]
+BACKLOG is the unread input: a message count for a Kafka topic, a size for files and received records.")]
 pub(super) struct StatusArgs {
-    /// Only this job, with its last batches.
+    /// Show only this job, with its recent batches.
     name: Option<String>,
-    /// How many of its last batches are shown, up to some thousand.
+    /// Number of recent batches to show with NAME. About 1000 are retained.
     #[arg(long, default_value_t = 15, value_name = "N")]
     batches: usize,
-    /// Show it again every second, until interrupted.
+    /// Refresh every second until Ctrl-C.
     #[arg(long, short)]
     watch: bool,
     #[command(flatten)]
@@ -46,9 +46,9 @@ struct Stream {
     state: &'static str,
     generation: u64,
     restarts: u32,
-    /// Of the last 50 launches those that followed another one, by how that had ended.
+    /// Number of restarts among the last 50 launches, by how the previous launch ended.
     restarts_by_cause: BTreeMap<String, u64>,
-    /// What holds it up just now, and why.
+    /// What the stream is currently stalled on, and why.
     #[serde(skip_serializing_if = "Option::is_none")]
     waits_for: Option<String>,
     #[serde(flatten)]
@@ -60,7 +60,7 @@ pub(super) async fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
     loop {
         let streams = streams(&client, args.name.as_deref(), args.batches).await?;
         if args.watch && args.client.output == Format::Table {
-            // To the upper left corner, and what is below it is gone.
+            // Move the cursor to the top left and clear the screen.
             output::put("\x1b[H\x1b[J")?;
         }
         output::print(args.client.output, &streams, || {
@@ -83,7 +83,7 @@ pub(super) async fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
 async fn streams(client: &Client, name: Option<&str>, batches: usize) -> anyhow::Result<Vec<Stream>> {
     let drivers = client.get_drivers(name).await.context("get the drivers")?;
     if let Some(name) = name {
-        anyhow::ensure!(!drivers.is_empty(), "there is no driver {name:?}");
+        anyhow::ensure!(!drivers.is_empty(), "driver {name:?} not found");
     }
     let mut streams = Vec::new();
     for driver in drivers {
@@ -93,7 +93,7 @@ async fn streams(client: &Client, name: Option<&str>, batches: usize) -> anyhow:
         }
         let mut stream = stream(client, &driver).await?;
         if name.is_some() && batches > stream.summary.batches.len() {
-            // Of other builds, or of a young job, there is none.
+            // Jobs run by other builds, and newly started jobs, have no history.
             let history = read(client, &stream.name, HISTORY_KEY).await?;
             stream.summary.add_history(&history, &read(client, &stream.name, LAGS_KEY).await?);
         }
@@ -134,11 +134,11 @@ fn overview(streams: &[Stream]) -> String {
         "GENERATION",
         "BATCH",
         "RECORDS",
-        "PER SECOND",
-        "BATCH TAKES",
-        "COMMIT",
-        "LAST",
-        "AHEAD",
+        "RECORDS/S",
+        "BATCH TIME",
+        "COMMIT TIME",
+        "LAST COMMIT",
+        "BACKLOG",
         "WATERMARK",
         "LATE",
         "BAD",
@@ -158,7 +158,7 @@ fn overview(streams: &[Stream]) -> String {
             time(summary.commit_ms),
             summary.idle_ms.map(|ms| format!("{} ago", milliseconds(ms))).unwrap_or_default(),
             match ahead(summary.ahead, summary.ahead_bytes) {
-                // It was counted at the last commit.
+                // The backlog was measured at the last commit and may have grown since.
                 known if !known.is_empty() && stream.waits_for.is_some() => format!("{known} or more"),
                 known => known,
             },
@@ -173,10 +173,10 @@ fn overview(streams: &[Stream]) -> String {
             text.push_str(&format!("\n{} stopped: {trouble}\n", stream.name));
         }
         if let Some(what) = &stream.waits_for {
-            text.push_str(&format!("\n{} waits for {what}\n", stream.name));
+            text.push_str(&format!("\n{} is waiting for {what}\n", stream.name));
         }
         if let Some(warning) = &stream.summary.warning {
-            text.push_str(&format!("\n{} goes on, but {warning}\n", stream.name));
+            text.push_str(&format!("\n{} is still running, but {warning}\n", stream.name));
         }
     }
     text
@@ -195,8 +195,17 @@ fn behind(lag_ms: Option<u64>) -> String {
 }
 
 fn batches(stream: &Stream, count: usize) -> String {
-    let headings =
-        ["BATCH", "RECORDS", "BEGAN LATE", "TOOK", "COMMIT", "AHEAD", "WATERMARK", "STATE", "GENERATION"];
+    let headings = [
+        "BATCH",
+        "RECORDS",
+        "START DELAY",
+        "BATCH TIME",
+        "COMMIT TIME",
+        "BACKLOG",
+        "WATERMARK",
+        "STATE SIZE",
+        "GENERATION",
+    ];
     let mut table = Table::new(headings, "no batches to show");
     let all = &stream.summary.batches;
     for batch in &all[all.len().saturating_sub(count)..] {
@@ -212,14 +221,13 @@ fn batches(stream: &Stream, count: usize) -> String {
             batch.generation.to_string(),
         ]);
     }
-    let guarantee =
-        stream.summary.guarantee.as_deref().unwrap_or("no driver has said yet what it guarantees");
+    let guarantee = stream.summary.guarantee.as_deref().unwrap_or("delivery guarantee not reported yet");
     let state = stream.summary.state_bytes.unwrap_or_default().div_ceil(1024);
     let causes: Vec<String> =
         stream.restarts_by_cause.iter().map(|(cause, count)| format!("{count} × {cause}")).collect();
     let restarts = match causes.as_slice() {
         [] => String::new(),
-        causes => format!("; launched again after {}", causes.join(", ")),
+        causes => format!("; restarted after {}", causes.join(", ")),
     };
     format!("\n{guarantee}; {state} KiB of state{restarts}\n\n{}", table.render())
 }

@@ -1,4 +1,4 @@
-//! `tepui stream stop`: the end of a job that leaves nothing half done.
+//! `tepui stream stop`: stops a job cleanly, after all its committed output has been published.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -22,33 +22,33 @@ const LOOK: Duration = Duration::from_millis(200);
   tepui stream stop clicks
   tepui stream stop clicks --savepoint /shared/savepoints/last
 
-`tepui submit` with the same name lets the job go on.")]
+`tepui submit` with the same job name resumes the job.")]
 pub(super) struct StopArgs {
-    /// Name of the job.
+    /// Job name.
     name: String,
-    /// Make a savepoint in this folder, from which a job under another name can go on.
-    #[arg(long, value_name = "FOLDER")]
+    /// After stopping, take a savepoint in this new directory, from which a job with another name can start.
+    #[arg(long, value_name = "DIR")]
     savepoint: Option<PathBuf>,
     #[command(flatten)]
     client: ClientArgs,
 }
 
-/// Has one more driver launched that only publishes what was committed; whatever happens to it, the masters launch the next one. When it has
-/// finished, everything committed has arrived, and nothing else is under way.
+/// Launches a final driver that only publishes the committed output; the masters restart it if it fails. When it has
+/// finished, all committed output has reached the sink and no batch is in progress.
 pub(super) async fn run(args: StopArgs) -> anyhow::Result<ExitCode> {
     let (client, name) = (args.client.client()?, args.name.as_str());
     let (driver, _) = savepoint::find(&client, name).await?;
     if let Some(folder) = &args.savepoint {
-        anyhow::ensure!(!folder.exists(), "{} is there already; nothing was stopped", folder.display());
+        anyhow::ensure!(!folder.exists(), "{} already exists; the job was not stopped", folder.display());
         if let Some(parent) = folder.parent() {
             std::fs::create_dir_all(parent)
-                .with_context(|| format!("make {}; nothing was stopped", parent.display()))?;
+                .with_context(|| format!("create {}; the job was not stopped", parent.display()))?;
         }
     }
     let mut spec = driver.spec.clone().unwrap_or_default();
     rest(&mut spec);
     if drivers::has_ended(&driver) {
-        client.submit_driver(spec).await.context("submit the last driver")?;
+        client.submit_driver(spec).await.context("submit the final driver")?;
     } else {
         client.update_driver(spec, None).await.context("stop the driver")?;
     }
@@ -61,15 +61,16 @@ pub(super) async fn run(args: StopArgs) -> anyhow::Result<ExitCode> {
         let state = drivers::state(&driver);
         anyhow::ensure!(
             !drivers::has_ended(&driver),
-            "the last driver of {name} is {state} before all output has arrived; `tepui stream status {name}` may say why"
+            "the final driver of {name} is {state} with output still unpublished; see `tepui stream status {name}`"
         );
         anyhow::ensure!(
             Instant::now() < deadline,
-            "{name} runs no batch any more, but its output has not arrived yet; its driver, now {state}, ends by itself once it has"
+            "{name} has stopped processing, but its output is not yet published; its driver, now {state}, \
+             exits once it is"
         );
         sleep(LOOK).await;
     }
-    output::note(&format!("{name} has stopped; all that it has committed has arrived"));
+    output::note(&format!("{name} has stopped; all committed output is published"));
     if let Some(folder) = &args.savepoint {
         savepoint::take(&client, name, folder).await?;
     }

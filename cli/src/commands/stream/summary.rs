@@ -1,12 +1,14 @@
-//! What a job's register says, in figures for people. Reads defensively: a job may be of another build, and large parts of its
-//! register stand in files that only its agents see.
+//! Statistics of a streaming job, computed from its register.
+//!
+//! Parsing tolerates missing fields: the job may be run by another build, and large parts of its register are spilled
+//! to files that only its agents can access.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 use serde_json::Value;
 
-/// Where one stream is. Times are milliseconds.
+/// Statistics of one stream. Times are in milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub(super) struct Summary {
     pub(super) batch: u64,
@@ -15,45 +17,45 @@ pub(super) struct Summary {
     pub(super) late: u64,
     pub(super) bad: u64,
     pub(super) finished: bool,
-    /// How often a record counts in the output, and why not better; in words.
+    /// Description of the delivery guarantee, with the reason if it is not exactly-once.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) guarantee: Option<String>,
-    /// Of keyed state in files.
+    /// Size of the keyed state files.
     pub(super) state_bytes: Option<u64>,
-    /// Why its last driver stopped, if somebody has to mend it.
+    /// Why the last driver stopped, if the error needs an operator's attention.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) trouble: Option<String>,
-    /// What somebody should mend although the stream goes on.
+    /// A problem that needs attention although the stream is still running.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) warning: Option<String>,
-    /// Over the batches that the register remembers; 0 once the next one is long overdue.
+    /// Throughput over the batches in the register; 0 once the next batch is long overdue.
     pub(super) records_per_second: Option<f64>,
     pub(super) processing_ms: Option<u64>,
     pub(super) commit_ms: Option<u64>,
-    /// Since the last commit.
+    /// Time since the last commit.
     pub(super) idle_ms: Option<u64>,
-    /// Messages of a topic that have not been read.
+    /// Backlog of a Kafka source, in messages.
     pub(super) ahead: Option<u64>,
-    /// Bytes of files, or of received records, that have not been read.
+    /// Backlog of files or received records, in bytes.
     pub(super) ahead_bytes: Option<u64>,
-    /// How far the watermark is behind the clock.
+    /// How far the watermark lags behind the wall clock.
     pub(super) watermark_lag_ms: Option<u64>,
     pub(super) batches: Vec<Batch>,
 }
 
-/// One batch, newest last.
+/// Statistics of one batch. Lists of batches are ordered oldest first.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(super) struct Batch {
     pub(super) batch: u64,
     pub(super) records: u64,
     pub(super) ms: u64,
-    /// How much later it began than it was due.
+    /// How long after its scheduled time the batch started.
     pub(super) delay_ms: u64,
     pub(super) commit_ms: u64,
-    /// Wall clock of the commit, milliseconds since 1970.
+    /// Time of the commit, in milliseconds since the Unix epoch.
     pub(super) at: u64,
     pub(super) generation: u64,
-    /// These four as in [`Summary`], after this batch.
+    /// This field and the next three are as in [`Summary`], measured after this batch.
     pub(super) watermark_lag_ms: Option<u64>,
     pub(super) ahead: Option<u64>,
     pub(super) ahead_bytes: Option<u64>,
@@ -61,7 +63,7 @@ pub(super) struct Batch {
 }
 
 impl Summary {
-    /// Puts older batches before those that the job's register remembers.
+    /// Prepends older batches from the history registers to those of the job's register.
     pub(super) fn add_history(&mut self, history: &Value, lags: &Value) {
         let first = self.batches.first().map_or(u64::MAX, |first| first.batch);
         let number = |row: &Value, index: usize| row[index].as_u64().unwrap_or_default();
@@ -84,14 +86,14 @@ impl Summary {
         self.batches.splice(..0, older.filter(|one| one.batch < first).collect::<Vec<_>>());
     }
 
-    /// Reads a register at this wall clock time, milliseconds since 1970.
+    /// Parses a register. `now_ms` is the current time in milliseconds since the Unix epoch.
     pub(super) fn read(register: &Value, now_ms: u64) -> Self {
         let number = |path: &str| register.pointer(path).and_then(Value::as_u64).unwrap_or_default();
         let batches: Vec<Batch> = list(register, "stats").iter().map(batch).collect();
         let (first, last) = (batches.first(), batches.last());
         let rate = first.zip(last).and_then(|(first, last)| {
             let span_ms = last.at.checked_sub(first.at).filter(|ms| *ms > 0)?;
-            // Without input there are no batches, and the last ones say nothing about now.
+            // Without input there are no batches, so the last ones do not reflect the current rate.
             let overdue_ms = (span_ms / (batches.len() as u64 - 1)).saturating_mul(3).max(5000);
             if now_ms.saturating_sub(last.at) > overdue_ms {
                 return Some(0.0);
@@ -100,13 +102,13 @@ impl Summary {
             Some(records as f64 * 1000.0 / span_ms as f64)
         });
         let median = |of: fn(&Batch) -> u64| {
-            // Zero is what is not known yet.
+            // Zero means not yet known.
             let mut all: Vec<u64> = batches.iter().map(of).filter(|ms| *ms > 0).collect();
             all.sort_unstable();
             all.get(all.len() / 2).copied()
         };
         let position = register.pointer("/committed/position").and_then(Value::as_object);
-        // A register whose position stands in a file says nothing about that.
+        // The backlog is unknown if the position was spilled to a file.
         let position =
             position.filter(|files| !files.contains_key("$file") && register["source"].is_string());
         let ahead = position.map(|files| {
@@ -143,7 +145,7 @@ fn list<'a>(value: &'a Value, key: &str) -> &'a [Value] {
 }
 
 fn state_bytes(state: &Value) -> u64 {
-    // Older drivers have one base for all.
+    // Older drivers write one base file for all shards.
     let bases = list(state, "shards").iter().chain([state]).map(|shard| &shard["base"]);
     let files = bases.chain(list(state, "deltas"));
     files.filter_map(|file| file["bytes"].as_u64()).sum()
@@ -173,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_come_from_what_is_there() {
+    fn statistics_are_computed_from_the_available_fields() {
         let stats = |batch: u64| json!({"batch": batch, "records": 500, "ms": batch, "commit_ms": 3, "at": 1000 * batch});
         let register = json!({
             "source": "an id",
@@ -199,7 +201,7 @@ mod tests {
             &json!({"format": 1, "batches": [[8, 10, null, 30, 40]]}),
         );
         let lags = |one: &Batch| [one.watermark_lag_ms, one.ahead, one.ahead_bytes, one.state_bytes];
-        assert_eq!(lags(&summary.batches[0]), [None; 4], "of an older build");
+        assert_eq!(lags(&summary.batches[0]), [None; 4], "written by an older build");
         assert_eq!(lags(&summary.batches[1]), [Some(10), None, Some(30), Some(40)]);
         let numbers: Vec<u64> = summary.batches.iter().map(|one| one.batch).collect();
         assert_eq!((numbers, summary.batches[1].at), (vec![7, 8, 9, 10, 11], 4));
