@@ -1,13 +1,14 @@
-//! A whole framework on one screen: takes the first offer, runs `echo hello` on it, waits for the end, and leaves.
+//! Minimal example framework: runs `echo hello` on the first offer, waits for the task to terminate, and tears down.
 //!
-//! `cargo run -p tepui-sdk --example hello`, with `TEPUI_MASTERS` set to where the masters are, or that list behind `--`
+//! Run it with `cargo run -p tepui-sdk --example hello`. It takes the masters' addresses from the first argument or
+//! from `TEPUI_MASTERS`.
 
 use anyhow::Context;
 use tepui_sdk::scheduler::{Driver, Event, Events, Handle};
 use tepui_sdk::v1;
 
 #[tokio::main]
-#[expect(clippy::print_stdout, reason = "an example talks to people")]
+#[expect(clippy::print_stdout, reason = "the example prints its result")]
 async fn main() -> anyhow::Result<()> {
     let masters = std::env::args().nth(1).or_else(|| std::env::var("TEPUI_MASTERS").ok());
     let masters = masters.unwrap_or_else(|| "127.0.0.1:5050".to_owned());
@@ -23,7 +24,7 @@ pub async fn run(masters: &str) -> anyhow::Result<v1::TaskState> {
         ..Default::default()
     };
     let (driver, handle, events) = Driver::builder(framework).masters(masters.split(',')).build()?;
-    // Both run in this task; the driver ends when its framework has been removed.
+    // Both futures run in this task. The driver stops once the framework is torn down.
     let stay = async { driver.run().await.context("stay subscribed") };
     let (_, state) = tokio::try_join!(stay, hello(handle, events))?;
     Ok(state)
@@ -48,10 +49,10 @@ async fn hello(handle: Handle, mut events: Events) -> anyhow::Result<v1::TaskSta
                 handle.teardown().await?;
                 return Ok(status.state());
             }
-            _ => {} // the driver has reconnected, acknowledged or reconciled already
+            _ => {} // The driver handles reconnection, acknowledgement and reconciliation.
         }
     }
-    anyhow::bail!("the driver ended early")
+    anyhow::bail!("the driver stopped before the task terminated")
 }
 
 fn task(offer: &v1::Offer) -> v1::TaskInfo {

@@ -1,6 +1,6 @@
-//! The environment of a supervised driver: what its supervisor told it when it was launched.
+//! Environment variables that the supervisor passes to a supervised driver, and their parsing.
 //!
-//! Owns the names of the variables and their parsing. Never prints the token.
+//! The `Debug` output hides the token.
 
 use std::fmt;
 
@@ -12,22 +12,22 @@ use crate::v1;
 pub const MASTERS: &str = "TEPUI_MASTERS";
 /// The driver's name, which is also the scope of its registers.
 pub const DRIVER_NAME: &str = "TEPUI_DRIVER_NAME";
-/// The launch that this process belongs to; older ones are fenced.
+/// Generation of this launch. Older generations are fenced.
 pub const DRIVER_GENERATION: &str = "TEPUI_DRIVER_GENERATION";
-/// Proves the generation to the masters.
+/// Token that authenticates the generation to the masters.
 pub const DRIVER_TOKEN: &str = "TEPUI_DRIVER_TOKEN";
-/// The framework id that the driver subscribes with, the same in every generation.
+/// Framework ID that the driver subscribes with; the same in every generation.
 pub const FRAMEWORK_ID: &str = "TEPUI_FRAMEWORK_ID";
 
-/// Who the program is, where masters ask for credentials.
+/// Principal for masters that require authentication.
 pub const PRINCIPAL: &str = "TEPUI_PRINCIPAL";
 /// The principal's secret.
 pub const SECRET: &str = "TEPUI_SECRET";
 
-/// What a supervised driver knows about itself.
+/// Parsed environment of a supervised driver.
 #[derive(Clone, PartialEq, Eq)]
 pub struct DriverEnvironment {
-    /// All masters, `host:port`.
+    /// `host:port` of all masters.
     pub masters: Vec<String>,
     /// Name of the driver.
     pub name: String,
@@ -35,18 +35,18 @@ pub struct DriverEnvironment {
     pub generation: u64,
     /// Token of this generation.
     pub token: String,
-    /// Framework id to subscribe with.
+    /// Framework ID to subscribe with.
     pub framework_id: String,
 }
 
-/// Why a process cannot run as what it was launched for.
+/// Error from reading the environment of a driver or an executor.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum EnvironmentError {
-    /// The supervisor sets every variable; without them the process was started by hand.
-    #[error("the variable {0} is not set, so this process was not launched by those who set it")]
+    /// A required variable is not set. The launcher sets all of them, so the process was probably started manually.
+    #[error("environment variable {0} is not set; this process must be launched by the cluster")]
     Missing(&'static str),
-    /// A variable holds something else than it should.
-    #[error("the variable {0} holds {1:?}, which is not {2}")]
+    /// A variable has an invalid value. The fields are its name, its value and what was expected.
+    #[error("environment variable {0} is {1:?}, expected {2}")]
     Malformed(&'static str, String, &'static str),
 }
 
@@ -56,7 +56,7 @@ impl DriverEnvironment {
         Self::from_lookup(|name| std::env::var(name).ok())
     }
 
-    /// Reads variables through `lookup`, so that tests need no process environment.
+    /// Reads the variables through `lookup`, so that tests need not change the process environment.
     pub fn from_lookup(lookup: impl Fn(&str) -> Option<String>) -> Result<Self, EnvironmentError> {
         let get =
             |name| lookup(name).filter(|value| !value.is_empty()).ok_or(EnvironmentError::Missing(name));
@@ -77,7 +77,7 @@ impl DriverEnvironment {
         })
     }
 
-    /// Returns the framework id as the protocol's type.
+    /// Returns the framework ID as a protocol message.
     pub fn framework_id(&self) -> v1::FrameworkId {
         v1::FrameworkId { value: Some(self.framework_id.clone()) }
     }
@@ -96,7 +96,7 @@ impl fmt::Debug for DriverEnvironment {
     }
 }
 
-/// Splits a comma-separated list of `host:port`, ignoring blanks and empty items.
+/// Splits a comma-separated list of `host:port`, trimming whitespace and ignoring empty items.
 pub fn parse_masters(list: &str) -> Vec<String> {
     list.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_what_the_supervisor_sets_and_hides_the_token() {
+    fn parses_the_supervisors_variables_and_hides_the_token() {
         let environment = DriverEnvironment::from_lookup(lookup).unwrap();
         assert_eq!(environment.masters, ["127.0.0.1:1", "127.0.0.1:2"]);
         assert_eq!(environment.generation, 3);
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn names_the_variable_that_is_wrong() {
+    fn errors_name_the_invalid_variable() {
         let without = |hidden: &'static str| {
             DriverEnvironment::from_lookup(move |name| lookup(name).filter(|_| name != hidden))
         };

@@ -1,6 +1,6 @@
-//! A stream of events: RecordIO over the body of an answer.
+//! Event stream decoder: RecordIO-framed messages in an HTTP response body.
 //!
-//! Owns cutting the body into records and decoding them, and the bound on a record's length. It does not reconnect.
+//! Limits the size of a record. Reconnecting is left to the caller.
 
 use std::marker::PhantomData;
 
@@ -10,24 +10,24 @@ use thiserror::Error;
 
 use crate::transport::innermost;
 
-/// Longest event that is held in memory; the state in a SUBSCRIBED event of the operator stream may be large.
+/// Maximum size of an event. The operator stream's SUBSCRIBED event contains the full state and can be large.
 const RECORD_LIMIT_BYTES: usize = 512 << 20;
 
-/// Why a stream cannot be read on.
+/// Error from reading an event stream.
 #[derive(Debug, Error)]
 pub enum StreamError {
-    /// The connection broke.
-    #[error("connection broken: {0}")]
+    /// The connection failed.
+    #[error("connection lost: {0}")]
     Connection(String),
-    /// The bytes are not RecordIO.
+    /// The body is not valid RecordIO.
     #[error(transparent)]
     Record(#[from] recordio::RecordError),
-    /// A record is not the message it should be.
+    /// A record cannot be decoded as the expected message.
     #[error(transparent)]
     Message(#[from] DecodeError),
 }
 
-/// Events of one type from one master.
+/// Stream of events of type `M` from one server.
 #[derive(Debug)]
 pub struct EventStream<M> {
     response: reqwest::Response,
@@ -37,7 +37,7 @@ pub struct EventStream<M> {
 }
 
 impl<M: WireMessage> EventStream<M> {
-    /// Reads events from an answer whose head has arrived.
+    /// Wraps a response whose headers have arrived.
     pub fn new(response: reqwest::Response, encoding: MediaType) -> Self {
         EventStream {
             response,
@@ -47,12 +47,12 @@ impl<M: WireMessage> EventStream<M> {
         }
     }
 
-    /// Returns a header of the answer.
+    /// Returns a response header.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.response.headers().get(name)?.to_str().ok()
     }
 
-    /// Returns the next event, or `None` when the master ended the stream. May be dropped and called again: nothing is lost.
+    /// Returns the next event, or `None` when the server closed the stream. Cancel safe.
     pub async fn next(&mut self) -> Result<Option<M>, StreamError> {
         loop {
             if let Some(record) = self.decoder.next_record()? {

@@ -1,7 +1,6 @@
-//! One request to the leading master, whoever that is by the time it is answered.
+//! Requests to the leading master, with leader discovery, redirects, retries and a deadline.
 //!
-//! Owns finding the leader, redirects, repeats and the deadline. A request is repeated only if that is harmless: because it
-//! certainly had no effect, or because the caller says that doing it twice is the same as doing it once.
+//! A request is retried only if that is safe: it certainly had no effect, or the caller declared it idempotent.
 
 use std::time::Duration;
 
@@ -13,68 +12,68 @@ use crate::backoff::Backoff;
 use crate::master_detector::{MasterDetector, redirect_target};
 use crate::transport::{Answer, Opened, Request, Transport, TransportError, masters_of};
 
-/// Redirects followed at once; more than one happens only while leadership moves.
+/// Maximum redirects per attempt. More than one occurs only during a leader change.
 const REDIRECT_LIMIT: usize = 4;
 const RETRY_INITIAL: Duration = Duration::from_millis(10);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// Whether a request may be repeated when nobody knows if it had its effect.
+/// Whether a request may be retried when its outcome is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Repeat {
-    /// Doing it twice is the same as doing it once.
+    /// The request is idempotent and is retried.
     Idempotent,
-    /// An unknown outcome is handed to the caller.
+    /// An unknown outcome is returned to the caller.
     Never,
 }
 
-/// A request that did not get a good answer.
+/// Error from a request to a master.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum CallError {
-    /// A master refused the request itself; repeating it is useless.
-    #[error("refused with {status}: {reason}")]
+    /// A master rejected the request. Retrying does not help.
+    #[error("rejected with {status}: {reason}")]
     Refused {
         /// HTTP status, 4xx.
         status: u16,
-        /// The master's words.
+        /// The master's error message.
         reason: String,
     },
-    /// Until the deadline no leading master was found; the request had no effect.
-    #[error("no leading master answered in time: {0}")]
+    /// No leading master was found before the deadline. The request had no effect.
+    #[error("no leading master responded in time: {0}")]
     Unreachable(String),
-    /// The request may or may not have had its effect.
+    /// The request may or may not have taken effect.
     #[error("outcome unknown: {0}")]
     Unknown(String),
-    /// The answer is not what it should be.
-    #[error("malformed answer: {0}")]
+    /// The response cannot be decoded.
+    #[error("malformed response: {0}")]
     Malformed(String),
 }
 
-/// Sends requests to the leading master; clones share connections and what is known about the leader.
+/// Sends requests to the leading master. Clones share connections and the cached leader.
 #[derive(Debug, Clone)]
 pub struct LeaderCaller {
     transport: Transport,
     detector: MasterDetector,
 }
 
-/// What one attempt came to.
+/// Outcome of one attempt.
 enum Attempt<T> {
     Answered(T),
     Refused(Answer),
-    /// Certainly without effect.
+    /// Had no effect.
     Retry(String),
-    /// Certainly without effect, and for so long not worth another attempt.
+    /// Had no effect, and must not be retried before this delay has passed.
     Later(String, Duration),
-    /// Perhaps with effect.
+    /// May have taken effect.
     Unknown(String),
 }
 
 impl LeaderCaller {
-    /// Sends through `transport` to the leader that `detector` finds.
+    /// Creates a caller that sends through `transport` to the leader that `detector` finds.
     pub fn new(transport: Transport, detector: MasterDetector) -> Self {
         LeaderCaller { transport, detector }
     }
 
-    /// Returns the shared memory of who leads.
+    /// Returns the shared leader detector.
     pub fn detector(&self) -> &MasterDetector {
         &self.detector
     }
@@ -84,7 +83,7 @@ impl LeaderCaller {
         &self.transport
     }
 
-    /// Sends a request until it is answered with a 2xx or `deadline` has passed.
+    /// Sends a request, retrying until it gets a 2xx response, is rejected, or `deadline` passes.
     pub async fn call(
         &self,
         request: &Request,
@@ -94,12 +93,12 @@ impl LeaderCaller {
         self.retry(repeat, deadline, || self.attempt(request, deadline)).await
     }
 
-    /// Opens a stream at the leader, trying until `deadline`.
+    /// Opens a stream to the leader, retrying until `deadline`.
     pub async fn open(&self, request: &Request, deadline: Instant) -> Result<reqwest::Response, CallError> {
         Ok(self.open_found(request, deadline).await?.1)
     }
 
-    /// The same, with the `host:port` of the master at the other end.
+    /// Like `open`, but also returns the `host:port` of the master.
     pub(crate) async fn open_found(
         &self,
         request: &Request,
@@ -108,7 +107,7 @@ impl LeaderCaller {
         self.retry(Repeat::Idempotent, deadline, || self.attempt_open(request, deadline)).await
     }
 
-    /// Opens a stream at one master, without following redirects.
+    /// Opens a stream to a specific master, without following redirects.
     pub async fn open_at(&self, address: &str, request: &Request) -> Result<reqwest::Response, CallError> {
         match self.transport.open(address, request).await {
             Ok(Opened::Stream(response)) => Ok(response),
@@ -123,7 +122,7 @@ impl LeaderCaller {
         }
     }
 
-    /// Asks one master for what it knows itself, without following redirects.
+    /// Sends a request to a specific master, without following redirects.
     pub async fn call_at(&self, address: &str, request: &Request) -> Result<Answer, CallError> {
         match self.transport.send(address, request).await {
             Ok(answer) if (200..300).contains(&answer.status) => Ok(answer),
@@ -134,7 +133,7 @@ impl LeaderCaller {
         }
     }
 
-    // The futures are a type parameter, not an async closure: callers have to be able to tell that they are Send.
+    // The future is a type parameter instead of an async closure, so that callers can prove that it is `Send`.
     async fn retry<T, F: Future<Output = Attempt<T>>>(
         &self,
         repeat: Repeat,
@@ -171,13 +170,13 @@ impl LeaderCaller {
                     CallError::Unreachable(trouble)
                 });
             }
-            debug!(%trouble, wait_ms = wait.as_millis(), "will ask again");
+            debug!(%trouble, wait_ms = wait.as_millis(), "retrying the request");
             tokio::time::sleep(wait).await;
         }
     }
 
     async fn attempt(&self, request: &Request, deadline: Instant) -> Attempt<Answer> {
-        // Past the deadline an answer is still waited for a moment: cutting a request short only makes its outcome unknown.
+        // Allow a short time even past the deadline: aborting a request only makes its outcome unknown.
         let left = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(50));
         let request = request.clone().answer_within(request.timeout().min(left));
         let mut address = match self.locate(deadline).await {
@@ -195,7 +194,7 @@ impl LeaderCaller {
             }
         }
         self.detector.failed(&address);
-        Attempt::Retry("the masters redirect in a circle".to_owned())
+        Attempt::Retry("too many redirects between the masters".to_owned())
     }
 
     async fn locate(&self, deadline: Instant) -> Result<String, String> {
@@ -235,7 +234,7 @@ impl LeaderCaller {
             }
         }
         self.detector.failed(&address);
-        Attempt::Retry("the masters redirect in a circle".to_owned())
+        Attempt::Retry("too many redirects between the masters".to_owned())
     }
 
     fn failed<T>(&self, address: &str, error: TransportError) -> Attempt<T> {
@@ -257,13 +256,13 @@ impl LeaderCaller {
                 Some(leader) => Sorted::Elsewhere(leader.to_owned()),
                 None => Sorted::Done(Attempt::Refused(answer)),
             },
-            // The leader is right, it only wants less.
+            // Rate limited, but by the right master.
             429 => {
                 self.detector.confirmed(address);
                 let after = answer.retry_after.unwrap_or(RETRY_MAX);
                 Sorted::Done(Attempt::Later(describe(address, &answer), after))
             }
-            // A leader that lost its leadership while it worked on the request answers 503, too.
+            // A leader that lost leadership while handling the request also returns 503.
             500 | 502 | 503 | 504 => {
                 self.detector.failed(address);
                 Sorted::Done(Attempt::Unknown(describe(address, &answer)))

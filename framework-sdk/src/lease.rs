@@ -1,7 +1,7 @@
-//! A supervised driver's lease: renewed until it is lost.
+//! Lease renewal for a supervised driver.
 //!
-//! Owns the question "may this process go on?". It does not stop the program; it tells it to. Fencing protects the registers
-//! in any case, the lease only bounds how long two launches work side by side.
+//! `Lease::keep` returns when the lease is lost, and the program must then stop itself. Fencing protects the registers
+//! regardless; the lease only bounds how long two generations run at the same time.
 
 use std::time::Duration;
 
@@ -17,24 +17,24 @@ use crate::transport::SetupError;
 const RENEWAL: Duration = Duration::from_secs(3);
 const DEFAULT_LEASE: Duration = Duration::from_secs(10);
 
-/// Why the driver must stop working at once.
+/// Why the lease was lost. The driver must stop immediately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum LeaseLost {
-    /// The masters launched the driver anew.
-    #[error("generation {generation} of this driver has been launched")]
+    /// The masters have launched a newer generation.
+    #[error("this driver was replaced by generation {generation}")]
     Replaced {
         /// The newest generation.
         generation: u64,
     },
-    /// No renewal succeeded for the length of the lease, so a new launch may be on its way.
+    /// No renewal succeeded within the lease duration, so the masters may be launching a new generation.
     #[error("the lease was not renewed for {unrenewed_ms} ms")]
     Expired {
-        /// Milliseconds since the last renewal was sent that succeeded.
+        /// Milliseconds since the last successful renewal was sent.
         unrenewed_ms: u64,
     },
 }
 
-/// The lease of one launch.
+/// The lease of one driver generation.
 #[derive(Debug, Clone)]
 pub struct Lease {
     client: Client,
@@ -46,30 +46,32 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Takes the driver's name, generation and token.
+    /// Creates a lease from the driver's name, generation and token.
     pub fn new(client: Client, name: &str, generation: u64, token: &str) -> Self {
         let (name, token) = (name.to_owned(), token.to_owned());
         Lease { client, name, generation, token, renewal: RENEWAL, length: DEFAULT_LEASE }
     }
 
-    /// Takes everything from the environment that the supervisor set.
+    /// Creates a lease from the environment that the supervisor set.
     pub fn from_environment(environment: &DriverEnvironment) -> Result<Self, SetupError> {
         let client = Client::new(environment.masters.clone())?;
         Ok(Self::new(client, &environment.name, environment.generation, &environment.token))
     }
 
-    /// Sets the time between renewals (3 s) and the length that is assumed until the masters name theirs (10 s).
+    /// Sets the renewal interval (default 3 s) and the lease duration that is assumed until the masters return the
+    /// actual one (default 10 s).
     pub fn timing(mut self, renewal: Duration, length: Duration) -> Self {
         self.renewal = renewal;
         self.length = length;
         self
     }
 
-    /// Renews until the lease is lost. The program runs beside this future and stops when it returns.
+    /// Renews the lease until it is lost. Run the program concurrently with this future, and stop it when the future
+    /// completes.
     pub async fn keep(mut self) -> LeaseLost {
         let mut renewed_at = Instant::now();
         loop {
-            // Looked at first: after a pause of the whole process nothing may be done on the strength of an old lease.
+            // Check expiry first: after the whole process was paused, it must not act on an expired lease.
             let expires_at = renewed_at + self.length;
             let sent_at = Instant::now();
             if sent_at >= expires_at {
@@ -93,7 +95,7 @@ impl Lease {
                     tokio::time::sleep(self.renewal).await;
                 }
                 Ok(Err(error)) => {
-                    warn!(%error, "cannot renew the driver's lease yet");
+                    warn!(%error, "failed to renew the driver's lease, retrying");
                     tokio::time::sleep(self.renewal / 10).await;
                 }
                 Err(_) => {}

@@ -1,17 +1,16 @@
-//! What authors of frameworks import: clients of the masters' APIs that find the leading master and stay with it,
-//! and of the agents' for executors.
+//! SDK for frameworks: clients of the masters' scheduler and operator APIs that follow the leader, and a client of the
+//! agents' executor API.
 //!
-//! Owns connecting, redirects, retries, resubscription, acknowledgements and reconciliation. Decides nothing about a cluster:
-//! a server package is never imported here. Nothing is spawned behind the caller's back; what runs is a future that the
-//! caller polls.
+//! The clients handle connections, redirects, retries, resubscription, acknowledgements and reconciliation. The SDK
+//! depends on no server package and spawns no background tasks: all work happens in futures that the caller polls.
 //!
 //! ```text
-//! scheduler::Driver        one framework's conversation with the leading master
-//! executor::Driver         one custom executor's conversation with its agent
-//! operator::Client         calls of operators, Mesos' and ours
-//! state_store              a driver's registers: compare and set, fenced by the driver's generation
-//! lease                    a driver's lease, renewed until it is lost
-//! master_detector, transport, event_stream, backoff   the parts those are made of
+//! scheduler::Driver        a framework's subscription to the leading master
+//! executor::Driver         a custom executor's subscription to its agent
+//! operator::Client         the Mesos operator API and Tepui's extensions
+//! state_store              a driver's registers: compare-and-set, fenced by generation
+//! lease                    lease renewal for a supervised driver
+//! master_detector, transport, event_stream, backoff   building blocks of the above
 //! testing                  a scripted master (feature "testing")
 //! ```
 

@@ -1,7 +1,7 @@
-//! Knows the masters and which of them leads.
+//! Leader detection: the list of known masters, the cached leader, and the queries that find it.
 //!
-//! Owns the list, the remembered leader and the question "who leads?". It never repeats a call. Any master may be asked: standbys
-//! name the leader in a redirect. After a leader was lost it listens at all masters until one says that it leads.
+//! Any master can be queried, because standbys name the leader in a redirect. After losing a leader, the detector
+//! watches all masters until one reports that it is the leader. Retrying calls is left to the caller.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,31 +16,31 @@ use tracing::debug;
 use crate::masters::{Listener, Said};
 use crate::transport::{Request, Transport};
 
-/// The next master is asked as well when one has not answered for this long.
+/// Delay after which the next master is queried in parallel to one that has not responded.
 const STAGGER: Duration = Duration::from_millis(100);
-/// One answer to "who leads?" is not waited for any longer than this.
+/// Timeout of one leader query.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
-/// For this long after a failure, other masters naming the failed one again are not believed: they have not noticed yet.
+/// For this long after a leader failed, other masters that still name it are ignored: they have not noticed yet.
 const DISTRUST: Duration = Duration::from_millis(300);
-/// A leader that was lost has a successor within this, or the question is asked anew.
+/// How long to wait for a successor to a lost leader before the lookup fails and has to be retried.
 const LISTEN: Duration = Duration::from_secs(2);
-/// Masters that are remembered; no cluster has as many.
+/// Maximum length of a learned master list; more than any real cluster has.
 const LEARNED_MAX: usize = 64;
 
 /// No master could name a leader.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("no leading master found among {asked}: {reason}")]
 pub struct NoLeader {
-    /// The masters that were asked, comma-separated.
+    /// The masters that were queried, comma-separated.
     pub asked: String,
-    /// What the last of them said.
+    /// The last failure.
     pub reason: String,
 }
 
-/// A cheap, cloneable memory of who leads; clones share it.
+/// Cheaply cloneable leader detector. Clones share the cached state.
 #[derive(Debug, Clone)]
 pub struct MasterDetector {
-    /// As this program was told.
+    /// The configured masters.
     masters: Arc<[String]>,
     memory: Arc<Mutex<Memory>>,
 }
@@ -49,22 +49,23 @@ pub struct MasterDetector {
 struct Memory {
     leader: Option<String>,
     failed: Option<(String, Instant)>,
-    /// All masters, as a leading one named them last.
+    /// The master list most recently reported by a leader.
     learned: Vec<String>,
-    /// Who is asked first next time; moves on with every failure.
+    /// Index of the master to query first. Advances with every failure.
     first: usize,
-    /// How often the leader was checked.
+    /// Number of leader checks so far.
     checks: usize,
 }
 
 impl MasterDetector {
-    /// Takes the `host:port` of masters, in any order; not all of them need to be alive or even listed.
+    /// Creates a detector from the `host:port` of masters, in any order. The list may be incomplete and may include
+    /// dead masters.
     pub fn new<S: Into<String>>(masters: impl IntoIterator<Item = S>) -> Self {
         let masters = masters.into_iter().map(|master| authority(&master.into()).to_owned()).collect();
         MasterDetector { masters, memory: Arc::default() }
     }
 
-    /// Returns all masters that are known: those that the leading one named last, then those that this program was told of.
+    /// Returns all known masters: those last reported by a leader, then the configured ones.
     pub fn masters(&self) -> Vec<String> {
         let mut all = self.memory(|memory| memory.learned.clone());
         for master in self.masters.iter() {
@@ -75,7 +76,7 @@ impl MasterDetector {
         all
     }
 
-    /// Remembers the masters that a leading one has named. An empty list says nothing.
+    /// Stores the master list that a leader reported. An empty list is ignored.
     pub fn learn(&self, masters: &[String]) {
         if !masters.is_empty() && masters.len() <= LEARNED_MAX {
             self.memory(|memory| {
@@ -86,12 +87,12 @@ impl MasterDetector {
         }
     }
 
-    /// Returns the remembered leader, without asking anybody.
+    /// Returns the cached leader without querying any master.
     pub fn leader(&self) -> Option<String> {
         self.memory(|memory| memory.leader.clone())
     }
 
-    /// Remembers that `address` answered as the leader.
+    /// Records that `address` responded as the leader.
     pub fn confirmed(&self, address: &str) {
         self.memory(|memory| {
             memory.leader = Some(address.to_owned());
@@ -99,7 +100,7 @@ impl MasterDetector {
         });
     }
 
-    /// Forgets `address` as the leader: it did not answer, or said that it does not lead.
+    /// Records that `address` did not respond or is not the leader, and evicts it if it is the cached leader.
     pub fn failed(&self, address: &str) {
         self.memory(|memory| {
             if memory.leader.as_deref() == Some(address) {
@@ -110,8 +111,8 @@ impl MasterDetector {
         });
     }
 
-    /// Returns the remembered leader, or asks the masters, one after the other without waiting long for a silent one. If a leader was
-    /// lost, waits up to two seconds for the next.
+    /// Returns the cached leader, or finds it by querying the masters in staggered order. If a leader was lost, waits
+    /// up to two seconds for its successor.
     pub async fn locate(&self, transport: &Transport) -> Result<String, NoLeader> {
         if let Some(leader) = self.leader() {
             return Ok(leader);
@@ -123,25 +124,25 @@ impl MasterDetector {
         }
     }
 
-    /// Waits until a master says that it leads.
+    /// Waits until a master reports that it is the leader.
     async fn listen(&self, transport: &Transport) -> Result<String, NoLeader> {
         let mut listener = Listener::new(transport, self.masters());
         let deadline = Instant::now() + LISTEN;
-        let mut reason = String::from("no master says that it leads");
+        let mut reason = String::from("no master reports being the leader");
         loop {
             let Ok((master, said)) = tokio::time::timeout_at(deadline, listener.next()).await else {
                 return Err(NoLeader { asked: self.masters().join(","), reason });
             };
             match said {
                 Said::News(news) if news.serving() => {
-                    debug!(%master, epoch = news.epoch(), "a master says that it leads");
+                    debug!(%master, epoch = news.epoch(), "a master reports being the leader");
                     self.learn(&news.masters);
                     self.memory(|memory| memory.leader = Some(master.clone()));
                     return Ok(master);
                 }
-                // Only hearsay, but a reason to listen there too.
+                // A standby's report is not authoritative, but the master that it names is worth watching too.
                 Said::News(news) => news.leader.into_iter().for_each(|leader| listener.add(leader)),
-                Said::Gone => reason = format!("{master} cannot be heard"),
+                Said::Gone => reason = format!("{master} is unreachable"),
                 Said::Unknown => return self.ask_in_turn(transport).await,
             }
         }
@@ -166,7 +167,7 @@ impl MasterDetector {
             };
             match answer {
                 Some((master, Ok(leader))) if Some(&leader) == distrusted.as_ref() && leader != master => {
-                    reason = format!("{master} still names {leader}, which does not answer");
+                    reason = format!("{master} still redirects to {leader}, which is not responding");
                 }
                 Some((master, Ok(leader))) => {
                     debug!(%master, %leader, "found the leading master");
@@ -180,9 +181,10 @@ impl MasterDetector {
         Err(NoLeader { asked: masters.join(","), reason })
     }
 
-    /// Asks one of the other masters whether `leader` still leads, and returns who does instead. A leader that is frozen, or
-    /// cut off on the way here, neither ends its streams nor sends anything. The new leader has to confirm it, so that two
-    /// names of one master are not taken for two masters.
+    /// Asks another master whether `leader` is still the leader, and returns its successor if it is not.
+    ///
+    /// A frozen or partitioned leader neither closes its streams nor sends anything. The successor has to confirm, so
+    /// that two addresses of one master are not mistaken for two masters.
     pub async fn replaced(&self, transport: &Transport, leader: &str) -> Option<String> {
         let turn = self.memory(|memory| {
             memory.checks = memory.checks.wrapping_add(1);
@@ -196,8 +198,10 @@ impl MasterDetector {
         confirmed.ok().filter(|confirmed| confirmed != leader)
     }
 
-    /// Returns who leads as soon as that is another master than `leader`, with a higher epoch, by its own word. Never returns if masters
-    /// say nothing of the kind. Notes in `together` how many calls of a framework `leader` takes in one request, as soon as it says so.
+    /// Waits until a master other than `leader` reports itself as leader with a higher epoch, and returns its address.
+    /// Never returns if the masters do not report leadership.
+    ///
+    /// Stores in `together` the maximum number of scheduler calls per batched request, as soon as `leader` reports it.
     pub(crate) async fn succeeded(
         &self,
         transport: &Transport,
@@ -225,7 +229,7 @@ impl MasterDetector {
             }
             let now = self.masters();
             if now != listened {
-                // Those that are no masters any more need not be listened to.
+                // Stop watching masters that have been removed.
                 listener = Listener::new(transport, now.clone());
                 listened = now;
             }
@@ -237,21 +241,21 @@ impl MasterDetector {
     }
 }
 
-/// Returns every master once, beginning with the one whose turn it is.
+/// Iterates over all masters once, starting at index `first` and wrapping around.
 fn in_turn(masters: &[String], first: usize) -> impl Iterator<Item = &str> {
     let count = masters.len();
     (0..count).map(move |position| masters[first.wrapping_add(position) % count].as_str())
 }
 
-/// Asks one master who leads.
+/// Queries one master for the leader.
 async fn ask<'a>(transport: &Transport, master: &'a str) -> (&'a str, Result<String, String>) {
     let request = Request::get("/redirect").answer_within(ASK_TIMEOUT);
     let answer = match transport.send(master, &request).await {
         Ok(answer) if answer.status == 307 => match answer.location.as_deref().and_then(redirect_target) {
             Some(leader) => Ok(leader.to_owned()),
-            None => Err("redirects without saying where".to_owned()),
+            None => Err("redirect without a valid Location header".to_owned()),
         },
-        // A single master without the redirect page leads, as far as anybody can tell.
+        // A master without the `/redirect` endpoint is assumed to be a single master, and so the leader.
         Ok(answer) if answer.status == 404 || answer.status == 405 => Ok(master.to_owned()),
         Ok(answer) => Err(format!("{} {}", answer.status, answer.reason())),
         Err(error) => Err(error.to_string()),
@@ -259,7 +263,7 @@ async fn ask<'a>(transport: &Transport, master: &'a str) -> (&'a str, Result<Str
     (master, answer)
 }
 
-/// Returns the `host:port` of a `Location`: `//host:port/path`, or the same with a scheme.
+/// Extracts `host:port` from a `Location` header of the form `//host:port/path`, with or without a scheme.
 pub fn redirect_target(location: &str) -> Option<&str> {
     let target = authority(location);
     let (host, port) = target.rsplit_once(':')?;
@@ -278,7 +282,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_the_locations_that_masters_send() {
+    fn parses_redirect_locations() {
         let cases = [
             ("//10.0.0.1:5050/api/v1/scheduler", Some("10.0.0.1:5050")),
             ("//leader.example:5050", Some("leader.example:5050")),
@@ -298,11 +302,7 @@ mod tests {
         assert_eq!(detector.masters(), ["a:1", "b:2"]);
         detector.learn(&["c:3".to_owned(), "b:2".to_owned()]);
         detector.learn(&[]);
-        assert_eq!(
-            detector.masters(),
-            ["c:3", "b:2", "a:1"],
-            "what was given helps where what was learned is out of date"
-        );
+        assert_eq!(detector.masters(), ["c:3", "b:2", "a:1"], "the configured masters remain as a fallback");
         assert_eq!(detector.leader(), None);
         detector.confirmed("a:1");
         detector.failed("b:2");

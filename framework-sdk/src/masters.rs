@@ -1,7 +1,7 @@
-//! What masters say about themselves: who leads, and which masters there are, as it changes.
+//! Leadership watcher: streams of leader and member updates from the masters.
 //!
-//! Owns one stream at each master (`GET /tepui/v1/masters`), opened again when it ends. Judges nothing: whoever listens decides whom to
-//! believe.
+//! Keeps one `GET /tepui/v1/masters` stream open to each master and reconnects when it ends. The caller decides which
+//! updates to trust.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,28 +15,28 @@ use crate::event_stream::EventStream;
 use crate::transport::{Opened, Request, Transport};
 
 const PATH: &str = "/tepui/v1/masters";
-/// First and longest pause before a master that did not answer is asked again, give or take a half.
+/// Initial and maximum backoff before reconnecting to a master, jittered by 50%.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Pause where the master does not know the question.
+/// Delay before retrying a master that does not support the endpoint.
 const PAUSE_UNKNOWN: Duration = Duration::from_secs(30);
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Masters repeat themselves; one that was silent for this long is gone.
+/// Read timeout. Masters resend their update periodically, so a stream that is silent for this long is dead.
 const SILENCE: Duration = Duration::from_secs(60);
-/// Masters that are listened to; no cluster has as many.
+/// Maximum number of watched masters; more than any real cluster has.
 const MASTERS_MAX: usize = 64;
 
-/// What was heard of one master.
+/// An item from one master's stream.
 #[derive(Debug)]
 pub(crate) enum Said {
     News(News),
-    /// Nothing can be heard there now.
+    /// The stream failed or could not be opened.
     Gone,
-    /// It does not know the question.
+    /// The master does not support the endpoint.
     Unknown,
 }
 
-/// Listens at several masters.
+/// Merges the streams of several masters.
 pub(crate) struct Listener {
     transport: Transport,
     heard: SelectAll<BoxStream<'static, (String, Said)>>,
@@ -51,14 +51,14 @@ impl Listener {
         listener
     }
 
-    /// Listens there too.
+    /// Starts watching another master.
     pub(crate) fn add(&mut self, address: String) {
         if self.addresses.len() < MASTERS_MAX && self.addresses.insert(address.clone()) {
             self.heard.push(listen(self.transport.clone(), address).boxed());
         }
     }
 
-    /// Returns what is heard next, and of whom. May be dropped and called again: nothing is lost. Without masters it never returns.
+    /// Returns the next item and the address of its master. Cancel safe. Never returns if there are no masters.
     pub(crate) async fn next(&mut self) -> (String, Said) {
         match self.heard.next().await {
             Some(heard) => heard,
@@ -72,7 +72,7 @@ struct One {
     address: String,
     open: Option<Box<EventStream<News>>>,
     pause: Duration,
-    /// Before the next attempt.
+    /// Delay before the next connection attempt.
     wait: Duration,
 }
 

@@ -1,4 +1,4 @@
-//! Branches of a driver's `select!` that may be absent: none of them is ever ready.
+//! Helpers for optional branches of a driver's `select!` loop. An absent branch is never ready.
 
 use futures::future::BoxFuture;
 use tepui_proto::wire::WireMessage;
@@ -23,7 +23,7 @@ pub(crate) async fn next_event<M: WireMessage>(
     }
 }
 
-/// Returns false when the receiver is gone.
+/// Waits for free capacity in the channel. Returns false if the receiver has been dropped.
 pub(crate) async fn has_room<T>(sender: &mpsc::Sender<T>) -> bool {
     sender.reserve().await.is_ok()
 }

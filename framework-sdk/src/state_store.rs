@@ -1,7 +1,9 @@
-//! A driver's registers: small values that only the newest launch of the driver can change, one version at a time.
+//! Client for a driver's registers: small versioned values that only the driver's latest generation can change, by
+//! compare-and-set.
 //!
-//! Owns the repetition of writes whose outcome is unknown, which is safe because the masters recognise a repeated write by its
-//! version, generation and value. It never retries a CONFLICT: somebody else wrote, and only the caller knows what that means.
+//! A write with an unknown outcome is retried. That is safe because the masters recognize a duplicate by its version,
+//! generation and value. A CONFLICT is never retried: another write happened, and only the caller knows how to handle
+//! that.
 
 use std::fmt;
 use std::time::Duration;
@@ -16,50 +18,50 @@ use crate::operator::{Client, OperatorError};
 use crate::tepui::operator::response::state_cas::Result as CasResult;
 use crate::transport::SetupError;
 
-/// Longest value of a register, bytes.
+/// Maximum size of a register's value, in bytes.
 pub const VALUE_LIMIT_BYTES: usize = 64 * 1024;
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// A register as it is stored.
+/// Contents of a register.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Register {
     /// 0 if the register does not exist.
     pub version: u64,
-    /// Generation of the launch that wrote it.
+    /// Driver generation that wrote the value.
     pub generation: u64,
     /// The value; empty if the register does not exist.
     pub value: Bytes,
 }
 
-/// How a compare-and-set ended.
+/// Result of a compare-and-set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cas {
-    /// Written; the register has this version now.
+    /// The value was written; this is the new version.
     Ok(u64),
-    /// The register has another version than expected.
+    /// The register's version is not the expected one.
     Conflict {
-        /// The version it has.
+        /// The current version.
         version: u64,
     },
-    /// A newer launch of the driver exists, so this process must stop.
+    /// A newer generation of the driver exists, so this process must stop.
     Fenced {
-        /// The generation of the newest launch.
+        /// The latest generation.
         generation: u64,
     },
 }
 
-/// Why nothing can be said about a register.
+/// Error from reading or writing a register.
 #[derive(Debug, Error)]
 pub enum RegisterError {
-    /// The exchange failed; for a write, its outcome is unknown if the inner error says so.
+    /// The request failed. For a write, the inner error indicates whether the outcome is unknown.
     #[error(transparent)]
     Operator(#[from] OperatorError),
-    /// Refused before sending.
-    #[error("the value has {0} bytes, more than {VALUE_LIMIT_BYTES}")]
+    /// The value is too large and was not sent.
+    #[error("the value has {0} bytes, more than the limit of {VALUE_LIMIT_BYTES}")]
     TooLarge(usize),
 }
 
-/// Registers of one driver, as one launch of it sees them.
+/// Client for one driver's registers, bound to one generation.
 #[derive(Clone)]
 pub struct RegisterClient {
     client: Client,
@@ -70,19 +72,19 @@ pub struct RegisterClient {
 }
 
 impl RegisterClient {
-    /// Takes the driver's name, generation and token.
+    /// Creates a client from the driver's name, generation and token.
     pub fn new(client: Client, scope: &str, generation: u64, token: &str) -> Self {
         let (scope, token) = (scope.to_owned(), token.to_owned());
         RegisterClient { client, scope, generation, token, patience: DEADLINE }
     }
 
-    /// Takes everything from the environment that the supervisor set.
+    /// Creates a client from the environment that the supervisor set.
     pub fn from_environment(environment: &DriverEnvironment) -> Result<Self, SetupError> {
         let client = Client::new(environment.masters.clone())?;
         Ok(Self::new(client, &environment.name, environment.generation, &environment.token))
     }
 
-    /// Sets how long a call keeps trying; 30 seconds unless said otherwise.
+    /// Sets how long each call retries. The default is 30 seconds.
     pub fn patience(mut self, patience: Duration) -> Self {
         self.patience = patience;
         self
@@ -93,7 +95,7 @@ impl RegisterClient {
         self.generation
     }
 
-    /// Reads a register, at least as new as every write that was answered before.
+    /// Reads a register. The result reflects every write that was acknowledged before the call.
     pub async fn get(&self, key: &str) -> Result<Register, RegisterError> {
         let call = state_get(&self.scope, key);
         let response = self.client.tepui_with(&call, Some(&self.token), self.deadline()).await?;
@@ -105,8 +107,8 @@ impl RegisterClient {
         })
     }
 
-    /// Writes `value` if the register has `expected_version` (0: if it does not exist). An error means that the outcome may
-    /// be unknown: the same call may be made again, with the same version and value.
+    /// Writes `value` if the register's version is `expected_version` (0 if it must not exist). After an error the
+    /// outcome may be unknown; it is safe to retry with the same version and value.
     pub async fn cas(&self, key: &str, expected_version: u64, value: Bytes) -> Result<Cas, RegisterError> {
         if value.len() > VALUE_LIMIT_BYTES {
             return Err(RegisterError::TooLarge(value.len()));

@@ -1,7 +1,7 @@
-//! A scripted master on loopback, for tests of frameworks and of this SDK.
+//! Scripted mock master on loopback, for tests of frameworks and of this SDK.
 //!
-//! It speaks HTTP as a master does and does nothing by itself except to welcome a subscriber: which offers and updates come,
-//! and how calls are answered, is up to the test. It is no model of a cluster.
+//! It serves a master's HTTP API, but only accepts subscriptions on its own. The test sends the offers and updates and
+//! chooses the responses to calls. It does not model a cluster.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -32,7 +32,7 @@ use crate::v1;
 use crate::v1::scheduler::call::Type;
 use crate::v1::scheduler::{Call, Event, event};
 
-/// Events that wait for one subscriber, and calls that wait for the test.
+/// Capacity of each subscriber's event queue and of the queue of received calls.
 const QUEUE: usize = 4096;
 
 /// A call as the master received it.
@@ -40,7 +40,7 @@ const QUEUE: usize = 4096;
 pub struct Received {
     /// The call.
     pub call: Call,
-    /// Which request it came in: calls that travelled together have the same number.
+    /// Sequence number of the HTTP request. Calls of one batch have the same number.
     pub request: u64,
     /// Its `Mesos-Stream-Id`.
     pub stream_id: Option<String>,
@@ -49,38 +49,38 @@ pub struct Received {
 }
 
 impl Received {
-    /// Returns the kind of call.
+    /// Returns the call's type.
     pub fn kind(&self) -> Type {
         self.call.r#type.and_then(|kind| Type::try_from(kind).ok()).unwrap_or(Type::Unknown)
     }
 }
 
-/// How a scheduler call is answered when the test wants something else than 202.
+/// Scripted response to a scheduler call, instead of the default 202.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
     /// A status and a reason.
     Status(u16, String),
-    /// The connection breaks after the call was received.
+    /// Breaks the connection after receiving the call.
     Broken,
 }
 
-/// Answers operator calls: a response, or a status and a reason.
+/// Handler of operator calls. Returns a response, or an error status and a reason.
 type Handler<C, R> = Box<dyn FnMut(&C, Option<&str>) -> Result<R, (u16, String)> + Send>;
 
 struct Shared {
-    /// `Some(address)`: redirect there. `None` with `leads` false: 503.
+    /// Redirect target. If it is `None` and `leads` is false, requests get 503.
     leader: Option<String>,
     leads: bool,
     is_frozen: bool,
     heartbeat_seconds: f64,
     subscribers: Vec<(MediaType, mpsc::Sender<Bytes>)>,
-    /// Operators that wait for events.
+    /// Subscribers of the operator event stream.
     watchers: Vec<mpsc::Sender<Bytes>>,
     streams: u64,
     requests: u64,
     replies: VecDeque<(Type, Reply)>,
     calls: mpsc::Sender<Received>,
-    /// Who leads, as this master says.
+    /// The leader update that this master publishes.
     news: watch::Sender<News>,
     own: String,
     on_operator: Option<Handler<v1::master::Call, v1::master::Response>>,
@@ -89,7 +89,7 @@ struct Shared {
 
 type Master = Arc<Mutex<Shared>>;
 
-/// The master; everything of it ends when it is dropped.
+/// A scripted master. Dropping it stops the server.
 pub struct ScriptedMaster {
     address: String,
     shared: Master,
@@ -104,7 +104,7 @@ impl ScriptedMaster {
         Self::start_at("127.0.0.1:0").await
     }
 
-    /// Starts a leading master at a given address, for one that comes back.
+    /// Starts a leading master at the given address, to simulate a restart.
     pub async fn start_at(address: &str) -> std::io::Result<Self> {
         let listener = TcpListener::bind(address).await?;
         let address: SocketAddr = listener.local_addr()?;
@@ -139,7 +139,7 @@ impl ScriptedMaster {
         let mut server = JoinSet::new();
         let stopped = stop.clone().cancelled_owned();
         server.spawn(async move {
-            // A scripted master that cannot serve shows in the test that talks to it.
+            // A server error shows up as a failure of the test that uses it.
             let _ = axum::serve(listener, router).with_graceful_shutdown(stopped).await;
         });
         Ok(ScriptedMaster { address: address.to_string(), shared, calls, stop, server })
@@ -150,7 +150,7 @@ impl ScriptedMaster {
         &self.address
     }
 
-    /// Leads from now on.
+    /// Makes this master the leader.
     pub fn lead(&self) {
         let mut shared = lock(&self.shared);
         shared.leads = true;
@@ -159,7 +159,7 @@ impl ScriptedMaster {
         shared.news.send_replace(news);
     }
 
-    /// Stands by from now on, ends all streams and redirects to `leader`, or answers 503 if nobody is known to lead.
+    /// Makes this master a standby: closes all streams and redirects to `leader`, or returns 503 if that is `None`.
     pub fn stand_by(&self, leader: Option<&str>) {
         let mut shared = lock(&self.shared);
         shared.leads = false;
@@ -168,23 +168,24 @@ impl ScriptedMaster {
         shared.end_streams();
     }
 
-    /// Names all masters from now on, to whoever listens.
+    /// Publishes this master list on `/tepui/v1/masters`.
     pub fn name_masters(&self, masters: &[&str]) {
         let masters = masters.iter().map(|one| (*one).to_owned()).collect();
         lock(&self.shared).news.send_modify(|news| news.masters = masters);
     }
 
-    /// Says from now on that it takes so many scheduler calls in one request. Without this it is as Mesos and older masters are.
+    /// Advertises support for up to `calls` scheduler calls per request. By default none is advertised, as with Apache
+    /// Mesos and older masters.
     pub fn take_together(&self, calls: u32) {
         lock(&self.shared).news.send_modify(|news| news.calls_together = Some(calls));
     }
 
-    /// Answers nothing any more and leaves its streams open, as a stopped process does.
+    /// Stops responding but leaves the streams open, like a process after SIGSTOP.
     pub fn freeze(&self) {
         lock(&self.shared).is_frozen = true;
     }
 
-    /// Names this heartbeat interval to later subscribers. Heartbeats beyond the first are sent by the test.
+    /// Sets the heartbeat interval reported to later subscribers. Only the first heartbeat is sent automatically.
     pub fn set_heartbeat(&self, interval: Duration) {
         lock(&self.shared).heartbeat_seconds = interval.as_secs_f64();
     }
@@ -206,18 +207,18 @@ impl ScriptedMaster {
         self.send(&Event { update, ..event_of(event::Type::Update) });
     }
 
-    /// Ends every subscriber's stream.
+    /// Closes every subscriber's stream.
     pub fn end_streams(&self) {
         lock(&self.shared).end_streams();
     }
 
-    /// Answers the next scheduler call of a kind with `reply`. If it came together with others, a 404 is the answer to the whole request, as of a
-    /// master that does not know such requests.
+    /// Responds to the next scheduler call of type `kind` with `reply`. For a call in a batch, a 404 applies to the
+    /// whole request, as from a master that does not support batching.
     pub fn reply_once(&self, kind: Type, reply: Reply) {
         lock(&self.shared).replies.push_back((kind, reply));
     }
 
-    /// Answers v1 operator calls.
+    /// Sets the handler of Mesos v1 operator calls.
     pub fn on_operator(
         &self,
         handler: impl FnMut(&v1::master::Call, Option<&str>) -> Result<v1::master::Response, (u16, String)>
@@ -227,7 +228,7 @@ impl ScriptedMaster {
         lock(&self.shared).on_operator = Some(Box::new(handler));
     }
 
-    /// Answers our own operator calls; the second argument is the driver's token.
+    /// Sets the handler of Tepui operator calls. Its second argument is the driver token.
     pub fn on_tepui(
         &self,
         handler: impl FnMut(&tepui::Call, Option<&str>) -> Result<tepui::Response, (u16, String)> + Send + 'static,
@@ -235,12 +236,12 @@ impl ScriptedMaster {
         lock(&self.shared).on_tepui = Some(Box::new(handler));
     }
 
-    /// Returns the next scheduler call, SUBSCRIBE included, or `None` if none comes within ten seconds.
+    /// Returns the next scheduler call, including SUBSCRIBE, or `None` if none arrives within ten seconds.
     pub async fn next_call(&mut self) -> Option<Received> {
         tokio::time::timeout(Duration::from_secs(10), self.calls.recv()).await.ok().flatten()
     }
 
-    /// Returns the next scheduler call of a kind and drops those before it.
+    /// Returns the next scheduler call of type `kind`, discarding earlier calls.
     pub async fn next_call_of(&mut self, kind: Type) -> Option<Received> {
         loop {
             let received = self.next_call().await?;
@@ -250,7 +251,7 @@ impl ScriptedMaster {
         }
     }
 
-    /// Ends all streams and stops listening.
+    /// Closes all streams and stops the server.
     pub async fn stop(mut self) {
         lock(&self.shared).end_streams();
         self.stop.cancel();
@@ -300,7 +301,7 @@ async fn redirect(State(master): State<Master>, headers: HeaderMap) -> Response<
     }
 }
 
-/// A later leadership has a higher epoch, whichever scripted master it is of.
+/// Returns a leader update. The epoch is the current time, so it increases across all scripted masters.
 fn leading(own: &str) -> News {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     News {
@@ -345,7 +346,7 @@ async fn scheduler(
     }
 }
 
-/// Several calls in one request.
+/// Handles a batched request.
 async fn together(State(master): State<Master>, uri: Uri, headers: HeaderMap, body: Bytes) -> Response<Body> {
     let mut shared = lock(&master);
     if let Some(elsewhere) = shared.elsewhere(&uri) {
@@ -368,7 +369,7 @@ async fn together(State(master): State<Master>, uri: Uri, headers: HeaderMap, bo
             }
             Err(refusal) => return refusal.answer(),
         };
-        // What follows a call that came too early is not looked at.
+        // Calls after a rate-limited one are not processed.
         let reply = if early.is_some() { early.clone() } else { shared.receive(call, &headers) };
         match reply {
             Some(Reply::Broken) => return broken(),
@@ -393,11 +394,11 @@ async fn together(State(master): State<Master>, uri: Uri, headers: HeaderMap, bo
 }
 
 impl Shared {
-    /// Shows a call to the test, and returns the answer that the test wants for it, if any.
+    /// Records a call for the test and returns its scripted reply, if any.
     fn receive(&mut self, call: Call, headers: &HeaderMap) -> Option<Reply> {
         let text = |name| headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
         let kind = call.r#type();
-        // A test that does not look at calls does not need them.
+        // The queue fills up only if the test does not read the calls.
         let _ = self.calls.try_send(Received {
             call,
             request: self.requests,
@@ -416,7 +417,7 @@ impl Shared {
         }
     }
 
-    /// A stream for an operator: the state, which is empty, and then nothing.
+    /// Opens an operator event stream that sends only an empty SUBSCRIBED event.
     fn watch(&mut self, media_type: MediaType) -> Response<Body> {
         let (sender, events) = mpsc::channel(QUEUE);
         let event = v1::master::Event {
@@ -424,7 +425,7 @@ impl Shared {
             subscribed: Some(v1::master::event::Subscribed::default()),
             ..v1::master::Event::default()
         };
-        // There is room for the first one.
+        // Cannot fail: the channel is empty.
         let _ = sender.try_send(wire::encode_record(media_type, &event));
         self.watchers.push(sender);
         let records = futures::StreamExt::map(ReceiverStream::new(events), Ok::<_, std::io::Error>);
@@ -490,7 +491,7 @@ fn answer<C: WireMessage, R: WireMessage>(
     };
     let token = headers.get("tepui-driver-token").and_then(|value| value.to_str().ok());
     match handler {
-        None => status(501, "the test has no answer to this call"),
+        None => status(501, "the test has no handler for this call"),
         Some(handler) => match handler(&call, token) {
             Ok(response) => Response::new(Body::from(wire::encode(media_type, &response))),
             Err((code, reason)) => status(code, &reason),

@@ -1,7 +1,7 @@
-//! One HTTP client for everything the SDK sends.
+//! HTTP client shared by all parts of the SDK.
 //!
-//! Owns the client's settings (no proxy, no automatic redirects or retries, bounded bodies and times) and tells what is known
-//! about a failure: that nothing was sent, or that nobody can say. It decides nothing about who leads.
+//! It uses no proxy, no automatic redirects and no retries, and it bounds body sizes and durations. Each failure is
+//! classified as "not sent" or "outcome unknown". Leader discovery is in `master_detector`.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -21,25 +21,25 @@ use crate::urls::Urls;
 pub const STREAM_ID: &str = "mesos-stream-id";
 /// Header with a supervised driver's token.
 pub const DRIVER_TOKEN: &str = "tepui-driver-token";
-/// Header of a 202 that says what of the call has no effect.
+/// Header of a 202 response that explains which part of the call has no effect.
 pub const WARNING: &str = "tepui-warning";
-/// Header with the list of masters on what the leading one answers.
+/// Header with the list of masters, set on the leader's responses.
 pub const MASTERS: &str = "tepui-masters";
-/// Header that asks a stand-by to answer by itself instead of redirecting.
+/// Header that asks a standby to serve a read itself instead of redirecting.
 pub const LOCAL_READ: &str = "tepui-read";
 
-/// A connection is opened within this time or counts as refused.
+/// A connect timeout is treated like a refused connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The default time for a whole answer.
+/// Default timeout for a complete response.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest answer that is read; a full state of a large cluster is a few hundred megabytes.
+/// Maximum size of a response body. The full state of a large cluster is a few hundred megabytes.
 const BODY_LIMIT_BYTES: usize = 1 << 30;
-/// A server that is too busy is not waited for longer than this at a time.
+/// Upper bound on an honored `Retry-After`.
 const LONGEST_RETRY_AFTER_SECS: u64 = 60;
-/// Longest piece of an error body that is kept for messages.
+/// Maximum length of an error body in messages.
 const REASON_LIMIT_CHARS: usize = 500;
 
-/// A request, addressed to no one yet.
+/// A request that is not yet bound to a server address.
 #[derive(Debug, Clone)]
 pub struct Request {
     path: String,
@@ -50,12 +50,12 @@ pub struct Request {
 }
 
 impl Request {
-    /// Begins a GET of a path with its query.
+    /// Creates a GET request for a path, including its query.
     pub fn get(path: impl Into<String>) -> Self {
         Request { path: path.into(), headers: HeaderMap::new(), body: None, timeout: ANSWER_TIMEOUT }
     }
 
-    /// Begins a POST of a message that is already encoded; the answer is asked for in the same encoding.
+    /// Creates a POST request with an encoded message, and asks for a response in the same encoding.
     pub fn post(path: impl Into<String>, encoding: MediaType, body: Bytes) -> Self {
         let mut headers = HeaderMap::new();
         let media_type = HeaderValue::from_static(encoding.as_str());
@@ -64,7 +64,7 @@ impl Request {
         Request { path: path.into(), headers, body: Some(body), timeout: ANSWER_TIMEOUT }
     }
 
-    /// Adds a header, unless the value cannot stand in one (the server then reports it as missing).
+    /// Adds a header. An invalid value is skipped, and the server then reports the header as missing.
     pub fn header(mut self, name: &'static str, value: &str) -> Self {
         if let Ok(value) = HeaderValue::from_str(value) {
             self.headers.insert(HeaderName::from_static(name), value);
@@ -72,64 +72,64 @@ impl Request {
         self
     }
 
-    /// Limits the time for the whole answer, or for its head if the answer is a stream.
+    /// Sets the timeout for the complete response, or for its headers if the response is a stream.
     pub fn answer_within(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Returns the time limit.
+    /// Returns the timeout.
     pub fn timeout(&self) -> Duration {
         self.timeout
     }
 }
 
-/// An answer that was read to its end.
+/// A fully read response.
 #[derive(Debug, Clone)]
 pub struct Answer {
     /// HTTP status.
     pub status: u16,
-    /// `Location`, of redirects.
+    /// `Location` header of a redirect.
     pub location: Option<String>,
-    /// How long to wait before the next attempt: `Retry-After` if it is in seconds, at most a minute.
+    /// `Retry-After` header, if it is given in seconds; capped at one minute.
     pub retry_after: Option<Duration>,
     /// `Content-Type`, without its parameters.
     pub content_type: Option<String>,
-    /// All masters, if the leading one has named them.
+    /// The list of masters, if the leader included it.
     pub masters: Vec<String>,
     /// The body, at most 1 GiB.
     pub body: Bytes,
 }
 
 impl Answer {
-    /// Returns the body as a short text for messages.
+    /// Returns the body as text, truncated for use in messages.
     pub fn reason(&self) -> String {
         shortened(&String::from_utf8_lossy(&self.body))
     }
 }
 
-/// Returns what is kept for messages of a server's reason.
+/// Trims and truncates a server's error text for use in messages.
 pub(crate) fn shortened(reason: &str) -> String {
     reason.trim().chars().take(REASON_LIMIT_CHARS).collect()
 }
 
-/// A failed exchange, by what is known about the request.
+/// A failed request, classified by whether it may have taken effect.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum TransportError {
     /// The request certainly had no effect.
     #[error("cannot reach {address}: {reason}")]
     NotSent {
-        /// Whom it was for.
+        /// Address of the server.
         address: String,
-        /// What the system said.
+        /// The underlying error.
         reason: String,
     },
-    /// The request may or may not have had its effect.
-    #[error("no answer from {address}: {reason}")]
+    /// The request may or may not have taken effect.
+    #[error("no response from {address}: {reason}")]
     Unknown {
-        /// Whom it was for.
+        /// Address of the server.
         address: String,
-        /// What happened instead of an answer.
+        /// The underlying error.
         reason: String,
     },
 }
@@ -141,36 +141,38 @@ impl TransportError {
     }
 }
 
-/// The shared client; clones use the same connections.
+/// The shared HTTP client. Clones share the connection pool.
 #[derive(Debug, Clone)]
 pub struct Transport {
     client: reqwest::Client,
-    /// Shown with every request.
+    /// Sent with every request.
     authorization: Option<HeaderValue>,
-    /// Where calls go.
+    /// Cache of parsed URLs.
     urls: Arc<Urls>,
 }
 
-/// Chooses the program's TLS implementation, once. Every HTTP client needs it, plain ones too; [`Transport::new`] does it.
+/// Installs the process-wide TLS provider, once. Every HTTP client needs it, even without TLS; [`Transport::new`] calls
+/// it.
 pub fn install_crypto() {
     static PROVIDER: OnceLock<()> = OnceLock::new();
     PROVIDER.get_or_init(|| {
-        // Refused only if the program has installed a provider of its own, which is as good.
+        // Fails only if the program has already installed a provider, which works as well.
         let _ = rustls::crypto::ring::default_provider().install_default();
     });
 }
 
-/// The HTTP client could not be made.
+/// The HTTP client could not be created.
 #[derive(Debug, Error)]
 #[error("set up the HTTP client")]
 pub struct SetupError(#[source] reqwest::Error);
 
 impl Transport {
-    /// Makes a client. If the variables `TEPUI_PRINCIPAL` and `TEPUI_SECRET` are set, it shows them with every request.
+    /// Creates a client. If `TEPUI_PRINCIPAL` and `TEPUI_SECRET` are set, it sends them as basic authentication with
+    /// every request.
     pub fn new() -> Result<Self, SetupError> {
         install_crypto();
         let client = reqwest::Client::builder()
-            // It speaks no TLS, and could otherwise not be made on a host without certificates.
+            // The client does not use TLS. Without this, creating it would fail on a host without CA certificates.
             .tls_certs_only([])
             .no_proxy()
             .redirect(reqwest::redirect::Policy::none())
@@ -188,13 +190,13 @@ impl Transport {
         Ok(Transport { client, authorization, urls: Arc::default() })
     }
 
-    /// Shows these credentials with every request, whatever the environment says.
+    /// Sends these credentials with every request, overriding the environment.
     pub fn credentials(mut self, principal: &str, secret: &str) -> Self {
         self.authorization = authorization(principal, secret);
         self
     }
 
-    /// Sends a request to `address` (`host:port`) and reads the whole answer.
+    /// Sends a request to `address` (`host:port`) and reads the whole response.
     pub async fn send(&self, address: &str, request: &Request) -> Result<Answer, TransportError> {
         let exchange = async {
             let response = self.start(address, request).await?;
@@ -203,8 +205,8 @@ impl Transport {
         within(address, request.timeout, exchange).await
     }
 
-    /// Sends a request whose answer may be a stream: a 200 is handed out as soon as its head is there, anything else is
-    /// read to its end.
+    /// Sends a request whose response may be a stream. A 200 is returned as soon as its headers arrive; any other
+    /// response is read completely.
     pub async fn open(&self, address: &str, request: &Request) -> Result<Opened, TransportError> {
         let exchange = async {
             let response = self.start(address, request).await?;
@@ -226,7 +228,7 @@ impl Transport {
                     .map_err(|reason| TransportError::NotSent { address: address.to_owned(), reason })?;
                 self.client.post(url).body(body.clone())
             }
-            // Reads are rarer, and their queries differ.
+            // GET URLs are not cached: they are rarer, and their queries vary.
             None => self.client.get(format!("http://{address}{path}")),
         };
         let builder = match &self.authorization {
@@ -237,19 +239,19 @@ impl Transport {
     }
 }
 
-/// The header that shows the pair; marked so that it never appears in a log.
+/// Builds the `Authorization` header, marked as sensitive so that it never appears in a log.
 fn authorization(principal: &str, secret: &str) -> Option<HeaderValue> {
     let mut value = HeaderValue::from_str(&basic::authorization(principal, secret)).ok()?;
     value.set_sensitive(true);
     Some(value)
 }
 
-/// What [`Transport::open`] got.
+/// Result of [`Transport::open`].
 #[derive(Debug)]
 pub enum Opened {
     /// A 200 whose body has not been read.
     Stream(reqwest::Response),
-    /// Any other answer.
+    /// Any other response.
     Answer(Answer),
 }
 
@@ -261,12 +263,12 @@ async fn within<T>(
     tokio::time::timeout(timeout, exchange).await.unwrap_or_else(|_| {
         Err(TransportError::Unknown {
             address: address.to_owned(),
-            reason: format!("silent for {timeout:?}"),
+            reason: format!("timed out after {timeout:?}"),
         })
     })
 }
 
-/// All masters, if the answer is of a leading one that names them.
+/// Returns the list of masters in the response's headers. Only a leader sets it.
 pub(crate) fn masters_of(response: &reqwest::Response) -> Vec<String> {
     let list = response.headers().get(MASTERS).and_then(|value| value.to_str().ok()).unwrap_or_default();
     list.split(',').map(str::trim).filter(|one| !one.is_empty()).map(str::to_owned).collect()
@@ -285,12 +287,12 @@ async fn read(address: &str, mut response: reqwest::Response) -> Result<Answer, 
     let masters = masters_of(&response);
     let status = response.status().as_u16();
     if let Some(warning) = header(HeaderName::from_static(WARNING)) {
-        tracing::warn!(address, warning, "the master took a call that is in vain, at least in part");
+        tracing::warn!(address, warning, "the master accepted a call, but all or part of it has no effect");
     }
     let mut body = BytesMut::new();
     while let Some(piece) = response.chunk().await.map_err(|error| classify(address, &error))? {
         if body.len() + piece.len() > BODY_LIMIT_BYTES {
-            let reason = format!("the answer is longer than {BODY_LIMIT_BYTES} bytes");
+            let reason = format!("the response is larger than {BODY_LIMIT_BYTES} bytes");
             return Err(TransportError::Unknown { address: address.to_owned(), reason });
         }
         body.extend_from_slice(&piece);
@@ -307,7 +309,8 @@ fn classify(address: &str, error: &reqwest::Error) -> TransportError {
     }
 }
 
-/// The outer layers of an HTTP client's error repeat the address and say "error sending request"; the cause is inside.
+/// Returns the root cause of an error. The outer layers of an HTTP client error only repeat the address and "error
+/// sending request".
 pub(crate) fn innermost(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(inner) = cause.source() {

@@ -1,12 +1,13 @@
-//! The URLs that calls are posted to: taking one apart costs as much as all else there is to do for a small request.
+//! Cache of parsed URLs for POST requests.
 //!
-//! Owns a short memory of them. A program talks to few masters, at few paths each.
+//! Parsing a URL costs as much as the rest of a small request. A small cache is enough, because a program uses few
+//! masters and few paths.
 
 use std::sync::{Mutex, PoisonError};
 
 use reqwest::Url;
 
-/// So many are remembered; beyond that the memory begins anew.
+/// Cache capacity. The cache is cleared when it is full.
 const KEPT: usize = 32;
 
 #[derive(Debug, Default)]
@@ -20,10 +21,10 @@ struct Known {
 }
 
 impl Urls {
-    /// Returns the URL of a path at `address` (`host:port`).
+    /// Returns the URL of `path` at `address` (`host:port`).
     ///
     /// # Errors
-    /// Says why there can be none.
+    /// Returns the parse error if the URL is invalid.
     pub(crate) fn of(&self, address: &str, path: &str) -> Result<Url, String> {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(one) = known.iter().find(|one| one.path == path && one.address == address) {
@@ -43,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_memory_changes_no_url_and_has_an_end() {
+    fn the_cache_returns_correct_urls_and_is_bounded() {
         let urls = Urls::default();
         for _ in 0..2 {
             for port in 0..KEPT + 5 {

@@ -1,4 +1,4 @@
-//! The operator client, registers and leases against scripted masters, over real connections.
+//! Tests of the operator client, registers and leases against scripted masters, over real connections.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tepui_sdk::tepui::operator::{Call, DriverSpec, Response, response};
 use tepui_sdk::testing::ScriptedMaster;
 use tepui_sdk::{MediaType, v1};
 
-/// Calls with their tokens.
+/// Received calls with their driver tokens.
 type Seen = Arc<Mutex<Vec<(Call, Option<String>)>>>;
 
 fn client(masters: &[&ScriptedMaster]) -> Client {
@@ -21,7 +21,7 @@ fn client(masters: &[&ScriptedMaster]) -> Client {
 }
 
 #[tokio::test]
-async fn asks_any_master_in_both_encodings() {
+async fn follows_a_redirect_in_both_encodings() {
     let leader = ScriptedMaster::start().await.unwrap();
     let standby = ScriptedMaster::start().await.unwrap();
     standby.stand_by(Some(leader.address()));
@@ -37,7 +37,7 @@ async fn asks_any_master_in_both_encodings() {
 }
 
 #[tokio::test]
-async fn waits_for_the_next_leader_and_names_a_refusal() {
+async fn retries_until_a_leader_responds_and_reports_a_rejection() {
     let master = ScriptedMaster::start().await.unwrap();
     let mut attempts = 0;
     master.on_tepui(move |call, _| {
@@ -90,7 +90,7 @@ fn cas_answer(result: response::state_cas::Result, version: u64, generation: u64
 }
 
 #[tokio::test]
-async fn repeats_a_write_of_unknown_outcome_unchanged() {
+async fn retries_a_write_of_unknown_outcome_unchanged() {
     let master = ScriptedMaster::start().await.unwrap();
     let seen: Seen = Arc::default();
     let log = seen.clone();
@@ -117,7 +117,7 @@ async fn repeats_a_write_of_unknown_outcome_unchanged() {
 }
 
 #[tokio::test]
-async fn tells_conflicts_and_fences_apart() {
+async fn distinguishes_conflicts_from_fencing() {
     let master = ScriptedMaster::start().await.unwrap();
     master.on_tepui(|call, _| {
         let key = call.state_cas.as_ref().map(|cas| cas.key().to_owned());
@@ -154,7 +154,7 @@ fn lease(master: &ScriptedMaster) -> Lease {
 }
 
 #[tokio::test]
-async fn a_lease_is_renewed_until_a_newer_launch_has_it() {
+async fn a_lease_is_renewed_until_a_newer_generation_replaces_it() {
     let master = ScriptedMaster::start().await.unwrap();
     let mut renewals = 0;
     master.on_tepui(move |call, token| {
@@ -167,7 +167,7 @@ async fn a_lease_is_renewed_until_a_newer_launch_has_it() {
 }
 
 #[tokio::test]
-async fn a_lease_that_nobody_renews_is_lost() {
+async fn a_lease_expires_when_renewals_fail() {
     let master = ScriptedMaster::start().await.unwrap();
     let mut renewals = 0;
     master.on_tepui(move |_, _| {
@@ -179,7 +179,7 @@ async fn a_lease_that_nobody_renews_is_lost() {
 }
 
 #[tokio::test]
-async fn a_master_that_is_asked_too_often_is_asked_again_when_it_wants() {
+async fn a_rate_limited_call_honors_retry_after() {
     let master = ScriptedMaster::start().await.unwrap();
     let mut attempts = 0;
     master.on_operator(move |call, _| {
@@ -195,7 +195,7 @@ async fn a_master_that_is_asked_too_often_is_asked_again_when_it_wants() {
     assert!(begun.elapsed() >= Duration::from_secs(1), "Retry-After was 1");
 }
 
-/// Waits for the end of the stream, or until `client` knows this master.
+/// Polls the stream until `client` knows this master. Panics if the stream yields anything first.
 async fn until_known(client: &Client, events: &mut Subscription, master: &str) {
     let known = async {
         while !client.caller().detector().masters().iter().any(|one| one == master) {
@@ -209,7 +209,7 @@ async fn until_known(client: &Client, events: &mut Subscription, master: &str) {
 }
 
 #[tokio::test]
-async fn an_operator_that_only_waits_for_events_learns_of_new_masters() {
+async fn an_event_subscriber_learns_of_new_masters() {
     let (old, new) = (ScriptedMaster::start().await.unwrap(), ScriptedMaster::start().await.unwrap());
     new.stand_by(Some(old.address()));
     let client = client(&[&old]);
@@ -220,7 +220,7 @@ async fn an_operator_that_only_waits_for_events_learns_of_new_masters() {
     tokio::time::timeout(Duration::from_secs(60), until_known(&client, &mut events, new.address()))
         .await
         .expect("it learns of the new master");
-    // The only master that it was started with knows nothing any more.
+    // The only configured master no longer knows the leader.
     old.stand_by(None);
     new.lead();
     while events.next().await.is_ok_and(|event| event.is_some()) {}
@@ -230,21 +230,21 @@ async fn an_operator_that_only_waits_for_events_learns_of_new_masters() {
 }
 
 #[tokio::test]
-async fn an_operators_stream_ends_when_another_master_leads_although_the_former_one_is_frozen() {
+async fn the_event_stream_of_a_frozen_leader_ends_when_it_is_replaced() {
     let (old, new) = (ScriptedMaster::start().await.unwrap(), ScriptedMaster::start().await.unwrap());
     new.stand_by(Some(old.address()));
     let client = client(&[&old, &new]);
     let mut events = client.subscribe().await.unwrap();
     assert!(events.next().await.unwrap().unwrap().subscribed.is_some());
-    // Both have been heard once it knows a master that the other one names.
+    // Once the client knows the master that `old` names, it is watching both.
     old.name_masters(&["127.0.0.1:1"]);
     tokio::time::timeout(Duration::from_secs(60), until_known(&client, &mut events, "127.0.0.1:1"))
         .await
-        .expect("it listens");
+        .expect("the client watches the masters");
     old.freeze();
     new.lead();
-    let end = tokio::time::timeout(Duration::from_secs(60), events.next()).await.expect("an end");
+    let end = tokio::time::timeout(Duration::from_secs(60), events.next()).await.expect("the stream ends");
     assert!(end.unwrap().is_none());
-    assert!(events.next().await.unwrap().is_none(), "once ended, it stays so");
+    assert!(events.next().await.unwrap().is_none(), "an ended stream stays ended");
     assert_eq!(client.subscribe().await.unwrap().master(), new.address());
 }

@@ -1,4 +1,4 @@
-//! The scheduler driver against scripted masters, over real connections.
+//! Tests of the scheduler driver against scripted masters, over real connections.
 
 #[expect(dead_code, reason = "its `main` reads the command line; the test calls `run`")]
 #[path = "../examples/hello.rs"]
@@ -73,7 +73,7 @@ fn task(name: &str) -> v1::TaskInfo {
 }
 
 #[tokio::test]
-async fn the_example_runs_its_task_and_leaves() {
+async fn the_example_runs_its_task_and_tears_down() {
     let mut master = ScriptedMaster::start().await.unwrap();
     let address = master.address().to_owned();
     let script = async {
@@ -119,7 +119,7 @@ async fn follows_the_leader_to_another_master_with_its_id_and_token() {
 }
 
 #[tokio::test]
-async fn waits_for_a_leader_that_nobody_knows_yet() {
+async fn waits_until_a_leader_is_elected() {
     let master = ScriptedMaster::start().await.unwrap();
     master.stand_by(None);
     let (_running, handle, mut events) = start(&[&master], MediaType::Protobuf);
@@ -148,7 +148,7 @@ async fn acknowledges_when_the_framework_asks_for_the_next_event() {
 }
 
 #[tokio::test]
-async fn asks_about_tasks_whose_launch_has_no_known_outcome() {
+async fn reconciles_tasks_whose_launch_has_an_unknown_outcome() {
     let mut master = ScriptedMaster::start().await.unwrap();
     let (_running, handle, mut events) = start(&[&master], MediaType::Json);
     subscribed(&mut events).await;
@@ -164,11 +164,11 @@ async fn asks_about_tasks_whose_launch_has_no_known_outcome() {
     assert_eq!(reconcile.tasks[0].task_id.as_ref().unwrap().value(), "t");
     handle.teardown().await.unwrap();
     let rest = master.next_call().await.unwrap();
-    assert_eq!(rest.kind(), Type::Teardown, "the launch was not repeated");
+    assert_eq!(rest.kind(), Type::Teardown, "the launch was not retried");
 }
 
 #[tokio::test]
-async fn a_silent_leader_is_left() {
+async fn resubscribes_after_missed_heartbeats() {
     let master = ScriptedMaster::start().await.unwrap();
     master.set_heartbeat(Duration::from_millis(50));
     let (_running, _handle, mut events) = start(&[&master], MediaType::Protobuf);
@@ -177,7 +177,7 @@ async fn a_silent_leader_is_left() {
 }
 
 #[tokio::test]
-async fn a_frozen_leader_is_left_when_the_others_have_a_new_one() {
+async fn resubscribes_when_a_frozen_leader_is_replaced() {
     let frozen = ScriptedMaster::start().await.unwrap();
     let other = ScriptedMaster::start().await.unwrap();
     other.stand_by(Some(frozen.address()));
@@ -189,7 +189,7 @@ async fn a_frozen_leader_is_left_when_the_others_have_a_new_one() {
 }
 
 #[tokio::test]
-async fn a_refused_subscription_ends_the_driver() {
+async fn a_rejected_subscription_stops_the_driver() {
     let master = ScriptedMaster::start().await.unwrap();
     master.reply_once(Type::Subscribe, Reply::Status(403, "who are you".into()));
     let (mut running, _handle, mut events) = start(&[&master], MediaType::Protobuf);
@@ -200,7 +200,7 @@ async fn a_refused_subscription_ends_the_driver() {
 }
 
 #[tokio::test]
-async fn a_framework_that_drops_its_ends_ends_its_driver() {
+async fn dropping_the_handle_and_the_events_stops_the_driver() {
     let mut master = ScriptedMaster::start().await.unwrap();
     let (mut running, handle, mut events) = start(&[&master], MediaType::Protobuf);
     subscribed(&mut events).await;
@@ -211,7 +211,7 @@ async fn a_framework_that_drops_its_ends_ends_its_driver() {
 }
 
 #[tokio::test]
-async fn a_call_that_comes_too_early_is_sent_again_when_the_master_wants_it() {
+async fn a_rate_limited_call_honors_retry_after() {
     let mut master = ScriptedMaster::start().await.unwrap();
     let (_running, handle, mut events) = start(&[&master], MediaType::Json);
     assert!(!subscribed(&mut events).await);
@@ -225,13 +225,14 @@ async fn a_call_that_comes_too_early_is_sent_again_when_the_master_wants_it() {
     assert!(begun.elapsed() >= Duration::from_secs(1), "Retry-After was 1");
 }
 
-/// Has the master hold a call back for a second and three others wait behind it, and returns all that it then receives.
+/// Rate-limits one call for a second so that three KILL calls queue up behind it, and returns the `count` calls that
+/// the master receives next.
 async fn gather(master: &mut ScriptedMaster, handle: &Handle, count: usize) -> Vec<Received> {
     master.reply_once(Type::Revive, Reply::Status(429, "slower".into()));
-    handle.revive(Vec::new()).await.expect("it runs");
+    handle.revive(Vec::new()).await.expect("the driver is running");
     for name in ["a", "b", "c"] {
         let task_id = v1::TaskId { value: Some(name.into()) };
-        handle.kill(task_id, None, None).await.expect("it runs");
+        handle.kill(task_id, None, None).await.expect("the driver is running");
     }
     for _ in 0..2 {
         assert_eq!(master.next_call().await.expect("a call").kind(), Type::Revive);
@@ -254,7 +255,7 @@ async fn refused(events: &mut Events) -> (Option<String>, Outcome) {
 }
 
 #[tokio::test]
-async fn calls_that_wait_travel_together_where_the_master_says_that_it_takes_that() {
+async fn queued_calls_are_batched_if_the_master_supports_it() {
     for media_type in [MediaType::Json, MediaType::Protobuf] {
         let mut master = ScriptedMaster::start().await.unwrap();
         let (_running, handle, mut events) = start(&[&master], media_type);
@@ -265,29 +266,33 @@ async fn calls_that_wait_travel_together_where_the_master_says_that_it_takes_tha
 
         master.take_together(64);
         let no = Outcome::Refused { status: 400, reason: "no".repeat(250) };
-        // The master says it on another stream, which may be read a little later.
+        // The batch limit is published on another stream, which the driver may read slightly later.
         for round in 0.. {
-            assert!(round < 10, "they never travelled together");
+            assert!(round < 10, "the calls were never batched");
             master.reply_once(Type::Kill, Reply::Status(400, "no".repeat(300)));
             let received = gather(&mut master, &handle, 3).await;
-            assert_eq!(refused(&mut events).await, (Some("a".into()), no.clone()), "and only that one");
+            assert_eq!(
+                refused(&mut events).await,
+                (Some("a".into()), no.clone()),
+                "only the first call is rejected"
+            );
             if received[0].request == received[2].request {
                 break;
             }
         }
 
-        // A master that came in its place and does not know such requests.
+        // Simulates a replacement master that does not support batching.
         master.reply_once(Type::Kill, Reply::Status(404, "nothing is at this path".into()));
         let received = gather(&mut master, &handle, 4).await;
         let requests: Vec<_> = received.iter().map(|received| received.request).collect();
         assert!(requests.is_sorted_by(|one, next| one < next), "{requests:?}");
         master.offer(Vec::new());
-        assert!(matches!(next(&mut events).await, Event::Offers(_)), "nothing was refused");
+        assert!(matches!(next(&mut events).await, Event::Offers(_)), "nothing was rejected");
     }
 }
 
 #[tokio::test]
-async fn what_came_too_early_with_others_is_sent_again_from_there_on() {
+async fn a_batch_is_resent_from_its_first_rate_limited_call() {
     let mut master = ScriptedMaster::start().await.unwrap();
     master.take_together(64);
     let (_running, handle, mut events) = start(&[&master], MediaType::Protobuf);
@@ -296,8 +301,8 @@ async fn what_came_too_early_with_others_is_sent_again_from_there_on() {
     for _ in 0..2 {
         master.reply_once(Type::Kill, Reply::Status(429, "slower".into()));
     }
-    // The first one comes three times, alone or not, and all of them in order.
+    // The first KILL arrives three times, batched or not, and all calls arrive in order.
     gather(&mut master, &handle, 5).await;
     master.offer(Vec::new());
-    assert!(matches!(next(&mut events).await, Event::Offers(_)), "nothing was refused");
+    assert!(matches!(next(&mut events).await, Event::Offers(_)), "nothing was rejected");
 }

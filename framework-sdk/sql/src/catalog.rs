@@ -1,4 +1,5 @@
-//! What a statement may name: the stream as `source`, and the tables of the description. DataFusion asks here while it plans.
+//! DataFusion catalog of a job: the stream as the table `source`, and the lookup tables of the job file. The planner
+//! resolves names through it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use tepui_streaming::value::{Column, Type};
 
 use crate::{functions, problem};
 
-/// The name of the stream in a statement.
+/// Table name of the stream in SQL.
 pub(crate) const STREAM: &str = "source";
 
 pub(crate) struct Catalog {
@@ -26,17 +27,18 @@ impl Catalog {
         let mut tables: BTreeMap<_, _> =
             inputs.tables.iter().map(|table| (table.name.clone(), relation(&columns_of(table)))).collect();
         if tables.insert(STREAM.to_owned(), relation(&inputs.source.columns)).is_some() {
-            return Err(problem("tables.source", "in a statement this is the name of the stream"));
+            return Err(problem("tables.source", "this name is reserved for the stream in SQL jobs"));
         }
         Ok(Self { tables, options: ConfigOptions::default() })
     }
 }
 
-/// The columns of a table as a statement sees them: its key first, unless a join adds that as well.
+/// Returns the columns of a lookup table as SQL sees them. The key is prepended unless it is one of the table's
+/// `columns`.
 pub(crate) fn columns_of(table: &LookupTable) -> Vec<Column> {
     let mut columns = table.columns.clone();
     if !columns.iter().any(|column| column.name == table.key) {
-        // It takes the type of whatever it is compared with.
+        // The type is a placeholder: the key takes the type of the column that it is joined on.
         columns.insert(0, Column { name: table.key.clone(), kind: Type::Text });
     }
     columns
@@ -51,7 +53,7 @@ fn arrow_type(kind: Type) -> DataType {
     match kind {
         Type::Text => DataType::Utf8,
         Type::Int => DataType::Int64,
-        // Twelve digits before the point, six behind it.
+        // Twelve integer digits and six fractional digits.
         Type::Decimal => DataType::Decimal128(18, 6),
         Type::Bool => DataType::Boolean,
         Type::Time => DataType::Timestamp(TimeUnit::Millisecond, None),
@@ -66,7 +68,7 @@ impl ContextProvider for Catalog {
         };
         found.cloned().ok_or_else(|| {
             let known: Vec<&str> = self.tables.keys().map(String::as_str).collect();
-            DataFusionError::Plan(format!("there is no table `{name}`, known are {}", known.join(", ")))
+            DataFusionError::Plan(format!("unknown table `{name}`; available tables: {}", known.join(", ")))
         })
     }
 

@@ -1,4 +1,5 @@
-//! WHERE as the text of a `filter` operator: comparisons of a column with a value, tests for absence, AND, OR, NOT.
+//! Translation of a `WHERE` clause to the expression of a `filter` operator: comparisons of a column with a literal,
+//! null tests, `AND`, `OR` and `NOT`.
 
 use datafusion_common::ScalarValue;
 use datafusion_common::arrow::datatypes::{DataType, Decimal128Type, DecimalType};
@@ -9,7 +10,7 @@ use tepui_streaming::job::JobError;
 use crate::refused;
 use crate::rows::Rows;
 
-/// How tightly a text holds together. One that is looser than its surroundings needs parentheses.
+/// Operator precedence, lowest first. An expression of lower precedence than its context needs parentheses.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Hold {
     Or,
@@ -45,7 +46,7 @@ fn condition(expr: &Expr, rows: &Rows) -> Result<(String, Hold), JobError> {
             let each = list.iter().map(|value| compared(expr, Operator::Eq, value, rows));
             perhaps_not(*negated, each.collect::<Result<Vec<_>, _>>()?.join(" or "), Hold::Or)
         }
-        other => return Err(refused(other.human_display(), "a filter has no means for it")),
+        other => return Err(refused(other.human_display(), "this expression is not supported in WHERE")),
     })
 }
 
@@ -69,14 +70,14 @@ fn compared(left: &Expr, operator: Operator, right: &Expr, rows: &Rows) -> Resul
         Some(Operator::LtEq) => "<=",
         Some(Operator::Gt) => ">",
         Some(Operator::GtEq) => ">=",
-        _ => return Err(refused(tested.human_display(), "a filter compares with =, <>, <, <=, > and >=")),
+        _ => return Err(refused(tested.human_display(), "WHERE supports only =, <>, <, <=, > and >=")),
     };
     Ok(format!("{} {sign} {}", column(tested, rows)?, literal(value)?))
 }
 
 fn column<'a>(expr: &Expr, rows: &'a Rows) -> Result<&'a str, JobError> {
     let Expr::Column(column) = expr else {
-        return Err(refused(expr.human_display(), "a filter tests columns, nothing that is computed"));
+        return Err(refused(expr.human_display(), "WHERE can test only columns, not computed expressions"));
     };
     let name = rows.carrier(column)?.name.as_str();
     let is_word = name.starts_with(|first: char| first.is_alphabetic() || first == '_')
@@ -85,7 +86,7 @@ fn column<'a>(expr: &Expr, rows: &'a Rows) -> Result<&'a str, JobError> {
     if is_word {
         Ok(name)
     } else {
-        Err(refused(name, "a filter cannot say this name, rename it in a subquery"))
+        Err(refused(name, "this column name cannot be used in WHERE; rename it in a subquery"))
     }
 }
 
@@ -99,30 +100,32 @@ fn literal(expr: &Expr) -> Result<String, JobError> {
                 Ok(Decimal128Type::format_decimal(*number, *precision, *scale))
             }
             ScalarValue::Boolean(Some(value)) => Ok(value.to_string()),
-            value if value.is_null() => Err(refused("NULL", "nothing equals it, use IS NULL")),
-            _ => Err(refused(expr.human_display(), "a filter has no such values")),
+            value if value.is_null() => {
+                Err(refused("NULL", "a comparison with NULL is never true; use IS NULL"))
+            }
+            _ => Err(refused(expr.human_display(), "this type of literal is not supported in WHERE")),
         },
-        // TIMESTAMP '…'
+        // A `TIMESTAMP '…'` literal.
         Expr::Cast(cast) if matches!(cast.field.data_type(), DataType::Timestamp(_, None)) => {
             match cast.expr.as_ref() {
                 Expr::Literal(ScalarValue::Utf8(Some(text)), _) => quoted(&in_utc(text)),
-                other => Err(refused(other.human_display(), "TIMESTAMP needs a text")),
+                other => Err(refused(other.human_display(), "TIMESTAMP requires a string literal")),
             }
         }
-        other => Err(refused(other.human_display(), "a filter compares a column with a value")),
+        other => Err(refused(other.human_display(), "WHERE can compare a column only with a literal")),
     }
 }
 
-/// A filter has no way to write a quote of the kind that a text stands in.
+/// Quotes a string literal. Filter expressions have no escapes, so the string cannot contain its own quote character.
 fn quoted(text: &str) -> Result<String, JobError> {
     match (text.contains('\''), text.contains('"')) {
         (false, _) => Ok(format!("'{text}'")),
         (true, false) => Ok(format!("\"{text}\"")),
-        (true, true) => Err(refused(text, "a filter cannot say a text with both kinds of quotes")),
+        (true, true) => Err(refused(text, "a string in WHERE cannot contain both single and double quotes")),
     }
 }
 
-/// Times in filters have an hour and an offset; one in SQL may do without either.
+/// Adds midnight and the UTC offset where they are missing: filter timestamps require both, SQL timestamps do not.
 fn in_utc(text: &str) -> String {
     match text.get(10..) {
         None | Some("") => format!("{text} 00:00Z"),

@@ -1,5 +1,6 @@
-//! The functions that a statement may call, as far as a planner has to know them: names, numbers of arguments, types. Nothing here
-//! can be run; `windows.rs` says what becomes of them.
+//! Declarations of the SQL window and aggregate functions for the planner: names, arity and return types.
+//!
+//! They are never executed; `windows.rs` translates them.
 
 use std::sync::Arc;
 
@@ -11,8 +12,8 @@ use datafusion_expr::{
     Signature, Volatility,
 };
 
-/// Functions that stand for a window in GROUP BY, with their numbers of arguments: `date_bin(size, time)` as DataFusion has it,
-/// `hop(time, every, size)` and `session(time, gap)`.
+/// Window functions for `GROUP BY`, with their arity: `date_bin(size, time)` as in DataFusion, `hop(time, every, size)`
+/// and `session(time, gap)`.
 pub(crate) const WINDOWS: [(&str, usize); 3] = [("date_bin", 2), ("hop", 3), ("session", 2)];
 
 pub(crate) const AGGREGATES: [&str; 5] = ["count", "sum", "min", "max", "avg"];
@@ -27,7 +28,7 @@ pub(crate) fn aggregate(name: &str) -> Option<Arc<AggregateUDF>> {
     Some(Arc::new(AggregateUDF::new_from_impl(Function::new(name, 1))))
 }
 
-/// Any types are taken: the job that comes out is checked with its own.
+/// A function stub. It accepts any argument types, because the resulting job is type-checked separately.
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct Function {
     name: &'static str,
@@ -40,7 +41,10 @@ impl Function {
     }
 
     fn never_run<T>(&self) -> Result<T> {
-        Err(DataFusionError::NotImplemented(format!("{} is only planned with", self.name)))
+        Err(DataFusionError::NotImplemented(format!(
+            "{} is declared for planning only and cannot be executed",
+            self.name
+        )))
     }
 }
 

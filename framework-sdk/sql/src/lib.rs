@@ -1,12 +1,14 @@
-//! Streaming jobs from SQL: a statement becomes the operators, the window and the aggregates of an ordinary job.
+//! SQL front end for streaming jobs: translates a `SELECT` statement into the operators, window and aggregates of an
+//! ordinary job.
 //!
-//! DataFusion parses the statement and resolves names and types; it never runs anything. What comes out is a description as people
-//! write it, so drivers, guarantees and tools are the same. Refuses what a job has no means for, and names that part of the statement.
+//! DataFusion parses the statement and resolves names and types; it never executes anything. The result is a regular
+//! TOML job, so drivers, guarantees and tools are the same. Unsupported SQL is rejected with an error that names the
+//! offending part.
 //!
 //! ```text
 //! sql ── statement.rs: parser and planner ── LogicalPlan ──┬─ rows.rs: filter, project, join ──▶ Job
-//!         ├─ catalog.rs: what may be named                 ├─ condition.rs: WHERE
-//!         └─ functions.rs: what may be called              └─ windows.rs: GROUP BY
+//!         ├─ catalog.rs: tables and columns                ├─ condition.rs: WHERE
+//!         └─ functions.rs: function declarations           └─ windows.rs: GROUP BY
 //! ```
 
 mod catalog;
@@ -27,14 +29,14 @@ use toml::{Table, Value};
 
 use rows::Rows;
 
-/// What a statement says, so that nothing else may.
+/// Job keys that are generated from the statement, and so must not appear next to `sql`.
 const PARTS: [&str; 3] = ["operators", "window", "aggregate"];
 
-/// Makes a job of a description that has `sql` instead of `operators`, `window` and `aggregate`. [`Job::as_toml`] is the whole of
-/// it, with the statement as a comment.
+/// Builds a job from a job file that has `sql` instead of `operators`, `window` and `aggregate`. [`Job::as_toml`]
+/// returns the complete translated job, with the statement as a comment.
 ///
 /// # Errors
-/// What is wrong with the statement has the key `sql`; everything else has the key that it is about.
+/// Errors in the statement are reported under the key `sql`, all others under the key that they concern.
 pub fn job(text: &str) -> Result<Job, JobError> {
     let mut description: Table =
         toml::from_str(text).map_err(|error| problem("", error.to_string().trim_end()))?;
@@ -44,7 +46,7 @@ pub fn job(text: &str) -> Result<Job, JobError> {
         None => return Err(problem("sql", "missing")),
     };
     if let Some(part) = PARTS.into_iter().find(|part| description.contains_key(*part)) {
-        return Err(problem(part, "does not go with `sql`, which says it"));
+        return Err(problem(part, "cannot be combined with `sql`, from which it is generated"));
     }
     description.extend(translated(&sql, &Inputs::from_toml_str(text)?)?);
     let comment: String = sql.trim().lines().map(|line| format!("# {line}\n")).collect();
@@ -63,7 +65,7 @@ fn translated(sql: &str, inputs: &Inputs) -> Result<Table, JobError> {
     Ok([("operators".to_owned(), Value::Array(rows.operators))].into_iter().collect())
 }
 
-/// Whoever wrote a statement has no `operators[0].filter` to look at.
+/// Reports errors in generated keys under `sql`, because the user's file has no key such as `operators[0].filter`.
 fn told_of_the_statement(error: JobError) -> JobError {
     let told = |problem: Problem| match PARTS.iter().any(|part| problem.key.starts_with(*part)) {
         true => Problem { key: "sql".to_owned(), message: problem.to_string() },
@@ -76,7 +78,7 @@ fn problem(key: &str, message: impl Display) -> JobError {
     JobError { problems: vec![Problem { key: key.to_owned(), message: message.to_string() }] }
 }
 
-/// A part of the statement that has no translation, and why.
+/// Returns the error for an unsupported part of the statement.
 fn refused(part: impl Display, why: impl Display) -> JobError {
     problem("sql", format!("`{part}`: {why}"))
 }

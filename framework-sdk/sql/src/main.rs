@@ -1,4 +1,4 @@
-//! `tepui-sql`: shows the job that a statement becomes, or hands it to `tepui submit`.
+//! `tepui-sql`: prints the job that a SQL statement translates to, or passes it to `tepui submit`.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -9,20 +9,20 @@ use anyhow::Context;
 use clap::Parser;
 use tepui_streaming::Job;
 
-/// Streaming jobs from SQL.
+/// Translate a SQL statement into a Tepui streaming job.
 #[derive(Debug, Parser)]
 #[command(name = "tepui-sql", version)]
 enum Cli {
-    /// Print the job in TOML, as `tepui submit` takes it. Relative paths in it start at the folder of FILE.
+    /// Print the translated job as TOML for `tepui submit`. Relative paths in it are relative to the directory of FILE.
     Plan {
-        /// A job with `sql` instead of `operators`, `window` and `aggregate`.
+        /// Job file with `sql` instead of `operators`, `window` and `aggregate`.
         file: PathBuf,
     },
-    /// Hand the job to `tepui submit`.
+    /// Translate the job and submit it with `tepui submit`, which must be in the PATH.
     Submit {
-        /// A job with `sql` instead of `operators`, `window` and `aggregate`.
+        /// Job file with `sql` instead of `operators`, `window` and `aggregate`.
         file: PathBuf,
-        /// Flags of `tepui submit`, such as `--check` and `--replace`.
+        /// Flags to pass to `tepui submit`, such as `--check` or `--replace`.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         flags: Vec<OsString>,
     },
@@ -34,7 +34,7 @@ fn main() -> ExitCode {
         Cli::Submit { file, flags } => submit(&file, &flags),
     };
     done.unwrap_or_else(|error| {
-        // Nothing is left to do if even this cannot be written.
+        // A failure to write to standard error cannot be reported.
         let _ = writeln!(io::stderr(), "error: {error:#}");
         ExitCode::FAILURE
     })
@@ -42,7 +42,7 @@ fn main() -> ExitCode {
 
 fn read(file: &Path) -> anyhow::Result<Job> {
     let text = std::fs::read_to_string(file).with_context(|| format!("read {}", file.display()))?;
-    tepui_sql::job(&text).with_context(|| format!("{} is not a job", file.display()))
+    tepui_sql::job(&text).with_context(|| format!("invalid job file {}", file.display()))
 }
 
 fn plan(file: &Path) -> anyhow::Result<ExitCode> {
@@ -52,7 +52,8 @@ fn plan(file: &Path) -> anyhow::Result<ExitCode> {
 }
 
 fn submit(file: &Path, flags: &[OsString]) -> anyhow::Result<ExitCode> {
-    let path = std::path::absolute(file).with_context(|| format!("find the folder of {}", file.display()))?;
+    let path =
+        std::path::absolute(file).with_context(|| format!("resolve the directory of {}", file.display()))?;
     let job = read(file)?.with_base(path.parent().unwrap_or(&path)).context("make the paths absolute")?;
     let mut tepui = Command::new("tepui")
         .arg("submit")
@@ -60,12 +61,12 @@ fn submit(file: &Path, flags: &[OsString]) -> anyhow::Result<ExitCode> {
         .arg("/dev/stdin")
         .stdin(Stdio::piped())
         .spawn()
-        .context("start `tepui`, which has to be in the PATH")?;
-    // It may end before it has read anything, and then says why itself.
+        .context("start `tepui`, which must be in the PATH")?;
+    // `tepui submit` may exit before it reads its input. It then reports the reason itself.
     let sent = tepui.stdin.take().map(|mut input| input.write_all(job.as_toml().as_bytes()));
     let status = tepui.wait().context("wait for `tepui submit`")?;
     if status.success() {
-        sent.transpose().context("hand the job to `tepui submit`")?;
+        sent.transpose().context("send the job to `tepui submit`")?;
     }
     let code = status.code().and_then(|code| u8::try_from(code).ok());
     Ok(code.map_or(ExitCode::FAILURE, ExitCode::from))

@@ -1,4 +1,5 @@
-//! The part of a plan that handles one row at a time: FROM, JOIN, WHERE and SELECT become operators, in the order in which they apply.
+//! Translation of the row-wise part of a logical plan: `FROM`, `JOIN`, `WHERE` and `SELECT` become job operators, in
+//! evaluation order.
 
 use std::sync::Arc;
 
@@ -11,19 +12,19 @@ use toml::{Table, Value};
 use crate::catalog::{STREAM, columns_of};
 use crate::{condition, refused};
 
-/// Rows on their way: what was done to them, and where the columns of the plan are.
+/// Translation state: the operators so far, and the mapping from plan columns to job columns.
 pub(crate) struct Rows {
     pub(crate) operators: Vec<Value>,
     schema: DFSchemaRef,
-    /// For each column of the schema. `None`: no column of the job has its value.
+    /// One entry per schema column; `None` if no job column holds its value.
     carriers: Vec<Option<Carrier>>,
 }
 
-/// The column of the job that has the value of one in the plan.
+/// The job column that holds the value of a plan column.
 #[derive(Clone, Debug)]
 pub(crate) struct Carrier {
     pub(crate) name: String,
-    /// It is the records' own time, as the source gave it.
+    /// Whether it is the source's unmodified event-time column.
     pub(crate) is_time: bool,
 }
 
@@ -33,7 +34,7 @@ impl Rows {
             LogicalPlan::TableScan(scan) => Self::from_source(scan, inputs)?,
             LogicalPlan::SubqueryAlias(alias) => Self::of(&alias.input, inputs)?,
             LogicalPlan::Filter(filter) if matches!(*filter.input, LogicalPlan::Aggregate(_)) => {
-                return Err(refused("HAVING", "groups cannot be filtered"));
+                return Err(refused("HAVING", "filtering groups is not supported"));
             }
             LogicalPlan::Filter(filter) => {
                 let mut rows = Self::of(&filter.input, inputs)?;
@@ -53,7 +54,10 @@ impl Rows {
 
     fn from_source(scan: &TableScan, inputs: &Inputs) -> Result<Self, JobError> {
         if scan.table_name.table() != STREAM {
-            return Err(refused(format!("FROM {}", scan.table_name), "begin with `source`, and JOIN tables"));
+            return Err(refused(
+                format!("FROM {}", scan.table_name),
+                "select FROM source, and JOIN the lookup tables",
+            ));
         }
         let source = &inputs.source;
         let is_time = |name: &str| source.event_time.as_ref().is_some_and(|time| time.column == name);
@@ -65,20 +69,20 @@ impl Rows {
         })
     }
 
-    /// Finds the column of the job that has the value of one in the plan.
+    /// Returns the job column that holds the value of a plan column.
     pub(crate) fn carrier(&self, column: &Column) -> Result<&Carrier, JobError> {
         let index = self.schema.maybe_index_of_column(column);
         match index.and_then(|index| self.carriers.get(index)) {
             Some(Some(carrier)) => Ok(carrier),
             Some(None) => Err(refused(
                 column,
-                "after a LEFT JOIN the key is there only if it is one of the table's `columns`",
+                "after a LEFT JOIN, the key is available only if it is listed in the table's `columns`",
             )),
-            None => Err(refused(column, "there is no such column")),
+            None => Err(refused(column, "unknown column")),
         }
     }
 
-    /// Takes a column, or a cast of one, under a name.
+    /// Translates a column, or a cast of one, into a projection item named `name`.
     pub(crate) fn item(&self, expr: &Expr, name: String) -> Result<Item, JobError> {
         let (taken, cast) = match expr {
             Expr::Cast(cast) => (cast.expr.as_ref(), Some(type_name(cast.field.data_type())?)),
@@ -89,12 +93,12 @@ impl Rows {
                 let Carrier { name: column, is_time } = self.carrier(column)?.clone();
                 Ok(Item { name, column, cast, is_time: is_time && cast.is_none() })
             }
-            // The planner makes two casts of it, by way of seconds.
+            // The planner turns a cast from a number to `TIMESTAMP` into two casts, by way of seconds.
             Expr::Cast(_) => Err(refused(
                 expr.human_display(),
-                "it is cast twice; a number of milliseconds becomes a time with TIMESTAMP(3)",
+                "nested casts are not supported; to convert milliseconds to a time, use TIMESTAMP(3)",
             )),
-            _ => Err(refused(expr.human_display(), "columns can be renamed and cast, but not computed with")),
+            _ => Err(refused(expr.human_display(), "columns can be renamed and cast, but not computed")),
         }
     }
 
@@ -102,7 +106,7 @@ impl Rows {
         let items = exprs.iter().map(|expr| match expr {
             Expr::Alias(alias) => self.item(&alias.expr, alias.name.clone()),
             Expr::Column(column) => self.item(expr, column.name.clone()),
-            other => Err(refused(other.human_display(), "it needs a name: AS …")),
+            other => Err(refused(other.human_display(), "this expression needs a name; add AS …")),
         });
         let items = items.collect::<Result<Vec<_>, _>>()?;
         let is_same = |(item, carrier): (&Item, &Option<Carrier>)| {
@@ -124,16 +128,16 @@ impl Rows {
             JoinType::Left => "null",
             other => {
                 let kind = other.to_string().to_uppercase();
-                return Err(refused(format!("{kind} {part}"), "only JOIN and LEFT JOIN have a translation"));
+                return Err(refused(format!("{kind} {part}"), "only JOIN and LEFT JOIN are supported"));
             }
         };
         let Some(on) = self.join_column(join, found)? else {
-            let why = format!("it needs ON, and in it only a column of the stream = {}", found.key);
+            let why = format!("the only supported condition is ON <stream column> = {}", found.key);
             return Err(refused(part, why));
         };
         let is_there = |name: &str| self.carriers.iter().flatten().any(|carrier| carrier.name == name);
         if let Some(column) = found.columns.iter().find(|column| is_there(&column.name)) {
-            let why = format!("the stream has a column `{}` already, rename that in a subquery", column.name);
+            let why = format!("the stream already has a column `{}`; rename it in a subquery", column.name);
             return Err(refused(part, why));
         }
         self.operators.push(table([
@@ -141,7 +145,7 @@ impl Rows {
             ("on", on.name.as_str().into()),
             ("missing", missing.into()),
         ]));
-        // Where there is a row of the table, its key is what it was compared with.
+        // In an inner join, the table's key always equals the stream column that it was joined on.
         let key = (join.join_type == JoinType::Inner).then_some(on);
         for column in columns_of(found) {
             let is_added = found.columns.contains(&column);
@@ -151,7 +155,7 @@ impl Rows {
         Ok(self)
     }
 
-    /// The column of the stream that is compared with the table's key, if that is all that the join says.
+    /// Returns the stream column that is compared with the table's key, if that is the whole join condition.
     fn join_column(&self, join: &Join, found: &LookupTable) -> Result<Option<Carrier>, JobError> {
         let compared = match (join.on.as_slice(), &join.filter) {
             ([(one, other)], None) => (one, other),
@@ -184,20 +188,20 @@ fn joined_table<'a>(plan: &LogicalPlan, inputs: &'a Inputs) -> Result<&'a Lookup
             let found = inputs.tables.iter().find(|table| table.name == scan.table_name.table());
             found.ok_or_else(|| refused(format!("JOIN {}", scan.table_name), "streams cannot be joined"))
         }
-        _ => Err(refused("JOIN", "only a table of the description can be joined, as it is")),
+        _ => Err(refused("JOIN", "only a lookup table from `tables` can be joined, not a subquery")),
     }
 }
 
 fn untranslated(plan: &LogicalPlan) -> JobError {
     let (part, why) = match plan {
-        LogicalPlan::Aggregate(_) => ("GROUP BY", "it has to be in the outermost SELECT"),
-        LogicalPlan::Sort(_) => ("ORDER BY", "an endless stream has no order"),
-        LogicalPlan::Limit(_) => ("LIMIT", "an endless stream has no first rows"),
+        LogicalPlan::Aggregate(_) => ("GROUP BY", "only supported in the outermost SELECT"),
+        LogicalPlan::Sort(_) => ("ORDER BY", "an unbounded stream cannot be sorted"),
+        LogicalPlan::Limit(_) => ("LIMIT", "not supported on an unbounded stream"),
         LogicalPlan::Distinct(_) => ("DISTINCT", "use GROUP BY with a window"),
-        LogicalPlan::Union(_) => ("UNION", "a job has one source"),
+        LogicalPlan::Union(_) => ("UNION", "a job has only one source"),
         LogicalPlan::Window(_) => ("OVER", "use GROUP BY with a window"),
-        LogicalPlan::EmptyRelation(_) | LogicalPlan::Values(_) => ("SELECT", "it needs FROM source"),
-        other => return refused(other.display(), "it has no translation"),
+        LogicalPlan::EmptyRelation(_) | LogicalPlan::Values(_) => ("SELECT", "FROM source is required"),
+        other => return refused(other.display(), "not supported"),
     };
     refused(part, why)
 }
@@ -211,7 +215,7 @@ pub(crate) struct Item {
 }
 
 impl Item {
-    /// Whether the column stays what it is.
+    /// Returns whether the column is neither renamed nor cast.
     pub(crate) fn is_plain(&self) -> bool {
         self.name == self.column && self.cast.is_none()
     }
@@ -236,17 +240,18 @@ pub(crate) fn table<const N: usize>(entries: [(&str, Value); N]) -> Value {
     Value::Table(entries.into_iter().map(|(key, value)| (key.to_owned(), value)).collect())
 }
 
-/// What a job calls the type of a CAST.
+/// Returns the job's name for the target type of a `CAST`.
 fn type_name(kind: &DataType) -> Result<&'static str, JobError> {
     Ok(match kind {
         DataType::Utf8 | DataType::Utf8View => "text",
         DataType::Int32 | DataType::Int64 => "int",
-        // DECIMAL without digits; with them SQL would round.
+        // `DECIMAL` without precision and scale. With them, SQL would require rounding.
         DataType::Decimal128(38, 10) => "decimal",
         DataType::Boolean => "bool",
         DataType::Timestamp(TimeUnit::Millisecond | TimeUnit::Nanosecond, None) => "time",
         other => {
-            let known = "types are TEXT, BIGINT, DECIMAL (without digits), BOOLEAN and TIMESTAMP";
+            let known =
+                "supported types are TEXT, BIGINT, DECIMAL (without precision), BOOLEAN and TIMESTAMP";
             return Err(refused(format!("CAST AS {other}"), known));
         }
     })

@@ -1,4 +1,4 @@
-//! From a statement to DataFusion's logical plan, with every name resolved.
+//! SQL parsing and planning: turns a statement into a DataFusion logical plan with all names resolved.
 
 use std::ops::ControlFlow;
 
@@ -20,16 +20,16 @@ pub(crate) fn plan(sql: &str, inputs: &Inputs) -> Result<LogicalPlan, JobError> 
         _ => return Err(problem("sql", "expected one SELECT")),
     };
     if statement.visit(&mut Samples).is_break() {
-        return Err(refused("TABLESAMPLE", "a job reads every record"));
+        return Err(refused("TABLESAMPLE", "sampling is not supported"));
     }
     let catalog = Catalog::new(inputs)?;
-    // Nothing in a job is a floating-point number.
+    // Jobs have no floating-point type.
     let options = ParserOptions::new().with_parse_float_as_decimal(true);
     let planner = SqlToRel::new_with_options(&catalog, options);
     planner.sql_statement_to_plan(statement).map_err(|error| problem("sql", error.strip_backtrace()))
 }
 
-/// Looks for what the planner passes over without a word.
+/// Finds `TABLESAMPLE` clauses, which the planner silently ignores.
 struct Samples;
 
 impl Visitor for Samples {

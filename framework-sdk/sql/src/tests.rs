@@ -1,4 +1,4 @@
-//! Statements and what becomes of them; what is refused; and that a job from SQL gives what the same job in TOML gives.
+//! Tests of the SQL translation: supported statements, rejected statements, and equivalence with the same job in TOML.
 
 use std::path::{Path, PathBuf};
 
@@ -33,7 +33,7 @@ path = 'out'
 path = 'state'
 ";
 
-/// Puts a statement in the place of what it says.
+/// Replaces the `operators`, `window` and `aggregate` of a job file with a statement.
 fn with_sql(description: &str, sql: &str) -> String {
     let mut description: Table = toml::from_str(description).unwrap();
     for part in PARTS {
@@ -135,19 +135,22 @@ fn groups_become_windows() {
 }
 
 #[test]
-fn what_has_no_translation_is_named() {
+fn unsupported_sql_is_rejected_with_the_offending_part() {
     let day = "date_bin(INTERVAL '1 day', time_hour)";
     for (sql, expected) in [
         ("SELEC 1".to_owned(), "sql: sql parser error"),
         ("SELECT * FROM source; SELECT * FROM source".to_owned(), "sql: expected one SELECT"),
-        ("SELECT * FROM flights".to_owned(), "there is no table `flights`, known are carriers, source"),
+        ("SELECT * FROM flights".to_owned(), "unknown table `flights`; available tables: carriers, source"),
         ("SELECT carier FROM source".to_owned(), "No field named carier"),
         ("SELECT dep_delay * 2 AS twice FROM source".to_owned(), "dep_delay * 2`: columns can be renamed"),
         ("SELECT CAST(fare AS DOUBLE) AS fare FROM source".to_owned(), "`CAST AS Float64`"),
         ("SELECT CAST(dep_delay AS TIMESTAMP) AS t FROM source".to_owned(), "TIMESTAMP(3)"),
-        ("SELECT * FROM source WHERE dep_delay = NULL".to_owned(), "`NULL`: nothing equals it"),
-        ("SELECT * FROM source WHERE carrier LIKE 'U%'".to_owned(), "a filter has no means for it"),
-        ("SELECT * FROM source WHERE dep_delay > 'x'".to_owned(), "`x` is no value for column `dep_delay`"),
+        ("SELECT * FROM source WHERE dep_delay = NULL".to_owned(), "`NULL`: a comparison with NULL"),
+        ("SELECT * FROM source WHERE carrier LIKE 'U%'".to_owned(), "expression is not supported in WHERE"),
+        (
+            "SELECT * FROM source WHERE dep_delay > 'x'".to_owned(),
+            "`x` is not a valid value for column `dep_delay`",
+        ),
         ("SELECT * FROM source ORDER BY carrier".to_owned(), "`ORDER BY`"),
         ("SELECT * FROM source LIMIT 5".to_owned(), "`LIMIT`"),
         ("SELECT DISTINCT carrier FROM source".to_owned(), "`DISTINCT`"),
@@ -157,7 +160,7 @@ fn what_has_no_translation_is_named() {
         ("SELECT name FROM source RIGHT JOIN carriers ON carrier = code".to_owned(), "`RIGHT JOIN carriers`"),
         (
             "SELECT name FROM source JOIN carriers ON carrier = name".to_owned(),
-            "`JOIN carriers`: it needs ON",
+            "`JOIN carriers`: the only supported condition is ON",
         ),
         (
             "SELECT a.late FROM source a JOIN source b ON a.late = b.late".to_owned(),
@@ -165,13 +168,13 @@ fn what_has_no_translation_is_named() {
         ),
         (
             "SELECT carrier, count(*) AS n FROM source GROUP BY carrier".to_owned(),
-            "`GROUP BY`: an endless stream",
+            "`GROUP BY`: an unbounded stream",
         ),
         (
             format!("SELECT count(*) AS n FROM source GROUP BY carrier, {day}"),
-            "carrier`: the output has every",
+            "carrier`: every GROUP BY column",
         ),
-        (format!("SELECT carrier, count(*) FROM source GROUP BY carrier, {day}"), "it needs a name"),
+        (format!("SELECT carrier, count(*) FROM source GROUP BY carrier, {day}"), "expression needs a name"),
         (
             format!("SELECT count(*) AS n, carrier FROM source GROUP BY carrier, {day}"),
             "before the aggregates",
@@ -180,27 +183,27 @@ fn what_has_no_translation_is_named() {
         (format!("SELECT count(*) AS n FROM source GROUP BY {day} HAVING count(*) > 5"), "`HAVING`"),
         (
             format!("SELECT n FROM (SELECT count(*) AS n FROM source GROUP BY {day}) t"),
-            "`GROUP BY`: it has to be",
+            "`GROUP BY`: only supported in the outermost",
         ),
         (
             "SELECT count(*) AS n FROM source GROUP BY date_bin(INTERVAL '1 month', time_hour)".to_owned(),
-            "expected whole milliseconds",
+            "expected a positive whole number of milliseconds",
         ),
         (
             "SELECT count(*) AS n FROM source GROUP BY date_bin(INTERVAL '1 day', dep_delay)".to_owned(),
-            "dep_delay`: windows are of the column",
+            "dep_delay`: the window's time column",
         ),
     ] {
         let error = planned(&sql).unwrap_err();
         assert!(error.contains(expected), "{sql}: {error}");
     }
     let both = format!("sql = 'SELECT * FROM source'\noperators = []\n{DESCRIPTION}");
-    assert!(job(&both).unwrap_err().to_string().starts_with("operators: does not go with `sql`"));
+    assert!(job(&both).unwrap_err().to_string().starts_with("operators: cannot be combined with `sql`"));
 }
 
-/// The hash covers operators, window and aggregates, so jobs with the same one go on from each other's state.
+/// The hash covers operators, window and aggregates, so jobs with equal hashes can resume from each other's state.
 #[test]
-fn the_examples_can_be_said_in_sql() {
+fn the_examples_have_sql_equivalents() {
     for (example, sql) in [
         (
             include_str!("../../../examples/numbers.toml"),
@@ -218,7 +221,7 @@ fn the_examples_can_be_said_in_sql() {
     }
 }
 
-/// Runs a job over the flights of the examples, and returns the rows of its output.
+/// Runs a job over the example flights and returns its output rows.
 async fn output(description: &str) -> Vec<String> {
     let folder = tempfile::tempdir().unwrap();
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples");
@@ -235,7 +238,7 @@ async fn output(description: &str) -> Vec<String> {
     assert!(run(&job).await.unwrap().finished);
     let files = published_files(&job.sink.path).unwrap();
     let texts: Vec<String> = files.iter().map(|file| std::fs::read_to_string(file).unwrap()).collect();
-    // How many files there are, each with a header, depends on the batches.
+    // The number of files, each with a header line, depends on the batching.
     let mut rows: Vec<String> =
         texts.iter().flat_map(|text| text.lines().skip(1)).map(str::to_owned).collect();
     rows.sort();
@@ -243,7 +246,7 @@ async fn output(description: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_run_gives_what_the_job_in_toml_gives() {
+async fn a_sql_job_produces_the_same_output_as_its_toml_equivalent() {
     let said = job(include_str!("../../../examples/flights.sql.toml")).unwrap();
     let rows = output(said.as_toml()).await;
     assert!(rows.len() > 300, "{} rows", rows.len());

@@ -1,5 +1,7 @@
-//! GROUP BY as a window and an aggregation. These come last in a job, and their output begins with `window_start` and `window_end`, then the
-//! keys, then the values: a SELECT with another order is refused, because its output would not be what it says.
+//! Translation of `GROUP BY` to a job's window and aggregation.
+//!
+//! These come last in a job, and their output has a fixed column order: `window_start`, `window_end`, the keys, the
+//! values. A `SELECT` list in another order is rejected, because the output would not match it.
 
 use datafusion_common::ScalarValue;
 use datafusion_expr::expr::AggregateFunction;
@@ -10,14 +12,14 @@ use toml::{Table, Value};
 use crate::refused;
 use crate::rows::{Item, Rows, project, table};
 
-/// The output's first column, which a statement may select.
+/// First output column, which a statement may select.
 const WINDOW_START: &str = "window_start";
 
 /// Translates an aggregation and the SELECT list above it.
 pub(crate) fn grouped(selected: &[Expr], aggregate: &Aggregate, inputs: &Inputs) -> Result<Table, JobError> {
     let mut rows = Rows::of(&aggregate.input, inputs)?;
     let window = window(&aggregate.group_expr, &rows)?;
-    // The plan's columns above the aggregation are these, in this order.
+    // The aggregation's output columns, in plan order.
     let parts: Vec<&Expr> = aggregate.group_expr.iter().chain(&aggregate.aggr_expr).collect();
     let (mut keys, mut values) = (Vec::<String>::new(), Vec::<Value>::new());
     let mut items = Vec::new();
@@ -32,18 +34,23 @@ pub(crate) fn grouped(selected: &[Expr], aggregate: &Aggregate, inputs: &Inputs)
             _ => None,
         };
         let Some((index, part)) = index.and_then(|index| Some((index, *parts.get(index)?))) else {
-            return Err(refused(column.human_display(), "nothing can be computed from groups"));
+            return Err(refused(
+                column.human_display(),
+                "expressions over grouped columns and aggregates are not supported",
+            ));
         };
         let name = match (alias, part) {
             (Some(alias), _) => alias.to_owned(),
             (None, Expr::Column(column)) => column.name.clone(),
-            (None, part) => return Err(refused(part.human_display(), "it needs a name: AS …")),
+            (None, part) => {
+                return Err(refused(part.human_display(), "this expression needs a name; add AS …"));
+            }
         };
         match part {
             Expr::ScalarFunction(_) if position > 0 || name != WINDOW_START => {
                 return Err(refused(
                     part.human_display(),
-                    "select it first, AS window_start, or leave it out",
+                    "the window must be selected first, AS window_start, or omitted",
                 ));
             }
             Expr::ScalarFunction(_) => {}
@@ -51,7 +58,7 @@ pub(crate) fn grouped(selected: &[Expr], aggregate: &Aggregate, inputs: &Inputs)
                 values.push(value(part, function, name, &rows, &mut items)?);
             }
             _ if !values.is_empty() => {
-                return Err(refused(part.human_display(), "select it before the aggregates"));
+                return Err(refused(part.human_display(), "keys must be selected before the aggregates"));
             }
             key => {
                 items.push(rows.item(key, name.clone())?);
@@ -63,7 +70,10 @@ pub(crate) fn grouped(selected: &[Expr], aggregate: &Aggregate, inputs: &Inputs)
     let is_lost =
         |(index, part): &(usize, &&Expr)| !matches!(part, Expr::ScalarFunction(_)) && !seen.contains(index);
     if let Some((_, part)) = parts.iter().enumerate().find(is_lost) {
-        return Err(refused(part.human_display(), "the output has every column of GROUP BY, so select it"));
+        return Err(refused(
+            part.human_display(),
+            "every GROUP BY column is in the output and must be selected",
+        ));
     }
     if !items.iter().all(Item::is_plain) {
         rows.operators.push(project(&items));
@@ -75,7 +85,7 @@ pub(crate) fn grouped(selected: &[Expr], aggregate: &Aggregate, inputs: &Inputs)
     Ok(described)
 }
 
-/// Translates one aggregate, and sees to it that its argument is among `items`.
+/// Translates one aggregate function and adds its argument to `items` if it is missing.
 fn value(
     part: &Expr,
     function: &AggregateFunction,
@@ -85,7 +95,10 @@ fn value(
 ) -> Result<Value, JobError> {
     let params = &function.params;
     if params.distinct || params.filter.is_some() || !params.order_by.is_empty() {
-        return Err(refused(part.human_display(), "DISTINCT, FILTER and ORDER BY have no translation here"));
+        return Err(refused(
+            part.human_display(),
+            "DISTINCT, FILTER and ORDER BY are not supported in aggregates",
+        ));
     }
     let mut entry = Table::new();
     entry.insert("function".to_owned(), function.func.name().into());
@@ -99,8 +112,8 @@ fn value(
     Ok(Value::Table(entry))
 }
 
-/// Whether a count of this counts every record.
-#[expect(deprecated, reason = "the planner still makes it of count(*)")]
+/// Returns whether `count` of this argument counts every record.
+#[expect(deprecated, reason = "the planner still produces it for count(*)")]
 fn is_any_row(argument: &Expr) -> bool {
     match argument {
         Expr::Wildcard { .. } => true,
@@ -109,7 +122,7 @@ fn is_any_row(argument: &Expr) -> bool {
     }
 }
 
-/// Returns the name under which the aggregation finds an argument.
+/// Adds an aggregate's argument to `items` unless it is already there, and returns its column name.
 fn placed(mut item: Item, items: &mut Vec<Item>) -> String {
     if let Some(known) = items.iter().find(|known| known.column == item.column && known.cast == item.cast) {
         return known.name.clone();
@@ -130,36 +143,39 @@ fn window(groups: &[Expr], rows: &Rows) -> Result<Table, JobError> {
     });
     let Some((part, function)) = functions.next() else {
         let why =
-            "an endless stream needs a window in it: date_bin(INTERVAL '1 minute', time), hop or session";
+            "an unbounded stream requires a window: date_bin(INTERVAL '1 minute', time), hop or session";
         return Err(refused("GROUP BY", why));
     };
     if let Some((second, _)) = functions.next() {
-        return Err(refused(second.human_display(), "there can be only one window"));
+        return Err(refused(second.human_display(), "only one window is allowed"));
     }
     let (time, lengths) = match (function.name(), function.args.as_slice()) {
         ("date_bin", [size, time]) => (time, vec![("size", size)]),
         ("hop", [time, every, size]) => (time, vec![("every", every), ("size", size)]),
         ("session", [time, gap]) => (time, vec![("session_gap", gap)]),
-        _ => return Err(refused(part.human_display(), "it is no window")),
+        _ => return Err(refused(part.human_display(), "not a window function")),
     };
     let is_time = matches!(time, Expr::Column(column) if rows.carrier(column)?.is_time);
     if !is_time {
         return Err(refused(
             time.human_display(),
-            "windows are of the column that `source.event_time` names",
+            "the window's time column must be the one in `source.event_time`",
         ));
     }
     lengths.into_iter().map(|(key, length)| Ok((key.to_owned(), duration(length)?.into()))).collect()
 }
 
-/// Writes an interval as a job does. Months have no fixed length.
+/// Formats an interval as a job duration. Rejects months, which have no fixed length.
 fn duration(expr: &Expr) -> Result<String, JobError> {
     let Expr::Literal(ScalarValue::IntervalMonthDayNano(Some(interval)), _) = expr else {
         return Err(refused(expr.human_display(), "expected an interval, such as INTERVAL '10 minutes'"));
     };
     let ms = i64::from(interval.days) * 86_400_000 + interval.nanoseconds / 1_000_000;
     if interval.months != 0 || interval.nanoseconds % 1_000_000 != 0 || ms <= 0 {
-        return Err(refused(expr.human_display(), "expected whole milliseconds, at most in days"));
+        return Err(refused(
+            expr.human_display(),
+            "expected a positive whole number of milliseconds; months and years are not supported",
+        ));
     }
     let units = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000)];
     let (unit, length) = units.into_iter().find(|(_, length)| ms % length == 0).unwrap_or(("ms", 1));

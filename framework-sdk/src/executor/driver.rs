@@ -1,7 +1,7 @@
-//! The I/O of an executor's subscription.
+//! Executor driver: the I/O loop of an executor's subscription to its agent.
 //!
-//! Owns the stream, the call under way and the clock, and does what its session says. It decides nothing. Everything runs
-//! inside [`Driver::run`].
+//! It holds the event stream, the call in flight and the clock, and performs the actions that its `Session` decides.
+//! Everything runs inside [`Driver::run`].
 
 use std::collections::VecDeque;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -24,21 +24,21 @@ use crate::v1::executor::{Call, Event as WireEvent};
 
 const PATH: &str = "/api/v1/executor";
 const AUTHORIZATION: &str = "authorization";
-/// An agent that takes SUBSCRIBE answers the head at once.
+/// An agent that accepts SUBSCRIBE sends the response headers immediately.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Calls are answered when they are queued.
+/// The agent responds to a call as soon as it has queued it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Commands that may wait for the driver, and events that may wait for the executor.
+/// Capacity of the command channel and of the event channel.
 const QUEUE: usize = 256;
-/// Events held beyond the channel; the stream is not read while there are as many.
+/// Maximum events buffered in addition to the channel. At this limit the stream is not read (back-pressure).
 const OUTBOX_LIMIT: usize = 64;
 
-/// The driver ended although nobody stopped it: the agent is gone for good, or refuses this executor.
+/// The driver stopped without being asked to: the agent is permanently gone, or rejected this executor.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("the executor's driver ended: {0}")]
+#[error("the executor driver stopped: {0}")]
 pub struct DriverError(pub String);
 
-/// One executor's connection to its agent.
+/// An executor's connection to its agent.
 pub struct Driver {
     session: Session,
     link: Link,
@@ -49,25 +49,25 @@ pub struct Driver {
     opening: Option<BoxFuture<'static, Result<EventStream<WireEvent>, String>>>,
     calling: Option<BoxFuture<'static, (u64, Answer)>>,
     outbox: VecDeque<Event>,
-    /// All handles are dropped: nothing more is said.
+    /// Whether all handles have been dropped, so that no more commands can arrive.
     is_silent: bool,
     ended: Option<Result<(), String>>,
 }
 
-/// What requests are sent with; cheap to clone into a future.
+/// Request context; cheap to clone into a future.
 #[derive(Clone)]
 struct Link {
     transport: Transport,
     agent: String,
-    /// `Authorization`, if there is a token.
+    /// Value of the `Authorization` header, if there is a token.
     authorization: Option<String>,
 }
 
 impl Driver {
-    /// Makes a driver, which does nothing until it is run, and the two ends for the executor.
+    /// Creates a driver with its command handle and event receiver. The driver does nothing until it is run.
     ///
     /// # Errors
-    /// The HTTP client could not be made.
+    /// Fails if the HTTP client cannot be created.
     pub fn new(environment: ExecutorEnvironment) -> Result<(Self, Handle, Events), SetupError> {
         let (command_sender, commands) = mpsc::channel(QUEUE);
         let (event_sender, events) = mpsc::channel(QUEUE);
@@ -92,18 +92,18 @@ impl Driver {
         Ok((driver, Handle::new(command_sender), Events::new(events)))
     }
 
-    /// Stays subscribed until the executor stops or drops its handles, the agent ends the conversation, or it does not come
-    /// back in time.
+    /// Keeps the subscription alive until the executor stops or drops its handles, the agent sends an error, or the
+    /// agent does not come back in time.
     ///
     /// # Errors
-    /// The driver ended by itself.
+    /// Fails if the driver stopped without being asked to.
     pub async fn run(mut self) -> Result<(), DriverError> {
         self.handle(Input::Tick);
         while self.ended.is_none() {
             self.turn().await;
         }
         for event in std::mem::take(&mut self.outbox) {
-            // The executor may have stopped listening.
+            // The executor may have dropped its receiver.
             if self.events.send(event).await.is_err() {
                 break;
             }
@@ -125,7 +125,7 @@ impl Driver {
                         self.handle(Input::Opened);
                     }
                     Err(reason) => {
-                        debug!(%reason, "cannot subscribe yet");
+                        debug!(%reason, "failed to subscribe");
                         self.handle(Input::OpenFailed { reason });
                     }
                 }
@@ -133,7 +133,7 @@ impl Driver {
             event = next_event(self.stream.as_deref_mut()), if is_listening => {
                 let input = match event {
                     Ok(Some(event)) => Input::Event(Box::new(event)),
-                    Ok(None) => Input::StreamEnded { reason: "the agent ended the stream".to_owned() },
+                    Ok(None) => Input::StreamEnded { reason: "the agent closed the stream".to_owned() },
                     Err(error) => Input::StreamEnded { reason: error.to_string() },
                 };
                 self.handle(input);
@@ -222,7 +222,7 @@ impl Link {
         match self.transport.send(&self.agent, &request).await {
             Ok(answer) => match answer.status {
                 200..=299 => Answer::Accepted,
-                // What the agent says of a call's content; everything else may be otherwise after the next SUBSCRIBE.
+                // Only these statuses reject the call's content. Any other may change after the next SUBSCRIBE.
                 400 | 413 => Answer::Refused { status: answer.status, reason: answer.reason() },
                 status => Answer::Failed { reason: format!("answered {status} {}", answer.reason()) },
             },

@@ -1,6 +1,6 @@
-//! The environment of an executor: what its agent told it when it was launched.
+//! Mesos environment variables that the agent passes to an executor, and their parsing.
 //!
-//! Owns the names of the variables, Mesos' own, and their parsing. Never prints the token.
+//! The `Debug` output hides the token.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -20,26 +20,26 @@ const BACKOFF_MAX: &str = "MESOS_SUBSCRIPTION_BACKOFF_MAX";
 const SHUTDOWN_GRACE: &str = "MESOS_EXECUTOR_SHUTDOWN_GRACE_PERIOD";
 const TOKEN: &str = "MESOS_EXECUTOR_AUTHENTICATION_TOKEN";
 
-/// What an executor knows about itself and its agent.
+/// Parsed environment of an executor.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ExecutorEnvironment {
-    /// Whose tasks it runs.
+    /// ID of the executor's framework.
     pub framework_id: String,
-    /// Its own id.
+    /// ID of the executor.
     pub executor_id: String,
-    /// The agent, `host:port`.
+    /// `host:port` of the agent.
     pub agent: String,
-    /// Its folder.
+    /// Sandbox directory.
     pub sandbox: PathBuf,
-    /// Whether it and its tasks outlive a restart of the agent.
+    /// Whether the executor and its tasks survive an agent restart.
     pub checkpoint: bool,
-    /// How long it waits for its agent to come back, if it outlives it; Mesos' default is 15 minutes.
+    /// How long a checkpointing executor waits for its agent to come back. Mesos' default is 15 minutes.
     pub recovery_timeout: Duration,
-    /// The longest wait between two attempts to subscribe; Mesos' default is two seconds.
+    /// Maximum backoff between attempts to subscribe. Mesos' default is two seconds.
     pub subscription_backoff_max: Duration,
-    /// How long after SHUTDOWN it is ended by force; Mesos' default is five seconds.
+    /// Time between SHUTDOWN and the forced termination of the executor. Mesos' default is five seconds.
     pub shutdown_grace: Duration,
-    /// Proves to the agent which executor this is, where agents want that.
+    /// Authentication token, if the agent issues one.
     pub token: Option<String>,
 }
 
@@ -47,15 +47,15 @@ impl ExecutorEnvironment {
     /// Reads the process environment.
     ///
     /// # Errors
-    /// A variable that every agent sets is missing, or one cannot be read.
+    /// Fails if a required variable is missing or a value cannot be parsed.
     pub fn from_env() -> Result<Self, EnvironmentError> {
         Self::from_lookup(|name| std::env::var(name).ok())
     }
 
-    /// Reads variables through `lookup`, so that tests need no process environment.
+    /// Reads the variables through `lookup`, so that tests need not change the process environment.
     ///
     /// # Errors
-    /// As [`ExecutorEnvironment::from_env`].
+    /// Same as [`ExecutorEnvironment::from_env`].
     pub fn from_lookup(lookup: impl Fn(&str) -> Option<String>) -> Result<Self, EnvironmentError> {
         let optional = |name| lookup(name).filter(|value| !value.is_empty());
         let get = |name| optional(name).ok_or(EnvironmentError::Missing(name));
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_what_the_agent_sets_and_hides_the_token() {
+    fn parses_the_agents_variables_and_hides_the_token() {
         let environment = ExecutorEnvironment::from_lookup(lookup).unwrap();
         assert!(environment.checkpoint);
         assert_eq!(environment.recovery_timeout, Duration::from_secs(60));
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn names_the_variable_that_is_wrong() {
+    fn errors_name_the_invalid_variable() {
         for hidden in [FRAMEWORK_ID, EXECUTOR_ID, AGENT_ENDPOINT, SANDBOX] {
             let found = ExecutorEnvironment::from_lookup(|name| lookup(name).filter(|_| name != hidden));
             assert_eq!(found, Err(EnvironmentError::Missing(hidden)));

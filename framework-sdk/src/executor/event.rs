@@ -1,4 +1,4 @@
-//! What an executor hears from its driver.
+//! Events that the executor driver delivers to the executor.
 
 use std::time::Duration;
 
@@ -6,43 +6,44 @@ use bytes::Bytes;
 
 use crate::v1;
 
-/// One thing that happened.
+/// An event for the executor.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Event {
-    /// The agent knows this executor.
+    /// The executor is subscribed to its agent.
     Subscribed {
-        /// Who this executor is, its framework and its agent.
+        /// Information about the executor, its framework and its agent.
         info: Box<v1::executor::event::Subscribed>,
         /// False for the first subscription.
         again: bool,
     },
-    /// The agent went away; the driver looks for it, and updates wait. Tasks go on.
+    /// The connection to the agent was lost. The driver reconnects and buffers updates; tasks keep running.
     Disconnected {
-        /// What happened, for people.
+        /// Human-readable cause.
         reason: String,
     },
     /// A task to run.
     Launch(Box<v1::TaskInfo>),
-    /// Tasks to run together: all of them or none.
+    /// A task group to run: all of its tasks or none.
     LaunchGroup(Vec<v1::TaskInfo>),
-    /// A task to end.
+    /// A request to kill a task.
     Kill {
-        /// Which.
+        /// The task to kill.
         task_id: v1::TaskId,
-        /// How long it may take, if the framework said so.
+        /// Grace period, if the framework set one.
         grace: Option<Duration>,
     },
-    /// Bytes from the scheduler.
+    /// A message from the scheduler.
     Message(Bytes),
-    /// All tasks are to end, then the executor: within the grace period, or by force. Also when the agent does not come back.
+    /// The executor must kill all its tasks and exit within the grace period, or it is killed. Also delivered when the
+    /// agent does not come back.
     Shutdown,
-    /// The agent refused an update for good; it is not sent again.
+    /// The agent permanently rejected a status update. It is not retried.
     Refused {
-        /// Of which task.
+        /// The task that the update was about.
         task_id: Option<v1::TaskId>,
         /// HTTP status.
         status: u16,
-        /// The agent's words.
+        /// The agent's error message.
         reason: String,
     },
 }

@@ -1,7 +1,7 @@
-//! How an executor speaks, and how it listens.
+//! The executor's two ends of a driver: [`Handle`] sends status updates and messages, [`Events`] receives events.
 //!
-//! A method returns when the driver has taken what is said; the driver repeats updates until they are acknowledged. Waits
-//! while too many are not.
+//! A `Handle` method returns once its command is queued; the driver then retries updates until they are acknowledged.
+//! Methods wait while too many updates are unacknowledged (back-pressure).
 
 use bytes::Bytes;
 use thiserror::Error;
@@ -11,12 +11,12 @@ use super::event::Event;
 use super::session::Command;
 use crate::v1;
 
-/// The driver has ended, so nobody can take the call.
+/// The driver has stopped and accepts no more commands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("the executor driver has ended")]
+#[error("the executor driver has stopped")]
 pub struct DriverGone;
 
-/// A cheap, cloneable way to speak through one driver.
+/// Cheaply cloneable handle for sending commands to a driver.
 #[derive(Debug, Clone)]
 pub struct Handle {
     commands: mpsc::Sender<Command>,
@@ -27,37 +27,37 @@ impl Handle {
         Handle { commands }
     }
 
-    /// Reports a task's state and nothing else about it.
+    /// Sends a status update that has only a task ID and a state.
     ///
     /// # Errors
-    /// The driver has ended.
+    /// Fails if the driver has stopped.
     pub async fn report(&self, task_id: Option<v1::TaskId>, state: v1::TaskState) -> Result<(), DriverGone> {
         self.update(v1::TaskStatus { task_id, state: Some(state as i32), ..Default::default() }).await
     }
 
-    /// Reports a status. Uuid, source, executor and (if there is none) time are filled in.
+    /// Sends a status update. The UUID, source and executor ID are filled in, and the timestamp if it is missing.
     ///
     /// # Errors
-    /// The driver has ended.
+    /// Fails if the driver has stopped.
     pub async fn update(&self, status: v1::TaskStatus) -> Result<(), DriverGone> {
         let uuid = rand::random::<[u8; 16]>();
         let status = v1::TaskStatus { uuid: Some(Bytes::copy_from_slice(&uuid)), ..status };
         self.send(Command::Update(Box::new(status))).await
     }
 
-    /// Sends bytes to the scheduler, with no promise of delivery; while the agent is away they are dropped.
+    /// Sends a best-effort message to the scheduler. Messages are dropped while the agent is disconnected.
     ///
     /// # Errors
-    /// The driver has ended.
+    /// Fails if the driver has stopped.
     pub async fn message(&self, data: Bytes) -> Result<(), DriverGone> {
         self.send(Command::Message(data)).await
     }
 
-    /// Ends the driver as soon as every update is acknowledged, or five seconds later. An agent that is away is waited for until
-    /// the recovery timeout, and has its five seconds when it is back.
+    /// Stops the driver once all updates are acknowledged, or after five seconds. If the agent is disconnected, the
+    /// driver waits for it until the recovery timeout, and the five seconds start when it is back.
     ///
     /// # Errors
-    /// The driver has ended.
+    /// Fails if the driver has already stopped.
     pub async fn stop(&self) -> Result<(), DriverGone> {
         self.send(Command::Stop).await
     }
@@ -67,7 +67,7 @@ impl Handle {
     }
 }
 
-/// The events of one driver, in order.
+/// Receiver of a driver's events, in order.
 #[derive(Debug)]
 pub struct Events {
     events: mpsc::Receiver<Event>,
@@ -78,7 +78,7 @@ impl Events {
         Events { events }
     }
 
-    /// Returns the next event, or `None` when the driver has ended. May be dropped and called again: nothing is lost.
+    /// Returns the next event, or `None` when the driver has stopped. Cancel safe.
     pub async fn next(&mut self) -> Option<Event> {
         self.events.recv().await
     }

@@ -1,8 +1,8 @@
-//! A custom executor's conversation with the agent that launched it.
+//! Client of the Mesos v1 executor API, for custom executors.
 //!
-//! [`Driver`] subscribes, sends updates until they are acknowledged, and comes back after a restart of the agent with what the
-//! agent may have missed; [`Handle`] is how an executor speaks and [`Events`] how it listens. Decisions are made by a session
-//! without I/O.
+//! [`Driver`] subscribes to the agent, retries status updates until they are acknowledged, and resubscribes after an
+//! agent restart with the unacknowledged tasks and updates. The executor sends through a [`Handle`] and receives
+//! through [`Events`]. All decisions are made by a session that does no I/O.
 //!
 //! ```no_run
 //! use tepui_sdk::executor::{Driver, Event, ExecutorEnvironment};

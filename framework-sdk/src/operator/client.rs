@@ -1,4 +1,4 @@
-//! The client and Mesos' v1 operator calls.
+//! The operator `Client`, with the state queries, teardown and event subscription of the Mesos v1 operator API.
 
 use std::time::Duration;
 
@@ -18,18 +18,18 @@ use crate::v1::master::{Call, Response, response};
 const PATH: &str = "/api/v1";
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// Why an operator's call has no answer.
+/// Error from an operator call.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum OperatorError {
-    /// The exchange went wrong.
+    /// The request failed.
     #[error(transparent)]
     Call(#[from] CallError),
-    /// The answer is not one to this call.
-    #[error("the answer has no {0}")]
+    /// The response lacks the field that the call should return.
+    #[error("the response has no {0}")]
     Incomplete(&'static str),
 }
 
-/// A client for operators; clones share connections and what is known about the leader.
+/// Client of the operator APIs. Clones share connections and the cached leader.
 #[derive(Debug, Clone)]
 pub struct Client {
     pub(super) caller: LeaderCaller,
@@ -38,40 +38,40 @@ pub struct Client {
 }
 
 impl Client {
-    /// Makes a client for the masters at `host:port`.
+    /// Creates a client for the masters at `host:port`.
     pub fn new<S: Into<String>>(masters: impl IntoIterator<Item = S>) -> Result<Self, SetupError> {
         Ok(Self::with(LeaderCaller::new(Transport::new()?, MasterDetector::new(masters))))
     }
 
-    /// Makes a client that shares its connections.
+    /// Creates a client that shares the connections of `caller`.
     pub fn with(caller: LeaderCaller) -> Self {
         Client { caller, media_type: MediaType::Protobuf, patience: DEADLINE }
     }
 
-    /// Chooses the encoding; protobuf unless said otherwise.
+    /// Sets the encoding. The default is protobuf.
     pub fn media_type(mut self, media_type: MediaType) -> Self {
         self.media_type = media_type;
         self
     }
 
-    /// Sets how long each call keeps looking for a leader that answers; ten seconds unless said otherwise.
+    /// Sets how long each call retries to reach a leader. The default is ten seconds.
     pub fn patience(mut self, patience: Duration) -> Self {
         self.patience = patience;
         self
     }
 
-    /// Returns what the client sends through.
+    /// Returns the underlying `LeaderCaller`.
     pub fn caller(&self) -> &LeaderCaller {
         &self.caller
     }
 
-    /// Sends any read, or a change that is the same when it is made twice.
+    /// Sends a call to the leader. The call must be a read or idempotent, because it may be retried.
     pub async fn call(&self, call: &Call) -> Result<Response, OperatorError> {
         let answer = self.caller.call(&self.request(call), Repeat::Idempotent, self.deadline()).await?;
         Ok(self.decode(&answer)?)
     }
 
-    /// Asks one master for its own, possibly older, view.
+    /// Sends a read to a specific master, which serves it from its own, possibly stale, state.
     pub async fn call_at(&self, address: &str, call: &Call) -> Result<Response, OperatorError> {
         let request = self.request(call).header(LOCAL_READ, "local");
         Ok(self.decode(&self.caller.call_at(address, &request).await?)?)
@@ -87,7 +87,7 @@ impl Client {
         self.read(Type::GetAgents).await?.get_agents.ok_or(OperatorError::Incomplete("get_agents"))
     }
 
-    /// Returns the frameworks, completed ones too.
+    /// Returns the frameworks, including completed ones.
     pub async fn get_frameworks(&self) -> Result<response::GetFrameworks, OperatorError> {
         self.read(Type::GetFrameworks)
             .await?
@@ -95,18 +95,18 @@ impl Client {
             .ok_or(OperatorError::Incomplete("get_frameworks"))
     }
 
-    /// Returns the tasks, completed and unreachable ones too.
+    /// Returns the tasks, including completed and unreachable ones.
     pub async fn get_tasks(&self) -> Result<response::GetTasks, OperatorError> {
         self.read(Type::GetTasks).await?.get_tasks.ok_or(OperatorError::Incomplete("get_tasks"))
     }
 
-    /// Returns who leads and since when.
+    /// Returns the leading master and when it was elected.
     pub async fn get_master(&self) -> Result<response::GetMaster, OperatorError> {
         self.read(Type::GetMaster).await?.get_master.ok_or(OperatorError::Incomplete("get_master"))
     }
 
-    /// Removes a framework and all its tasks. A framework that is not there is refused with 400, also when an earlier
-    /// attempt of this very call removed it and its answer was lost.
+    /// Removes a framework and all its tasks. An unknown framework is rejected with 400, even if an earlier attempt of
+    /// this call removed it and the response was lost.
     pub async fn teardown(&self, framework_id: v1::FrameworkId) -> Result<(), OperatorError> {
         let call = Call {
             r#type: Some(Type::Teardown as i32),
@@ -117,8 +117,8 @@ impl Client {
         Ok(())
     }
 
-    /// Subscribes to the leader's event stream. It ends with the leadership; the first event of a new one has the whole state. This client
-    /// and its clones learn of new masters while the next event is waited for.
+    /// Subscribes to the leader's event stream. The stream starts with the full state and ends when the leader changes.
+    /// While the caller waits for events, this client and its clones learn about new masters.
     pub async fn subscribe(&self) -> Result<Subscription, OperatorError> {
         let call = Call { r#type: Some(Type::Subscribe as i32), ..Call::default() };
         let (address, response) = self.caller.open_found(&self.request(&call), self.deadline()).await?;

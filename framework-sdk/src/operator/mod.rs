@@ -1,6 +1,6 @@
-//! Operators' calls: Mesos' v1 operator API and our own.
+//! Client of the Mesos v1 operator API and of Tepui's own operator API.
 //!
-//! [`Client`] asks any master, follows redirects and keeps asking until a deadline.
+//! [`Client`] contacts any master, follows redirects to the leader and retries until a deadline.
 
 mod client;
 mod fleet;

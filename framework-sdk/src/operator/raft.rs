@@ -1,4 +1,4 @@
-//! Operator calls about the masters themselves: votes, removals, addresses, the leadership, snapshots.
+//! Operator calls for the masters' Raft cluster: membership changes, leadership transfer and snapshots.
 
 use std::time::Duration;
 
@@ -11,39 +11,39 @@ use crate::tepui::operator::call::{self, Type};
 use crate::tepui::operator::{Call, Response, response};
 use crate::transport::Request;
 
-/// A master works on a change for five seconds at most.
+/// A master spends at most five seconds on a change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
-/// A snapshot of a large state takes its time.
+/// A snapshot of a large state is slow.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(130);
 
 impl Client {
-    /// Gives a master without a vote its vote; waits until it has the log.
+    /// Promotes a learner to voter, waiting for it to catch up with the log.
     pub async fn raft_add(&self, node_id: u64) -> Result<(), OperatorError> {
         let raft_add = Some(call::RaftAdd { node_id: Some(node_id) });
         self.masters_change(&Call { raft_add, ..new(Type::RaftAdd) }).await.map(drop)
     }
 
-    /// Removes a master for good. One that leads is refused.
+    /// Permanently removes a master. Removing the leader is rejected.
     pub async fn raft_remove(&self, node_id: u64) -> Result<(), OperatorError> {
         let raft_remove = Some(call::RaftRemove { node_id: Some(node_id) });
         self.masters_change(&Call { raft_remove, ..new(Type::RaftRemove) }).await.map(drop)
     }
 
-    /// Tells all masters where one of them is from now on; both addresses are `host:port`.
+    /// Changes the addresses of a master. Both are `host:port`.
     pub async fn raft_move(&self, node_id: u64, peer: &str, api: &str) -> Result<(), OperatorError> {
         let (peer_addr, api_addr) = (Some(peer.to_owned()), Some(api.to_owned()));
         let raft_move = Some(call::RaftMove { node_id: Some(node_id), peer_addr, api_addr });
         self.masters_change(&Call { raft_move, ..new(Type::RaftMove) }).await.map(drop)
     }
 
-    /// Hands the leadership over, to the one that is named or the one that has the most; returns who leads.
+    /// Transfers leadership to the given master, or to the most up-to-date follower. Returns the new leader's node ID.
     pub async fn raft_transfer(&self, node_id: Option<u64>) -> Result<u64, OperatorError> {
         let raft_transfer = Some(call::RaftTransfer { node_id });
         let answer = self.masters_change(&Call { raft_transfer, ..new(Type::RaftTransfer) }).await?;
         answer.raft_transfer.map(|t| t.node_id()).ok_or(OperatorError::Incomplete("raft_transfer"))
     }
 
-    /// Has one master take a snapshot now.
+    /// Makes the master at `address` take a snapshot now.
     pub async fn raft_snapshot(&self, address: &str) -> Result<response::RaftSnapshot, OperatorError> {
         let request = self.slow(&new(Type::RaftSnapshot), SNAPSHOT_TIMEOUT);
         let answer: Response = self.decode(&self.caller.call_at(address, &request).await?)?;

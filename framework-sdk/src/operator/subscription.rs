@@ -1,8 +1,8 @@
-//! An operator's stream of events from the leading master.
+//! Subscription to the leading master's operator event stream.
 //!
-//! Owns the stream, and listens beside it at all masters: a program that only waits for events learns which masters there are, so that
-//! it finds one when those that it was started with are gone, and it leaves a leader that another one has replaced. It does not
-//! subscribe again.
+//! While it waits for events, the subscription also watches all masters. That way a client that only consumes events
+//! learns the current master list, and can find a leader after its configured masters are gone. It also ends the stream
+//! when another leader takes over. Resubscribing is left to the caller.
 
 use futures::future::{BoxFuture, FutureExt};
 
@@ -11,12 +11,12 @@ use crate::leader_call::LeaderCaller;
 use crate::polling::poll_option;
 use crate::v1::master::Event;
 
-/// The events of one leadership; the first one has the whole state.
+/// Event stream of one leader. The first event contains the full state.
 pub struct Subscription {
     events: EventStream<Event>,
     caller: LeaderCaller,
     address: String,
-    /// Returns when another master says that it leads now.
+    /// Completes when another master reports that it is the leader.
     succeeded: Option<BoxFuture<'static, String>>,
     ended: bool,
 }
@@ -29,16 +29,16 @@ impl Subscription {
         Subscription { events, caller, address, succeeded: Some(succeeded), ended: false }
     }
 
-    /// Returns the `host:port` of the master at the other end.
+    /// Returns the `host:port` of the master.
     pub fn master(&self) -> &str {
         &self.address
     }
 
-    /// Returns the next event, or `None` when the master ended the stream or does not lead any more. May be dropped and called again:
-    /// nothing is lost. What there is to learn of the masters is learned while this waits.
+    /// Returns the next event, or `None` when the master closed the stream or is no longer the leader. Cancel safe. The
+    /// master list is updated only while this is polled.
     ///
     /// # Errors
-    /// When the connection breaks, or what comes is no event.
+    /// Fails if the connection is lost or an event cannot be decoded.
     pub async fn next(&mut self) -> Result<Option<Event>, StreamError> {
         if self.ended {
             return Ok(None);
@@ -48,7 +48,7 @@ impl Subscription {
             event = self.events.next() => event,
             leader = poll_option(&mut self.succeeded) => {
                 self.succeeded = None;
-                tracing::debug!(former = %self.address, %leader, "another master leads");
+                tracing::debug!(former = %self.address, %leader, "the leader has changed");
                 Ok(None)
             }
         };

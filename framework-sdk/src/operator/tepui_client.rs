@@ -1,4 +1,5 @@
-//! Our own operator calls: supervised drivers, registers, leases, the state of replication.
+//! Calls of Tepui's own operator API: supervised drivers, registers, leases, offer explanations, Raft status and
+//! backups.
 
 use std::time::Duration;
 
@@ -14,19 +15,19 @@ use crate::transport::{DRIVER_TOKEN, Request};
 
 pub(super) const PATH: &str = "/tepui/v1/operator";
 const BACKUP: &str = "/tepui/v1/backup";
-/// Until the copy is on the master's disk, and the first of it comes.
+/// Time for the master to write the backup to its disk and start sending it.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(150);
-/// These calls wait for one commit at most. A leader that takes longer is frozen or cut off, and the next one may be there
-/// already.
+/// Timeout per attempt. These calls wait for at most one commit, so a leader that takes longer is frozen or
+/// partitioned, and may already have a successor.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Client {
-    /// Sends any of our operator calls to whoever answers it; all of them are the same when made twice.
+    /// Sends a Tepui operator call to the leader. It is treated as idempotent and may be retried.
     pub async fn tepui(&self, call: &Call) -> Result<Response, OperatorError> {
         self.tepui_with(call, None, self.deadline()).await
     }
 
-    /// The same for a supervised driver, with its token, until `deadline`.
+    /// Like `tepui`, but with a supervised driver's token and an explicit deadline.
     pub async fn tepui_with(
         &self,
         call: &Call,
@@ -41,53 +42,55 @@ impl Client {
         Ok(self.decode(&answer)?)
     }
 
-    /// Asks one master without following redirects.
+    /// Sends a call to a specific master, without following redirects.
     pub async fn tepui_at(&self, address: &str, call: &Call) -> Result<Response, OperatorError> {
         Ok(self.decode(&self.caller.call_at(address, &self.tepui_request(call)).await?)?)
     }
 
-    /// Hands a driver to the masters for supervision; submitting the same spec again changes nothing.
+    /// Submits a driver for supervision. Resubmitting the same specification has no effect.
     pub async fn submit_driver(&self, spec: DriverSpec) -> Result<response::SubmitDriver, OperatorError> {
         let submit_driver = Some(call::SubmitDriver { spec: Some(spec) });
         let call = Call { submit_driver, ..new(Type::SubmitDriver) };
         self.tepui(&call).await?.submit_driver.ok_or(OperatorError::Incomplete("submit_driver"))
     }
 
-    /// Ends a driver: SIGTERM, then SIGKILL after `grace_ms`.
+    /// Kills a driver: SIGTERM, then SIGKILL after `grace_ms`.
     pub async fn kill_driver(&self, name: &str, grace_ms: Option<u64>) -> Result<(), OperatorError> {
         let kill_driver = Some(call::KillDriver { name: Some(name.to_owned()), grace_ms });
         self.tepui(&Call { kill_driver, ..new(Type::KillDriver) }).await?;
         Ok(())
     }
 
-    /// Gives a driver that has not ended another description; its run ends within `grace_ms`, and the next one begins with the new one.
+    /// Replaces the specification of an active driver. Its current generation is terminated within `grace_ms`, and the
+    /// next one uses the new specification.
     pub async fn update_driver(&self, spec: DriverSpec, grace_ms: Option<u64>) -> Result<(), OperatorError> {
         let update_driver = Some(call::UpdateDriver { spec: Some(spec), grace_ms });
         self.tepui(&Call { update_driver, ..new(Type::UpdateDriver) }).await?;
         Ok(())
     }
 
-    /// Ends a driver's run within `grace_ms` and has the next one launched, at no cost to its restarts.
+    /// Terminates a driver's current generation within `grace_ms` and launches the next. This does not count toward its
+    /// restart limit.
     pub async fn restart_driver(&self, name: &str, grace_ms: Option<u64>) -> Result<(), OperatorError> {
         let restart_driver = Some(call::RestartDriver { name: Some(name.to_owned()), grace_ms });
         self.tepui(&Call { restart_driver, ..new(Type::RestartDriver) }).await?;
         Ok(())
     }
 
-    /// Returns supervised drivers: all, or one by its name.
+    /// Returns all supervised drivers, or only the named one.
     pub async fn get_drivers(&self, name: Option<&str>) -> Result<Vec<Driver>, OperatorError> {
         let get_drivers = Some(call::GetDrivers { name: name.map(str::to_owned) });
         let response = self.tepui(&Call { get_drivers, ..new(Type::GetDrivers) }).await?;
         Ok(response.get_drivers.unwrap_or_default().drivers)
     }
 
-    /// Reads a register at the leader.
+    /// Reads a register from the leader.
     pub async fn state_get(&self, scope: &str, key: &str) -> Result<response::StateGet, OperatorError> {
         let response = self.tepui(&state_get(scope, key)).await?;
         response.state_get.ok_or(OperatorError::Incomplete("state_get"))
     }
 
-    /// Tells why a framework gets no offers, or which it gets, role by role.
+    /// Explains, for each role of a framework, which offers it receives or why it receives none.
     pub async fn explain_offers(&self, framework_id: &str) -> Result<response::ExplainOffers, OperatorError> {
         let framework_id = Some(crate::v1::FrameworkId { value: Some(framework_id.to_owned()) });
         let explain_offers = Some(call::ExplainOffers { framework_id });
@@ -95,14 +98,14 @@ impl Client {
         response.explain_offers.ok_or(OperatorError::Incomplete("explain_offers"))
     }
 
-    /// Returns what one master knows about replication.
+    /// Returns the Raft status of a specific master.
     pub async fn get_raft(&self, address: &str) -> Result<response::GetRaft, OperatorError> {
         let response = self.tepui_at(address, &new(Type::GetRaft)).await?;
         response.get_raft.ok_or(OperatorError::Incomplete("get_raft"))
     }
 
-    /// Asks one master, leading or not, for a copy of the replicated state. The answer's body is to be read piece by piece; it
-    /// proves its own wholeness.
+    /// Requests a backup of the replicated state from a specific master, leader or not. The caller must stream the
+    /// response body, which contains its own integrity check.
     pub async fn backup(&self, address: &str) -> Result<reqwest::Response, OperatorError> {
         let request = Request::get(BACKUP).answer_within(BACKUP_TIMEOUT);
         Ok(self.caller.open_at(address, &request).await?)

@@ -1,4 +1,4 @@
-//! Puts a driver together.
+//! Builder of the scheduler driver.
 
 use tepui_proto::MediaType;
 use thiserror::Error;
@@ -12,23 +12,23 @@ use crate::master_detector::MasterDetector;
 use crate::transport::{SetupError, Transport};
 use crate::v1;
 
-/// Commands that may wait for the driver before the framework has to.
+/// Capacity of the command channel. When it is full, the framework waits.
 const COMMAND_QUEUE: usize = 256;
-/// Events that may wait for the framework before the driver stops reading its stream.
+/// Capacity of the event channel. When it stays full, the driver stops reading its stream.
 const EVENT_QUEUE: usize = 256;
 
-/// Why a driver cannot be made.
+/// Error from building a driver.
 #[derive(Debug, Error)]
 pub enum BuildError {
-    /// At least one master must be named.
-    #[error("no master is named")]
+    /// At least one master is required.
+    #[error("no masters configured")]
     NoMasters,
-    /// The HTTP client could not be made.
+    /// The HTTP client could not be created.
     #[error(transparent)]
     Transport(#[from] SetupError),
 }
 
-/// Settings of a driver; begun with [`Driver::builder`].
+/// Configuration of a driver; created by [`Driver::builder`].
 #[derive(Debug)]
 pub struct DriverBuilder {
     session: SessionConfig,
@@ -53,43 +53,43 @@ impl DriverBuilder {
         }
     }
 
-    /// Names the masters, `host:port`; any of them may lead.
+    /// Sets the `host:port` of the masters. Any of them may be the leader.
     pub fn masters<S: Into<String>>(mut self, masters: impl IntoIterator<Item = S>) -> Self {
         self.masters = masters.into_iter().map(Into::into).collect();
         self
     }
 
-    /// Chooses the encoding; protobuf unless said otherwise.
+    /// Sets the encoding. The default is protobuf.
     pub fn media_type(mut self, media_type: MediaType) -> Self {
         self.media_type = media_type;
         self
     }
 
-    /// Sends a supervised driver's token along.
+    /// Sends a supervised driver's token with every request.
     pub fn driver_token(mut self, token: impl Into<String>) -> Self {
         self.driver_token = Some(token.into());
         self
     }
 
-    /// Leaves acknowledgements to the framework ([`Handle::acknowledge`]).
+    /// Disables automatic acknowledgements. The framework must call [`Handle::acknowledge`].
     pub fn manual_acknowledgements(mut self) -> Self {
         self.manual = true;
         self
     }
 
-    /// Begins without offers for these roles.
+    /// Subscribes with offers suppressed for these roles.
     pub fn suppressed_roles<S: Into<String>>(mut self, roles: impl IntoIterator<Item = S>) -> Self {
         self.session.suppressed_roles = roles.into_iter().map(Into::into).collect();
         self
     }
 
-    /// Changes the session's settings: waits, limits and times.
+    /// Adjusts the session's backoffs, limits and timeouts.
     pub fn tune(mut self, change: impl FnOnce(&mut SessionConfig)) -> Self {
         change(&mut self.session);
         self
     }
 
-    /// Fixes the numbers that spread the waits; otherwise they are drawn.
+    /// Seeds the backoff jitter. By default the seed is random.
     pub fn seed(mut self, seed: u64) -> Self {
         self.seed = Some(seed);
         self
@@ -101,7 +101,7 @@ impl DriverBuilder {
         self
     }
 
-    /// Makes the driver, which does nothing until it is run, and the two ends for the framework.
+    /// Creates the driver with its command handle and event receiver. The driver does nothing until it is run.
     pub fn build(self) -> Result<(Driver, Handle, Events), BuildError> {
         if self.masters.is_empty() {
             return Err(BuildError::NoMasters);

@@ -1,6 +1,4 @@
-//! Builds the calls of the scheduler API.
-//!
-//! Owns nothing but the shape of the messages; who sends them when is decided by the session.
+//! Constructors of scheduler API calls. The session decides when they are sent.
 
 use bytes::Bytes;
 
@@ -92,7 +90,7 @@ pub(super) fn launched(call: &Call) -> Vec<(v1::TaskId, Option<v1::AgentId>)> {
     tasks.filter_map(|task| Some((task.task_id.clone()?, task.agent_id.clone()))).collect()
 }
 
-/// Returns every task that a call is about.
+/// Returns all tasks that a call launches, kills or reconciles.
 pub(super) fn concerned(call: &Call) -> Vec<v1::TaskId> {
     let launched = launched(call).into_iter().map(|(task_id, _)| task_id);
     let killed = call.kill.iter().filter_map(|kill| kill.task_id.clone());

@@ -1,7 +1,8 @@
-//! The I/O of a framework's subscription.
+//! Scheduler driver: the I/O loop of a framework's subscription.
 //!
-//! Owns the stream, the requests under way and the clock, and does what its session says. It decides nothing. Everything runs
-//! inside [`Driver::run`]: dropping that future ends the subscription without a trace on this side.
+//! It holds the event stream, the requests in flight and the clock, and performs the actions that its `Session`
+//! decides. Everything runs inside [`Driver::run`], so dropping that future closes the subscription and leaves nothing
+//! running.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,37 +28,38 @@ use crate::transport::Transport;
 use crate::v1;
 use crate::v1::scheduler::Event as WireEvent;
 
-/// Events held for a slow framework beyond its channel; the stream is not read while there are as many.
+/// Maximum events buffered for a slow framework in addition to its channel. At this limit the stream is not read
+/// (back-pressure).
 const OUTBOX_LIMIT: usize = 64;
 
-/// The master ended this framework's subscription for good.
+/// The master permanently ended this framework's subscription.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("the master refuses this framework: {0}")]
+#[error("the master rejected this framework: {0}")]
 pub struct DriverError(pub String);
 
-/// One framework's connection to whoever leads.
+/// A framework's connection to the current leading master.
 pub struct Driver {
     session: Session,
     link: Link,
     commands: mpsc::Receiver<Command>,
     events: mpsc::Sender<Event>,
     begun: Instant,
-    /// The open stream and the master at its other end.
+    /// The master's address and the open stream.
     stream: Option<(String, Box<EventStream<WireEvent>>)>,
     opening: Option<BoxFuture<'static, Open>>,
-    /// Returns when another master leads than the one at the other end of the stream.
+    /// Completes when the connected master has been replaced as leader.
     checking: Option<BoxFuture<'static, String>>,
-    /// So many calls the master at the other end takes in one request, as far as it has said; 0 like 1.
+    /// Maximum calls per request, as reported by the connected master. 0 is treated as 1.
     together: Arc<AtomicUsize>,
     calls: FuturesUnordered<BoxFuture<'static, Vec<(u64, CallAnswer)>>>,
     outbox: VecDeque<Event>,
-    /// The framework has dropped an end of its own, so nothing more is said to it or heard from it.
+    /// Whether the framework has dropped its handles or its event receiver. No more events or commands are exchanged.
     abandoned: bool,
     ended: Option<Result<(), String>>,
 }
 
 impl Driver {
-    /// Begins to put a driver together.
+    /// Returns a builder for a driver.
     pub fn builder(framework: v1::FrameworkInfo) -> DriverBuilder {
         DriverBuilder::new(framework)
     }
@@ -88,14 +90,15 @@ impl Driver {
         }
     }
 
-    /// Subscribes and stays subscribed until the framework tears down, stops or drops its ends, or the master refuses it.
+    /// Subscribes and keeps the subscription alive until the framework tears down, stops or drops its channels, or the
+    /// master rejects it.
     pub async fn run(mut self) -> Result<(), DriverError> {
         self.handle(Input::Tick);
         while self.ended.is_none() {
             self.turn().await;
         }
         for event in std::mem::take(&mut self.outbox) {
-            // The framework may be gone already.
+            // The framework may have dropped its receiver.
             if self.events.send(event).await.is_err() {
                 break;
             }
@@ -114,12 +117,12 @@ impl Driver {
             }
             leader = poll_option(&mut self.checking) => {
                 self.checking = None;
-                self.handle(Input::StreamEnded { reason: format!("{leader} leads now") });
+                self.handle(Input::StreamEnded { reason: format!("{leader} is the new leader") });
             }
             event = next_event(self.stream.as_mut().map(|(_, stream)| &mut **stream)), if is_listening => {
                 let input = match event {
                     Ok(Some(event)) => Input::Event(Box::new(event)),
-                    Ok(None) => Input::StreamEnded { reason: "the master ended the stream".to_owned() },
+                    Ok(None) => Input::StreamEnded { reason: "the master closed the stream".to_owned() },
                     Err(error) => Input::StreamEnded { reason: error.to_string() },
                 };
                 self.handle(input);
@@ -149,7 +152,7 @@ impl Driver {
                 self.handle(Input::Opened { stream_id });
             }
             Open::Failed { reason, fatal } => {
-                debug!(%reason, "cannot subscribe yet");
+                debug!(%reason, "failed to subscribe");
                 self.handle(Input::OpenFailed { reason, fatal });
             }
         }
@@ -158,7 +161,7 @@ impl Driver {
     fn abandon(&mut self) {
         self.abandoned = true;
         self.outbox.clear();
-        // What the framework said before it left still counts.
+        // Commands that the framework has already queued are still executed.
         while let Ok(command) = self.commands.try_recv() {
             self.handle(Input::Command(command));
         }
@@ -204,19 +207,19 @@ impl Driver {
                 }
             }
             Action::Send { stream_id, calls } => {
-                // A session sends only while its stream is open.
+                // The session sends only while its stream is open.
                 let Some(address) = self.stream.as_ref().map(|(address, _)| address.clone()) else { return };
                 let link = self.link.clone();
                 self.calls.push(async move { link.send(&address, &stream_id, calls).await }.boxed());
             }
             Action::Deliver(event) => {
                 match &event {
-                    // The master ends the stream of a framework that leaves, perhaps before it answers.
+                    // On teardown the master closes the stream, possibly before it responds.
                     Event::Disconnected { reason } if self.session.is_leaving() => {
-                        debug!(%reason, "subscription over");
+                        debug!(%reason, "subscription closed");
                     }
                     Event::Disconnected { reason } => warn!(%reason, "subscription lost"),
-                    Event::CallFailed(failed) => debug!(?failed, "call without effect or of unknown outcome"),
+                    Event::CallFailed(failed) => debug!(?failed, "call failed or its outcome is unknown"),
                     _ => {}
                 }
                 if !self.abandoned {

@@ -1,77 +1,78 @@
-//! What a framework hears from its driver.
+//! Events that the scheduler driver delivers to the framework.
 
 use crate::v1;
 
-/// One thing that happened.
+/// An event for the framework.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Event {
-    /// The leading master knows this framework and will send offers. After a loss of the connection all earlier offers are
-    /// void; the driver reconciles its known tasks by itself.
+    /// The framework is subscribed to the leading master and will receive offers. After a reconnect all earlier offers
+    /// are invalid, and the driver reconciles its known tasks automatically.
     Subscribed {
-        /// The framework's id, to be kept for later runs.
+        /// The framework ID. Store it to resubscribe after a restart.
         framework_id: v1::FrameworkId,
-        /// Who leads.
+        /// The leading master.
         master: Option<Box<v1::MasterInfo>>,
         /// False for the first subscription of this driver.
         again: bool,
     },
-    /// The connection is lost and all offers with it; the driver is looking for the leader.
+    /// The connection was lost, which invalidates all offers. The driver is reconnecting.
     Disconnected {
-        /// What happened, for people.
+        /// Human-readable cause.
         reason: String,
     },
-    /// Resources of agents.
+    /// Resource offers.
     Offers(Vec<v1::Offer>),
-    /// An offer that was taken back.
+    /// An offer was rescinded.
     Rescind(v1::OfferId),
-    /// Maintenance asks for agents to be vacated.
+    /// Requests to vacate agents for maintenance.
     InverseOffers(Vec<v1::InverseOffer>),
-    /// An inverse offer that was taken back.
+    /// An inverse offer was rescinded.
     RescindInverseOffer(v1::OfferId),
-    /// A task's state. Acknowledged when the next event is asked for, unless acknowledgements are manual.
+    /// A task status update. It is acknowledged when the framework requests the next event, unless acknowledgements are
+    /// manual.
     Update(Box<v1::TaskStatus>),
-    /// The state of an offer operation.
+    /// A status update of an offer operation.
     OperationUpdate(Box<v1::OperationStatus>),
-    /// Bytes from an executor.
+    /// A message from an executor.
     Message(v1::scheduler::event::Message),
-    /// An agent was lost, or an executor ended.
+    /// An agent was lost, or an executor terminated.
     Failure(v1::scheduler::event::Failure),
-    /// A call had no effect, or nobody knows whether it had.
+    /// A call had no effect, or its outcome is unknown.
     CallFailed(CallFailed),
-    /// The master ended this framework's subscription for good; nothing follows.
+    /// The master permanently ended this framework's subscription. This is the last event.
     Error(String),
 }
 
-/// A call that went wrong.
+/// A failed call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CallFailed {
-    /// Which kind of call.
+    /// Type of the call.
     pub call: v1::scheduler::call::Type,
-    /// The tasks that it would have launched, killed or asked about.
+    /// The tasks that the call was to launch, kill or reconcile.
     pub task_ids: Vec<v1::TaskId>,
-    /// What is known.
+    /// How the call failed.
     pub outcome: Outcome,
 }
 
-/// What is known about a call that went wrong.
+/// Outcome of a failed call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// The master refused it: no effect.
+    /// The master rejected the call. It had no effect.
     Refused {
         /// HTTP status.
         status: u16,
-        /// The master's words.
+        /// The master's error message.
         reason: String,
     },
-    /// It never reached a leading master: no effect.
+    /// The call never reached a leading master. It had no effect.
     NotSent {
-        /// What happened.
+        /// Human-readable cause.
         reason: String,
     },
-    /// It may or may not have had its effect. The driver does not repeat it: it subscribes anew and reconciles
-    /// `task_ids`, so that updates tell.
+    /// The call may or may not have taken effect. The driver does not retry it. It resubscribes and reconciles
+    /// `task_ids`, so status updates reveal the outcome.
     Unknown {
-        /// What happened.
+        /// Human-readable cause.
         reason: String,
     },
 }

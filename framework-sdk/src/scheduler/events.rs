@@ -1,20 +1,20 @@
-//! How a framework listens.
+//! The framework's event receiver, with automatic acknowledgement of status updates.
 //!
-//! Owns the moment of the acknowledgement: an update counts as taken when the framework asks for the next event. A framework
-//! that dies before that gets the update again.
+//! An update is acknowledged when the framework requests the next event. A framework that crashes before that receives
+//! the update again.
 
 use tokio::sync::mpsc;
 
 use super::event::Event;
 use super::session::Command;
 
-/// The events of one driver, in order.
+/// Receiver of a driver's events, in order.
 #[derive(Debug)]
 pub struct Events {
     events: mpsc::Receiver<Event>,
     commands: mpsc::Sender<Command>,
     manual: bool,
-    /// Acknowledges the update that the framework has in its hands.
+    /// Pending acknowledgement of the update that the framework is processing.
     taken: Option<Command>,
 }
 
@@ -23,8 +23,8 @@ impl Events {
         Events { events, commands, manual, taken: None }
     }
 
-    /// Returns the next event, or `None` when the driver has ended. Acknowledges the update that was returned before, if
-    /// any. May be dropped and called again: nothing is lost.
+    /// Returns the next event, or `None` when the driver has stopped. Acknowledges the previously returned update, if
+    /// any. Cancel safe.
     pub async fn next(&mut self) -> Option<Event> {
         if self.taken.is_some() {
             // Reserve first: dropping this future while it waits must not lose the acknowledgement.

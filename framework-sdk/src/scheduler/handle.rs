@@ -1,7 +1,7 @@
-//! How a framework speaks: named methods that queue calls with its driver.
+//! The framework's command handle: methods that queue scheduler calls with the driver.
 //!
-//! A method returns when the driver has taken the call, not when the master has; what goes wrong later comes back as an
-//! event. Waits while the driver's queue is full.
+//! A method returns once the call is queued, not when the master has received it; later failures arrive as events.
+//! Methods wait while the queue is full (back-pressure).
 
 use bytes::Bytes;
 use thiserror::Error;
@@ -12,12 +12,12 @@ use super::session::Command;
 use crate::v1;
 use crate::v1::scheduler::call::reconcile;
 
-/// The driver has ended, so nobody can take the call.
+/// The driver has stopped and accepts no more calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("the scheduler driver has ended")]
+#[error("the scheduler driver has stopped")]
 pub struct DriverGone;
 
-/// A cheap, cloneable way to speak through one driver.
+/// Cheaply cloneable handle for sending calls through a driver.
 #[derive(Debug, Clone)]
 pub struct Handle {
     commands: mpsc::Sender<Command>,
@@ -28,7 +28,8 @@ impl Handle {
         Handle { commands }
     }
 
-    /// Launches tasks on the resources of offers, which must be of one agent and role. The rest is declined for the default time.
+    /// Launches tasks on offers, which must all have the same agent and role. Unused resources are declined with the
+    /// default filter.
     pub async fn launch(
         &self,
         offer_ids: Vec<v1::OfferId>,
@@ -37,7 +38,7 @@ impl Handle {
         self.accept(offer_ids, vec![calls::launch(tasks)], None).await
     }
 
-    /// Applies operations to offers of one agent and role, in order. Never repeated by the driver.
+    /// Applies operations, in order, to offers of one agent and role. The driver never retries this call.
     pub async fn accept(
         &self,
         offer_ids: Vec<v1::OfferId>,
@@ -47,7 +48,8 @@ impl Handle {
         self.call(calls::accept(offer_ids, operations, filters)).await
     }
 
-    /// Gives offers back; `refuse_seconds` keeps the same resources away for that long (default 5).
+    /// Declines offers. `refuse_seconds` is the duration of the decline filter, during which the same resources are not
+    /// offered again (default 5).
     pub async fn decline(
         &self,
         offer_ids: Vec<v1::OfferId>,
@@ -57,7 +59,7 @@ impl Handle {
         self.call(calls::decline(offer_ids, filters)).await
     }
 
-    /// Kills a task, now or as soon as the leader is found; `grace` is a number of milliseconds.
+    /// Kills a task, now or as soon as a leader is found. `grace_ms` overrides the task's grace period.
     pub async fn kill(
         &self,
         task_id: v1::TaskId,
@@ -72,7 +74,7 @@ impl Handle {
         self.call(calls::kill(task_id, agent_id, policy)).await
     }
 
-    /// Acknowledges an update; needed only with manual acknowledgements. Updates without a uuid want none.
+    /// Acknowledges an update. Needed only with manual acknowledgements. Does nothing for an update without a UUID.
     pub async fn acknowledge(&self, status: &v1::TaskStatus) -> Result<(), DriverGone> {
         match Command::acknowledge(status) {
             Some(command) => self.send(command).await,
@@ -80,24 +82,24 @@ impl Handle {
         }
     }
 
-    /// Asks for offers again and forgets earlier refusals, for some roles or for all.
+    /// Resumes offers and clears the decline filters of these roles, or of all roles if `roles` is empty.
     pub async fn revive(&self, roles: Vec<String>) -> Result<(), DriverGone> {
         self.call(calls::revive(roles)).await
     }
 
-    /// Asks for no more offers, for some roles or for all.
+    /// Suppresses offers for these roles, or for all roles if `roles` is empty.
     pub async fn suppress(&self, roles: Vec<String>) -> Result<(), DriverGone> {
         self.call(calls::suppress(roles)).await
     }
 
-    /// Asks for the state of tasks, or of all the framework's tasks if none is named. The driver asks by itself after
-    /// each new subscription.
+    /// Requests the state of these tasks, or of all the framework's tasks if `tasks` is empty. The driver also
+    /// reconciles automatically after each new subscription.
     pub async fn reconcile(&self, tasks: Vec<(v1::TaskId, Option<v1::AgentId>)>) -> Result<(), DriverGone> {
         let task = |(task_id, agent_id)| reconcile::Task { task_id: Some(task_id), agent_id };
         self.call(calls::reconcile(tasks.into_iter().map(task).collect())).await
     }
 
-    /// Sends bytes to an executor, with no promise of delivery.
+    /// Sends a best-effort message to an executor.
     pub async fn message(
         &self,
         agent_id: v1::AgentId,
@@ -116,17 +118,17 @@ impl Handle {
         self.call(calls::shutdown(agent_id, executor_id)).await
     }
 
-    /// Removes the framework with all its tasks and ends the driver.
+    /// Removes the framework with all its tasks and stops the driver.
     pub async fn teardown(&self) -> Result<(), DriverGone> {
         self.call(calls::teardown()).await
     }
 
-    /// Ends the driver and leaves the tasks alone; a later driver with the same framework id takes over.
+    /// Stops the driver and leaves the tasks running. A later driver with the same framework ID takes them over.
     pub async fn stop(&self) -> Result<(), DriverGone> {
         self.send(Command::Stop).await
     }
 
-    /// Sends any call, for what has no method here. The framework id is filled in.
+    /// Sends an arbitrary call, for call types without a method here. The framework ID is filled in.
     pub async fn call(&self, call: v1::scheduler::Call) -> Result<(), DriverGone> {
         self.send(Command::Call(Box::new(call))).await
     }

@@ -1,7 +1,7 @@
-//! A driver's requests: how it finds the leading master, subscribes there, and sends its calls.
+//! HTTP layer of the scheduler driver: finds the leader, subscribes, sends calls and classifies the responses.
 //!
-//! Owns what goes into a request and what its answer means. Calls that wait at the same time travel in one request where the master takes that
-//! (`POST /tepui/v1/scheduler`), and one after the other where it does not. Decides nothing about what is sent.
+//! Calls that are queued at the same time are batched into one request (`POST /tepui/v1/scheduler`) if the master
+//! supports it, and sent sequentially otherwise. The session decides what is sent.
 
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
@@ -19,30 +19,30 @@ use crate::transport::{
 };
 use crate::v1::scheduler::{Call, Event as WireEvent};
 
-/// Mesos' path, for one call.
+/// Mesos' endpoint, for a single call.
 const PATH: &str = "/api/v1/scheduler";
-/// Ours, for several.
+/// Tepui's endpoint for batched calls.
 const TOGETHER: &str = "/tepui/v1/scheduler";
-/// A master that takes SUBSCRIBE answers the head at once.
+/// A master that accepts SUBSCRIBE sends the response headers immediately.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Calls are answered when they are queued.
+/// The master responds to a call as soon as it has queued it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often another master is asked whether the leader still leads, give or take a quarter.
+/// Interval between leader checks at another master, jittered by 25%.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const REDIRECT_LIMIT: usize = 4;
-/// A call that comes faster than the master allows is sent again, up to so many times …
+/// Maximum number of retries of a rate-limited call.
 const LIMITED_TRIES: u32 = 8;
-/// … after what the master asks for, or this.
+/// Delay before such a retry if the response has no `Retry-After`.
 const LIMITED_PAUSE: Duration = Duration::from_secs(1);
 const TOO_MANY_REQUESTS: u16 = 429;
 
-/// What [`Link::open`] comes to.
+/// Result of [`Link::open`].
 pub(super) enum Open {
     Stream { address: String, stream_id: String, stream: Box<EventStream<WireEvent>> },
     Failed { reason: String, fatal: bool },
 }
 
-/// What requests are sent with; cheap to clone into a future.
+/// Request context; cheap to clone into a future.
 #[derive(Clone)]
 pub(super) struct Link {
     pub(super) transport: Transport,
@@ -60,7 +60,7 @@ impl Link {
         }
     }
 
-    /// Finds the leader and subscribes there.
+    /// Finds the leader and subscribes to it.
     pub(super) async fn open(&self, call: &Call) -> Open {
         let request = self.request(PATH, wire::encode(self.media_type, call)).answer_within(OPEN_TIMEOUT);
         let failed = |reason: String| Open::Failed { reason, fatal: false };
@@ -83,7 +83,7 @@ impl Link {
             }
         }
         self.detector.failed(&address);
-        failed("the masters redirect in a circle".to_owned())
+        failed("too many redirects between the masters".to_owned())
     }
 
     fn opened(&self, address: String, response: reqwest::Response) -> Open {
@@ -92,7 +92,7 @@ impl Link {
             Some(stream_id) => Open::Stream { address, stream_id, stream },
             None => {
                 self.detector.failed(&address);
-                Open::Failed { reason: format!("{address} gave no stream id"), fatal: false }
+                Open::Failed { reason: format!("{address} returned no stream ID"), fatal: false }
             }
         }
     }
@@ -104,8 +104,8 @@ impl Link {
         Open::Failed { reason: reason.trim_end().to_owned(), fatal }
     }
 
-    /// Returns who leads as soon as it is not `leader` any more. Notes in `together` how many calls `leader` takes in one request, as soon as
-    /// it says so.
+    /// Waits until `leader` has been replaced, and returns its successor. Stores in `together` the maximum number of
+    /// calls per request, as soon as `leader` reports it.
     pub(super) async fn replaced(&self, leader: &str, together: &AtomicUsize) -> String {
         let asked = async {
             loop {
@@ -115,14 +115,14 @@ impl Link {
                 }
             }
         };
-        // Whoever leads says so itself at once. Asking finds it where that cannot be heard.
+        // A new leader announces itself immediately. Polling is the fallback for when that stream is unavailable.
         tokio::select! {
             other = asked => other,
             other = self.detector.succeeded(&self.transport, leader, Some(together)) => other,
         }
     }
 
-    /// Sends what a session wants sent at once, and returns the answer to each call.
+    /// Sends a batch of calls from the session and returns the outcome of each.
     pub(super) async fn send(
         &self,
         address: &str,
@@ -140,7 +140,8 @@ impl Link {
         calls.into_iter().map(|(token, _)| token).zip(answers).collect()
     }
 
-    /// One request for all. Returns nothing if the master does not take that; none of them had an effect then.
+    /// Sends all calls in one request. Returns `None` if the master does not accept the batch, in which case no call
+    /// had an effect.
     async fn together(
         &self,
         address: &str,
@@ -150,7 +151,7 @@ impl Link {
         let record = |(_, call): &(u64, Box<Call>)| wire::encode_record::<Call>(self.media_type, call);
         let records: Vec<Bytes> = calls.iter().map(record).collect();
         let mut answers = vec![CallAnswer::Accepted; calls.len()];
-        // Those before the first one have their answer.
+        // Calls before `first` have their final outcome.
         let (mut first, mut limited) = (0, 0);
         loop {
             let body: Vec<u8> = records[first..].concat();
@@ -188,12 +189,12 @@ impl Link {
                     warn!(
                         address,
                         warning = reason,
-                        "the master took a call that is in vain, at least in part"
+                        "the master accepted a call, but all or part of it has no effect"
                     );
                 }
                 *answer = meaning(status, reason);
             }
-            // From the first one that came too early on, none was looked at.
+            // The master processed nothing from the first rate-limited call on.
             let Some(early) = early else { return Some(answers) };
             (first, limited) = go_on(first, limited, early);
             if first == answers.len() {
@@ -204,7 +205,7 @@ impl Link {
         }
     }
 
-    /// One request for each, in order.
+    /// Sends one request per call, in order.
     async fn in_turn(&self, address: &str, stream_id: &str, calls: &[(u64, Box<Call>)]) -> Vec<CallAnswer> {
         let mut answers = Vec::with_capacity(calls.len());
         for (_, call) in calls {
@@ -212,8 +213,8 @@ impl Link {
             let goes_on = matches!(answer, CallAnswer::Accepted | CallAnswer::Refused { .. });
             answers.push(answer);
             if !goes_on {
-                // The subscription will be given up, and these calls belong to it.
-                let reason = "a call before it has no answer".to_owned();
+                // The subscription will be dropped, and the remaining calls belong to it.
+                let reason = "an earlier call failed".to_owned();
                 answers.resize(calls.len(), CallAnswer::NotSent { reason });
                 break;
             }
@@ -238,22 +239,22 @@ impl Link {
     }
 }
 
-/// Returns which call is the first to be sent again now that the one at `early` came too early, and how often that one has. One that has
-/// too often is refused; those behind it were not looked at and go on.
+/// Given that the call at `early` was rate limited, returns the index of the first call to resend and its retry count.
+/// A call that has exhausted its retries stays rejected; the calls after it were not processed and are resent.
 fn go_on(first: usize, limited: u32, early: usize) -> (usize, u32) {
     let limited = if early == first { limited + 1 } else { 1 };
     if limited > LIMITED_TRIES { (early + 1, 0) } else { (early, limited) }
 }
 
-/// Waits as long as a master wants that was called too often.
+/// Waits for the `Retry-After` of a rate-limited response.
 async fn pause(answer: &Answer) {
     let pause = answer.retry_after.unwrap_or(LIMITED_PAUSE);
-    debug!(reason = answer.reason(), ?pause, "too many calls, will send it again");
-    // Calls that were refused together must not come back together.
+    debug!(reason = answer.reason(), ?pause, "rate limited, retrying");
+    // Jitter keeps calls that were limited together from being retried together.
     tokio::time::sleep(pause.mul_f64(1.0 + rand::random::<f64>() / 4.0)).await;
 }
 
-/// What a status says about a call.
+/// Classifies the HTTP status of a call.
 fn meaning(status: u16, reason: String) -> CallAnswer {
     match status {
         200..=299 => CallAnswer::Accepted,
@@ -276,13 +277,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_that_always_comes_too_early_does_not_take_others_with_it() {
+    fn a_call_that_exhausts_its_rate_limit_retries_does_not_fail_the_others() {
         let mut next = (0, 0);
         for tries in 1..=LIMITED_TRIES {
             next = go_on(next.0, next.1, 0);
             assert_eq!(next, (0, tries));
         }
-        assert_eq!(go_on(next.0, next.1, 0), (1, 0), "the second one has its own tries");
-        assert_eq!(go_on(next.0, next.1, 2), (2, 1), "those before it were taken");
+        assert_eq!(go_on(next.0, next.1, 0), (1, 0), "the second call has its own retries");
+        assert_eq!(go_on(next.0, next.1, 2), (2, 1), "the calls before it were accepted");
     }
 }

@@ -1,7 +1,8 @@
-//! A framework's conversation with the leading master.
+//! Client of the Mesos v1 scheduler API, for frameworks.
 //!
-//! [`Driver`] finds the leader, subscribes, resubscribes, reconciles and ends; [`Handle`] is how a framework speaks and
-//! [`Events`] how it listens. All decisions are made by [`session::Session`], which is pure; the driver is its I/O.
+//! [`Driver`] finds the leader, subscribes, resubscribes and reconciles. The framework sends calls through a [`Handle`]
+//! and receives events through [`Events`]. All decisions are made by [`session::Session`], a pure state machine; the
+//! driver performs its I/O.
 //!
 //! ```text
 //!            Handle ──commands──▶ ┌────────┐ ──calls──▶ ┌────────────────┐

@@ -1,13 +1,14 @@
-//! All decisions of an executor's driver, without I/O: time and chance are arguments.
+//! State machine of the executor driver. It does no I/O: time and randomness are arguments.
 //!
 //! ```text
 //!            ┌── backoff ──┐
 //!            ▼             │ failed
-//! waiting ──────► opening ─┴──SUBSCRIBED──► subscribed ──stream or call broken──► waiting
-//!    └── away for the recovery timeout, or not checkpointed ──► SHUTDOWN, ended
+//! waiting ──────► opening ─┴──SUBSCRIBED──► subscribed ──stream or call failed──► waiting
+//!    └── disconnected for the recovery timeout, or not checkpointing ──► SHUTDOWN, ended
 //! ```
-//! An update is kept until its ACKNOWLEDGED and a task until its first one; both go along with every SUBSCRIBE, so an agent
-//! that comes back knows what it missed. Calls are sent one at a time: updates arrive in order.
+//!
+//! An update is kept until it is acknowledged, and a task until its first update is. Both are included in every
+//! SUBSCRIBE, so a restarted agent learns what it missed. Calls are sent one at a time, so updates arrive in order.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -21,14 +22,14 @@ use crate::v1;
 use crate::v1::executor::event::Type;
 use crate::v1::executor::{Call, Event as WireEvent, call};
 
-/// Updates that may wait for their acknowledgement before the executor has to wait.
+/// Maximum number of unacknowledged updates, and of queued calls, before the executor has to wait.
 const LIMIT: usize = 4096;
-/// How long a stopped driver waits for acknowledgements of an agent that is there.
+/// How long a stopping driver waits for acknowledgements from a connected agent.
 const LINGER_MS: u64 = 5_000;
-/// The first wait between two attempts to subscribe.
+/// Initial backoff between attempts to subscribe.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 
-/// What an executor says.
+/// A command from the executor.
 #[derive(Debug)]
 pub(super) enum Command {
     Update(Box<v1::TaskStatus>),
@@ -36,7 +37,7 @@ pub(super) enum Command {
     Stop,
 }
 
-/// What happened.
+/// An input of the state machine.
 #[derive(Debug)]
 pub(super) enum Input {
     Tick,
@@ -48,27 +49,27 @@ pub(super) enum Input {
     Command(Command),
 }
 
-/// What became of a call.
+/// Outcome of a call.
 #[derive(Debug)]
 pub(super) enum Answer {
     Accepted,
-    /// No effect, and none if it is repeated.
+    /// Rejected: the call had no effect, and a retry would have none.
     Refused {
         status: u16,
         reason: String,
     },
-    /// May be repeated.
+    /// The call may be retried.
     Failed {
         reason: String,
     },
 }
 
-/// What is to be done.
+/// An action for the driver to perform.
 #[derive(Debug, PartialEq)]
 pub(super) enum Action {
     Open(Box<Call>),
     Close,
-    /// The answer comes back with the same epoch.
+    /// Sends a call. Its outcome is reported with the same epoch.
     Send {
         epoch: u64,
         call: Box<Call>,
@@ -79,10 +80,10 @@ pub(super) enum Action {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Link {
-    /// Until this time.
+    /// Backing off until this time.
     Waiting(u64),
     Opening,
-    /// The stream is open, SUBSCRIBED has not come.
+    /// The stream is open, but SUBSCRIBED has not arrived.
     Open,
     Subscribed,
 }
@@ -95,14 +96,14 @@ pub(super) struct Session {
     recovery_ms: u64,
     backoff: Backoff,
     link: Link,
-    /// Since when there is no subscription.
+    /// Time since which there has been no subscription.
     away_since_ms: Option<u64>,
     was_subscribed: bool,
-    /// Counts streams, so that an answer to a call of an earlier one is known as such.
+    /// Stream counter, used to ignore responses to calls made on an earlier stream.
     epoch: u64,
     tasks: BTreeMap<String, v1::TaskInfo>,
     updates: VecDeque<v1::TaskStatus>,
-    /// To be sent on this stream; the first is under way if `sending`.
+    /// Calls to send on the current stream. The first is in flight if `sending` is set.
     queue: VecDeque<Call>,
     sending: bool,
     stop_by_ms: Option<u64>,
@@ -117,7 +118,8 @@ impl Session {
             executor_id: environment.executor_id.clone(),
             checkpoint: environment.checkpoint,
             recovery_ms: u64::try_from(recovery_ms).unwrap_or(u64::MAX),
-            // By default an agent that is back waits no longer than this maximum: whoever used all of it could come too late.
+            // By default a restarted agent waits only as long as this maximum, so a backoff of the full length could
+            // miss it.
             backoff: Backoff::new(BACKOFF_MIN, environment.subscription_backoff_max / 4),
             link: Link::Waiting(0),
             away_since_ms: Some(0),
@@ -132,12 +134,12 @@ impl Session {
         }
     }
 
-    /// Whether commands may come now; otherwise the executor waits.
+    /// Returns whether there is room for another command. Otherwise the executor waits.
     pub(super) fn wants_commands(&self) -> bool {
         self.updates.len() < LIMIT && self.queue.len() < LIMIT
     }
 
-    /// When a tick is wanted, milliseconds.
+    /// Returns the time of the next tick, in milliseconds.
     pub(super) fn wake_at_ms(&self) -> Option<u64> {
         let attempt = match self.link {
             Link::Waiting(at_ms) => Some(at_ms),
@@ -146,7 +148,8 @@ impl Session {
         [attempt, self.given_up_at_ms(), self.lingers_until_ms()].into_iter().flatten().min()
     }
 
-    /// Nobody else knows how the last tasks ended, so an agent that is away is waited for as if they still ran.
+    /// Returns the deadline of a stopping driver. There is none while the agent is disconnected: only this executor
+    /// knows how its last tasks terminated, so it waits as if they were still running.
     fn lingers_until_ms(&self) -> Option<u64> {
         self.stop_by_ms.filter(|_| self.link == Link::Subscribed || !self.was_subscribed)
     }
@@ -155,7 +158,7 @@ impl Session {
         self.away_since_ms.map(|since_ms| since_ms.saturating_add(self.recovery_ms))
     }
 
-    /// Takes one input. `random` in `[0, 1)` spreads the waits.
+    /// Handles one input. `random` in `[0, 1)` jitters the backoff.
     pub(super) fn handle(&mut self, now_ms: u64, random: f64, input: Input) -> Vec<Action> {
         let mut actions = Vec::new();
         if self.ended {
@@ -237,7 +240,7 @@ impl Session {
                 status.source = Some(v1::task_status::Source::Executor as i32);
                 status.executor_id = Some(v1::ExecutorId { value: Some(self.executor_id.clone()) });
                 self.updates.push_back((*status).clone());
-                // What is said before the next SUBSCRIBE goes along with it.
+                // While backing off, the update needs no call: the next SUBSCRIBE includes it.
                 if !matches!(self.link, Link::Waiting(_)) {
                     let update = call::Update { status: Some(*status) };
                     self.queue.push_back(Call { update: Some(update), ..self.call(call::Type::Update) });
@@ -295,12 +298,12 @@ impl Session {
             (Type::Error, WireEvent { error: Some(error), .. }) => {
                 self.end(Err(error.message.unwrap_or_default()), actions);
             }
-            // A heartbeat, something newer than this program, or something without its content.
+            // A heartbeat, an event type unknown to this build, or an event without its payload.
             _ => {}
         }
     }
 
-    /// Notes a task; false for one that was launched already and is told again.
+    /// Records a task. Returns false for a duplicate launch.
     fn is_new(&mut self, task: &v1::TaskInfo) -> bool {
         let id = task.task_id.clone().unwrap_or_default();
         self.tasks.insert(id.value().to_owned(), task.clone()).is_none()
@@ -338,10 +341,7 @@ impl Session {
         self.sending = false;
         if self.was_subscribed && !self.checkpoint {
             actions.push(Action::Deliver(Event::Shutdown));
-            self.end(
-                Err(format!("the agent is gone, and this executor is not to outlive it: {reason}")),
-                actions,
-            );
+            self.end(Err(format!("lost the agent, and checkpointing is disabled: {reason}")), actions);
             return;
         }
         let pause_ms = u64::try_from(self.backoff.next(random).as_millis()).unwrap_or(u64::MAX);

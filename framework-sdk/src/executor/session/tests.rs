@@ -1,4 +1,4 @@
-//! The session's rules, without time or network.
+//! Tests of the executor session, with simulated time and no network.
 
 use std::time::Duration;
 
@@ -59,7 +59,7 @@ fn acknowledged(task: &str, uuid: u8) -> Input {
     event(Type::Acknowledged, |event| event.acknowledged = Some(acknowledged))
 }
 
-/// Takes the SUBSCRIBE of these actions: its tasks, and the uuids of its updates.
+/// Returns the task IDs and update UUIDs of the SUBSCRIBE call in these actions.
 fn opened(actions: &[Action]) -> (Vec<String>, Vec<u8>) {
     let Some(Action::Open(call)) = actions.last() else { panic!("{actions:?}") };
     let subscribe = call.subscribe.clone().unwrap();
@@ -71,7 +71,7 @@ fn opened(actions: &[Action]) -> (Vec<String>, Vec<u8>) {
     )
 }
 
-/// The uuid of the update that is sent.
+/// Returns the epoch and the UUID of the update that these actions send.
 fn sent(actions: &[Action]) -> (u64, u8) {
     let Some(Action::Send { epoch, call }) = actions.last() else { panic!("{actions:?}") };
     (*epoch, call.update.as_ref().unwrap().status.as_ref().unwrap().uuid()[0])
@@ -91,17 +91,17 @@ fn running() -> Session {
 }
 
 #[test]
-fn updates_go_one_at_a_time_and_in_order() {
+fn updates_are_sent_one_at_a_time_and_in_order() {
     let mut session = running();
     let (epoch, first) = sent(&session.handle(1, 0.5, update("t", 1)));
     assert_eq!(first, 1);
-    assert!(session.handle(1, 0.5, update("t", 2)).is_empty(), "the first has no answer yet");
+    assert!(session.handle(1, 0.5, update("t", 2)).is_empty(), "the first has no response yet");
     assert_eq!(sent(&session.handle(2, 0.5, accepted(epoch))), (epoch, 2));
-    assert!(session.handle(2, 0.5, launch("t")).is_empty(), "told again");
+    assert!(session.handle(2, 0.5, launch("t")).is_empty(), "a duplicate launch is ignored");
 }
 
 #[test]
-fn a_subscription_repeats_what_is_not_acknowledged() {
+fn a_subscription_includes_unacknowledged_updates() {
     let mut session = running();
     let (epoch, _) = sent(&session.handle(1, 0.5, update("t", 1)));
     sent(
@@ -115,12 +115,12 @@ fn a_subscription_repeats_what_is_not_acknowledged() {
     let actions = session.handle(2, 0.5, Input::StreamEnded { reason: "gone".to_owned() });
     assert_eq!(actions[0], Action::Close);
     assert_eq!(actions[1], Action::Deliver(Event::Disconnected { reason: "gone".to_owned() }));
-    // An answer of the former stream means nothing now, and an update waits for the next one.
+    // A response from the previous stream is ignored, and a new update waits for the next stream.
     assert!(session.handle(3, 0.5, accepted(epoch)).is_empty());
     assert!(session.handle(3, 0.5, update("t", 3)).is_empty());
     assert_eq!(session.wake_at_ms(), Some(22));
     assert_eq!(opened(&session.handle(22, 0.5, Input::Tick)), (vec![], vec![2, 3]));
-    // Said after the SUBSCRIBE went: sent on its own, once the agent listens.
+    // An update made after SUBSCRIBE was sent gets its own call once the subscription is up.
     assert!(session.handle(23, 0.5, update("t", 4)).is_empty());
     session.handle(23, 0.5, Input::Opened);
     let actions = session.handle(24, 0.5, subscribed());
@@ -129,14 +129,14 @@ fn a_subscription_repeats_what_is_not_acknowledged() {
 }
 
 #[test]
-fn a_task_is_told_of_until_something_about_it_is_acknowledged() {
+fn a_subscription_includes_tasks_without_an_acknowledged_update() {
     let mut session = running();
     session.handle(1, 0.5, Input::StreamEnded { reason: String::new() });
     assert_eq!(opened(&session.handle(50, 0.5, Input::Tick)), (vec!["t".to_owned()], vec![]));
 }
 
 #[test]
-fn a_refused_update_is_told_and_not_repeated() {
+fn a_rejected_update_is_reported_and_not_retried() {
     let mut session = running();
     let (epoch, _) = sent(&session.handle(1, 0.5, update("t", 1)));
     let answer = Answer::Refused { status: 400, reason: "no".to_owned() };
@@ -147,7 +147,7 @@ fn a_refused_update_is_told_and_not_repeated() {
 }
 
 #[test]
-fn a_call_of_unknown_fate_is_repeated_with_a_new_subscription() {
+fn an_update_with_unknown_outcome_is_resent_with_a_new_subscription() {
     let mut session = running();
     let (epoch, _) = sent(&session.handle(1, 0.5, update("t", 1)));
     let answer = Answer::Failed { reason: "503".to_owned() };
@@ -185,7 +185,7 @@ fn it_gives_up_after_the_recovery_timeout_and_at_once_without_checkpointing() {
 }
 
 #[test]
-fn it_stops_when_all_is_acknowledged_or_too_late() {
+fn it_stops_when_all_updates_are_acknowledged_or_on_timeout() {
     let mut session = running();
     let (epoch, _) = sent(&session.handle(1, 0.5, update("t", 1)));
     session.handle(1, 0.5, accepted(epoch));
@@ -219,7 +219,7 @@ fn kills_carry_their_grace_and_commands_wait_when_too_much_is_unacknowledged() {
 }
 
 #[test]
-fn last_updates_wait_for_an_agent_that_is_away() {
+fn final_updates_wait_for_a_disconnected_agent() {
     let stopped = || {
         let mut session = running();
         session.handle(0, 0.5, Input::StreamEnded { reason: String::new() });
@@ -240,7 +240,7 @@ fn last_updates_wait_for_an_agent_that_is_away() {
 }
 
 #[test]
-fn it_tries_several_times_in_the_two_seconds_that_an_agent_waits() {
+fn it_retries_several_times_within_the_reregistration_timeout() {
     let mut session = running();
     session.handle(0, 0.99, Input::StreamEnded { reason: String::new() });
     let mut last_ms = 0;

@@ -1,4 +1,4 @@
-//! What goes into a session and what comes out.
+//! Configuration, inputs and actions of the scheduler session.
 
 use bytes::Bytes;
 
@@ -6,29 +6,29 @@ use super::super::event::Event;
 use crate::v1;
 use crate::v1::scheduler::Call;
 
-/// Settings of a session; times in milliseconds.
+/// Configuration of a session. Times are in milliseconds.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SessionConfig {
-    /// Who subscribes; with an id if the framework has been here before.
+    /// The framework to subscribe, with its ID if it has subscribed before.
     pub framework: v1::FrameworkInfo,
-    /// Roles that want no offers at first.
+    /// Roles whose offers are initially suppressed.
     pub suppressed_roles: Vec<String>,
-    /// First wait before a new attempt to subscribe.
+    /// Initial backoff between attempts to subscribe.
     pub retry_initial_ms: u64,
-    /// Longest wait between attempts.
+    /// Maximum backoff between attempts to subscribe.
     pub retry_max_ms: u64,
-    /// How long a master that took SUBSCRIBE may keep quiet before SUBSCRIBED.
+    /// Timeout for the SUBSCRIBED event after a master has accepted SUBSCRIBE.
     pub greeting_ms: u64,
-    /// Silent heartbeat intervals after which a stream counts as lost.
+    /// Number of missed heartbeats after which the stream counts as lost.
     pub missed_heartbeats: u32,
-    /// First wait before tasks without an answer are asked about again.
+    /// Initial delay before tasks that got no reconciliation update are reconciled again.
     pub reconcile_initial_ms: u64,
-    /// Longest wait between such questions.
+    /// Maximum delay between such retries.
     pub reconcile_max_ms: u64,
 }
 
 impl SessionConfig {
-    /// Takes the defaults for everything but the framework.
+    /// Returns the default configuration for a framework.
     pub fn new(framework: v1::FrameworkInfo) -> Self {
         SessionConfig {
             framework,
@@ -43,28 +43,28 @@ impl SessionConfig {
     }
 }
 
-/// What the framework wants.
+/// A command from the framework.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Command {
-    /// A call to the master.
+    /// Sends a call to the master.
     Call(Box<Call>),
-    /// An update was taken.
+    /// Acknowledges a status update that the framework has processed.
     Acknowledge {
-        /// The agent that repeats it.
+        /// The agent that retries the update.
         agent_id: v1::AgentId,
         /// The task.
         task_id: v1::TaskId,
-        /// The update.
+        /// The update's UUID.
         uuid: Bytes,
     },
-    /// End at once, and leave everything on the master as it is.
+    /// Stops immediately, without changing anything on the master.
     Stop,
-    /// Nobody listens or speaks any more: finish what was asked for, then end.
+    /// The framework has dropped its channels: finishes the queued calls, then stops.
     Abandon,
 }
 
 impl Command {
-    /// Returns the acknowledgement of an update, or `None` if it wants none.
+    /// Returns the acknowledgement of an update, or `None` if it needs none.
     pub fn acknowledge(status: &v1::TaskStatus) -> Option<Command> {
         Some(Command::Acknowledge {
             agent_id: status.agent_id.clone()?,
@@ -74,40 +74,40 @@ impl Command {
     }
 }
 
-/// What happened.
+/// An input of the session.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Input {
     /// Time has passed; also the first input.
     Tick,
-    /// A master answered SUBSCRIBE with a stream.
+    /// A master accepted SUBSCRIBE and opened a stream.
     Opened {
         /// Its `Mesos-Stream-Id`.
         stream_id: String,
     },
     /// The attempt to subscribe failed.
     OpenFailed {
-        /// Why.
+        /// Human-readable cause.
         reason: String,
-        /// Whether the request itself was refused, so that repeating it is useless.
+        /// Whether the request itself was rejected, so that retrying does not help.
         fatal: bool,
     },
     /// An event on the open stream.
     Event(Box<v1::scheduler::Event>),
-    /// The open stream broke.
+    /// The open stream ended or failed.
     StreamEnded {
-        /// Why.
+        /// Human-readable cause.
         reason: String,
     },
-    /// The calls of one request are over.
+    /// The calls of one request have completed.
     Answered {
-        /// Which and how, in the order in which they were sent.
+        /// Token and outcome of each call, in the order in which they were sent.
         answers: Vec<(u64, CallAnswer)>,
     },
-    /// The framework wants something.
+    /// A command from the framework.
     Command(Command),
 }
 
-/// How a call ended.
+/// Outcome of a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CallAnswer {
     /// 2xx.
@@ -116,42 +116,43 @@ pub enum CallAnswer {
     Refused {
         /// HTTP status.
         status: u16,
-        /// The master's words.
+        /// The master's error message.
         reason: String,
     },
-    /// Redirected: no effect, and the master no longer leads.
+    /// Redirected: no effect, and the master is no longer the leader.
     NotLeading,
     /// No connection: no effect.
     NotSent {
-        /// What happened.
+        /// Human-readable cause.
         reason: String,
     },
-    /// Nobody knows.
+    /// The call may or may not have taken effect.
     Unknown {
-        /// What happened.
+        /// Human-readable cause.
         reason: String,
     },
 }
 
-/// What the driver has to do, in order.
+/// An action for the driver. Actions must be performed in order.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    /// Find the leader and send SUBSCRIBE; answered by `Opened` or `OpenFailed`.
+    /// Find the leader and send SUBSCRIBE. The result is reported as `Opened` or `OpenFailed`.
     Open {
         /// The SUBSCRIBE call.
         call: Box<Call>,
     },
-    /// Drop the open stream. It says no more.
+    /// Drop the open stream. It must produce no further inputs.
     Close,
-    /// Send calls to the master of the open stream, in order and in one request; answered by `Answered`, even after a `Close`.
+    /// Send calls to the master of the open stream, in order and in one request. The result is reported as `Answered`,
+    /// even after a `Close`.
     Send {
-        /// `Mesos-Stream-Id` to send along.
+        /// Value of the `Mesos-Stream-Id` header.
         stream_id: String,
-        /// The calls, never none. The number names each in its answer.
+        /// At least one call, each with the token that identifies it in `Answered`.
         calls: Vec<(u64, Box<Call>)>,
     },
-    /// Tell the framework.
+    /// Deliver an event to the framework.
     Deliver(Event),
-    /// Nothing more will be done; `Err` if the master refused this framework for good.
+    /// The session has ended; `Err` if the master permanently rejected this framework.
     End(Result<(), String>),
 }

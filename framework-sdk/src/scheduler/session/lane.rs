@@ -1,6 +1,8 @@
-//! The order of calls: one request at a time, because REVIVE after SUPPRESS is not SUPPRESS after REVIVE; acknowledgements, which
-//! depend on nothing, beside them. What comes up while a request is under way gathers, and travels in the next one if the master takes
-//! several calls together.
+//! Outgoing call queue of the scheduler session: ordering and batching.
+//!
+//! Only one request is in flight at a time, because order matters: REVIVE after SUPPRESS differs from SUPPRESS after
+//! REVIVE. Acknowledgements are independent and are sent in parallel. Calls that are queued while a request is in
+//! flight are batched into the next one, if the master supports batching.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -12,20 +14,20 @@ use crate::v1;
 use crate::v1::scheduler::Call;
 use crate::v1::scheduler::call::Type;
 
-/// Requests with acknowledgements under way at once. The second and all further ones leave only when they are full.
+/// Maximum concurrent acknowledgement requests. All but the first are sent only when their batch is full.
 const ACKNOWLEDGING_LIMIT: usize = 32;
-/// Calls travel together up to this length in protobuf; a longer one travels alone.
+/// Maximum protobuf size of a batch. A larger call is sent alone.
 const TOGETHER_BYTES: usize = 1 << 20;
-/// Calls that may wait before the framework has to.
+/// Maximum number of queued calls before the framework has to wait.
 pub(super) const QUEUE_LIMIT: usize = 1024;
 
-/// A call that was sent and has no answer yet.
+/// A call in flight.
 #[derive(Debug, Clone)]
 pub(super) struct Flight {
     pub(super) kind: Type,
     pub(super) launched: Vec<(v1::TaskId, Option<v1::AgentId>)>,
     pub(super) task_ids: Vec<v1::TaskId>,
-    /// The call itself, if it may be sent again.
+    /// The call itself, if it is idempotent and may be retried.
     pub(super) again: Option<Box<Call>>,
     /// The subscription that it belongs to.
     pub(super) subscription: u64,
@@ -33,19 +35,19 @@ pub(super) struct Flight {
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Lane {
-    /// Calls that the master takes in one request; 0 like 1.
+    /// Maximum calls per request. 0 is treated as 1.
     pub(super) together: usize,
     queue: VecDeque<Box<Call>>,
     acknowledgements: VecDeque<Box<Call>>,
     flights: BTreeMap<u64, Flight>,
-    /// The last call of the request that is under way.
+    /// Token of the last call of the ordered request in flight.
     busy: Option<u64>,
-    /// The same of each request with acknowledgements.
+    /// Token of the last call of each acknowledgement request in flight.
     acknowledging: BTreeSet<u64>,
     next_token: u64,
 }
 
-/// Returns whether doing a call twice is the same as doing it once.
+/// Returns whether a call type is idempotent.
 fn may_repeat(kind: Type) -> bool {
     matches!(
         kind,
@@ -53,7 +55,8 @@ fn may_repeat(kind: Type) -> bool {
     )
 }
 
-/// Returns whether a call is not to be followed by others in its request: its answer takes time, or changes what the others mean.
+/// Returns whether a call must be sent in a request of its own, because it is slow or changes the meaning of other
+/// calls.
 fn travels_alone(call: &Call) -> bool {
     matches!(kind_of(call), Type::Subscribe | Type::UpdateFramework | Type::Teardown | Type::Unknown)
 }
@@ -75,7 +78,7 @@ impl Lane {
         }
     }
 
-    /// Puts calls before all that wait, in the given order.
+    /// Puts calls at the front of the queue, in the given order.
     pub(super) fn push_first(&mut self, calls: impl DoubleEndedIterator<Item = Box<Call>>) {
         calls.rev().for_each(|call| self.queue.push_front(call));
     }
@@ -84,7 +87,7 @@ impl Lane {
         self.queue.len() >= QUEUE_LIMIT || self.acknowledgements.len() >= QUEUE_LIMIT
     }
 
-    /// Returns whether calls wait or are under way.
+    /// Returns whether any call is queued or in flight.
     pub(super) fn is_busy(&self) -> bool {
         !self.flights.is_empty() || !self.queue.is_empty() || !self.acknowledgements.is_empty()
     }
@@ -113,7 +116,7 @@ impl Lane {
         Some(calls)
     }
 
-    /// Counts the first calls of the queue that can travel in one request.
+    /// Returns how many calls at the front of the queue fit into one request.
     fn next_in_order(&self, together: usize) -> usize {
         let alone = self.queue.front().is_some_and(|first| travels_alone(first));
         if alone || together == 1 || self.queue.len() < 2 {
@@ -127,7 +130,7 @@ impl Lane {
         fitting.count().max(1)
     }
 
-    /// Notes that a call is sent, and returns its token.
+    /// Records a call as in flight and returns its token.
     fn depart(&mut self, call: &Call, subscription: u64) -> u64 {
         let token = self.next_token;
         self.next_token += 1;
@@ -143,7 +146,7 @@ impl Lane {
         token
     }
 
-    /// Returns what was known about a call that has been answered.
+    /// Removes a completed call and returns its record.
     pub(super) fn answered(&mut self, token: u64) -> Option<Flight> {
         let flight = self.flights.remove(&token)?;
         if self.busy == Some(token) {
@@ -153,12 +156,13 @@ impl Lane {
         Some(flight)
     }
 
-    /// Drops what makes no sense on another subscription and returns what the framework should know about that. Calls
-    /// under way no longer hold the others up: the master refuses them should they arrive late.
+    /// Handles the loss of the subscription: drops the calls that are invalid on a new one, and returns the failures to
+    /// report to the framework. Calls in flight no longer block the queue, because the master rejects them if they
+    /// arrive late.
     pub(super) fn lost(&mut self, reason: &str) -> Vec<CallFailed> {
         self.busy = None;
         self.acknowledging.clear();
-        // Agents repeat their updates, so these acknowledgements come up again.
+        // Agents retry their updates, which triggers these acknowledgements again.
         self.acknowledgements.clear();
         let mut failed = Vec::new();
         self.queue.retain(|call| {

@@ -1,4 +1,4 @@
-//! The state machine itself: phases, events and commands.
+//! Core of the scheduler session: its phases, and the handling of events, commands and timers.
 
 use std::time::Duration;
 
@@ -17,12 +17,12 @@ use crate::v1::scheduler::call::Type;
 use crate::v1::scheduler::event::Type as EventType;
 use crate::v1::scheduler::{Call, Event as WireEvent};
 
-/// Mesos' heartbeat interval, for masters that do not name theirs.
+/// Mesos' default heartbeat interval, for masters that do not report theirs.
 const DEFAULT_HEARTBEAT_MS: u64 = 15_000;
-/// A subscription that lived this long ends a row of failures.
+/// A subscription that lasted this long resets the backoff.
 const SETTLED_MS: u64 = 1_000;
 
-/// One framework's view of its subscription.
+/// State machine of a framework's subscription.
 #[derive(Debug)]
 pub struct Session {
     config: SessionConfig,
@@ -32,11 +32,12 @@ pub struct Session {
     pub(super) roles: Roles,
     pub(super) tasks: Tasks,
     pub(super) lane: Lane,
-    /// Counts subscriptions, so that answers are told from those of earlier ones.
+    /// Subscription counter, used to recognize responses to calls of earlier subscriptions.
     pub(super) subscription: u64,
     pub(super) tearing_down: bool,
     abandoned: bool,
-    /// The framework had an id before this process, so there may be tasks that only the master knows.
+    /// Whether the framework had an ID before this process started, so that the master may know tasks that this session
+    /// does not.
     inherits: bool,
     reconcile_wait_ms: u64,
 }
@@ -62,7 +63,7 @@ pub(super) enum Phase {
 }
 
 impl Session {
-    /// Begins a session; `seed` spreads its waits. The first input should be [`Input::Tick`].
+    /// Creates a session. `seed` seeds the backoff jitter. The first input should be [`Input::Tick`].
     pub fn new(config: SessionConfig, seed: u64) -> Self {
         let milliseconds = Duration::from_millis;
         Session {
@@ -81,7 +82,7 @@ impl Session {
         }
     }
 
-    /// Takes one input at `now_ms`, which never goes backwards, and returns what to do.
+    /// Handles one input and returns the resulting actions. `now_ms` must be monotonic.
     pub fn handle(&mut self, now_ms: u64, input: Input) -> Vec<Action> {
         let mut actions = Vec::new();
         if self.phase == Phase::Ended {
@@ -107,7 +108,7 @@ impl Session {
         actions
     }
 
-    /// Returns when the next [`Input::Tick`] is due at the latest.
+    /// Returns the latest time at which the next [`Input::Tick`] is due.
     pub fn wake_at_ms(&self) -> Option<u64> {
         match &self.phase {
             Phase::Waiting { until_ms } | Phase::Greeting { until_ms, .. } => Some(*until_ms),
@@ -119,22 +120,22 @@ impl Session {
         }
     }
 
-    /// Returns whether more commands may come in; otherwise the framework has to wait.
+    /// Returns whether there is room for another command. Otherwise the framework has to wait.
     pub fn wants_commands(&self) -> bool {
         !self.lane.is_full()
     }
 
-    /// Sends up to so many calls in one request from now on; 0 and 1 mean one by one, as Mesos takes them.
+    /// Sets the maximum number of calls per request. 0 and 1 disable batching, as Apache Mesos requires.
     pub fn take_together(&mut self, calls: usize) {
         self.lane.together = calls;
     }
 
-    /// Returns whether the framework has asked to be removed.
+    /// Returns whether the framework has requested its teardown.
     pub fn is_leaving(&self) -> bool {
         self.tearing_down
     }
 
-    /// Tells that nothing was read from the stream on purpose until now, so silence proves nothing.
+    /// Resets the heartbeat timer after the driver deliberately paused reading the stream.
     pub fn was_not_listening(&mut self, now_ms: u64) {
         if let Phase::Subscribed { heard_at_ms, .. } = &mut self.phase {
             *heard_at_ms = now_ms;
@@ -153,7 +154,7 @@ impl Session {
                 actions.push(Action::Open { call: Box::new(call) });
             }
             Phase::Greeting { until_ms, .. } if *until_ms <= now_ms => {
-                self.lost(now_ms, "the master did not answer the subscription", actions);
+                self.lost(now_ms, "timed out waiting for SUBSCRIBED", actions);
             }
             Phase::Subscribed { interval_ms, heard_at_ms, .. } => {
                 let silent_at_ms = heard_at_ms
@@ -169,7 +170,7 @@ impl Session {
         }
     }
 
-    /// Masters leave questions unanswered whose agent has not come back yet.
+    /// Retries reconciliation. A master sends no update for a task whose agent has not re-registered yet.
     fn ask_again(&mut self, now_ms: u64) {
         let Phase::Subscribed { ask_at_ms, .. } = &mut self.phase else { return };
         if ask_at_ms.is_none_or(|ask_at_ms| ask_at_ms > now_ms) {
@@ -223,7 +224,7 @@ impl Session {
                 .map(|status| Event::OperationUpdate(Box::new(status))),
             EventType::Message => event.message.map(Event::Message),
             EventType::Failure => event.failure.map(Event::Failure),
-            // Kinds of a later protocol are nothing to act on.
+            // Event types of a newer protocol version are ignored.
             EventType::Heartbeat | EventType::Unknown => None,
         };
         actions.extend(deliver.map(Action::Deliver));
@@ -274,7 +275,7 @@ impl Session {
             Command::Abandon => self.abandoned = true,
             Command::Acknowledge { agent_id, task_id, uuid } => {
                 self.tasks.taken(&uuid);
-                // While there is no subscription the agent repeats the update, and this is said then.
+                // Without a subscription the acknowledgement is dropped. It is sent when the agent retries the update.
                 if matches!(self.phase, Phase::Subscribed { .. }) {
                     self.lane.push(Box::new(calls::acknowledge(agent_id, task_id, uuid)));
                 }
@@ -290,7 +291,8 @@ impl Session {
             Type::Suppress => self.roles.suppress(call.suppress.as_ref().map_or(&[], |call| &call.roles)),
             Type::Revive => self.roles.revive(call.revive.as_ref().map_or(&[], |call| &call.roles)),
             Type::Reconcile => {
-                // Its question for all ends ours, and says nothing of tasks that the master does not know: the rest is asked at once.
+                // The framework's implicit reconciliation cancels ours, but does not cover tasks that the master does
+                // not know. So send the rest of our round now.
                 let for_all = call.reconcile.as_ref().is_none_or(|reconcile| reconcile.tasks.is_empty());
                 while for_all && is_subscribed && self.tasks.is_in_a_round() {
                     self.lane.push_first(self.tasks.questions().into_iter().map(Box::new));
@@ -304,7 +306,7 @@ impl Session {
                 }
             }
             Type::Accept if is_subscribed => self.tasks.launching(&calls::launched(&call)),
-            // The offers that this call names died with the last subscription.
+            // The offers that this call refers to became invalid with the last subscription.
             Type::Accept | Type::Message | Type::Unknown if !is_subscribed => {
                 let outcome = Outcome::NotSent { reason: "not subscribed".to_owned() };
                 let failed = CallFailed { call: kind, task_ids: calls::concerned(&call), outcome };
@@ -326,7 +328,7 @@ impl Session {
         }
     }
 
-    /// Gives the subscription up and plans the next one.
+    /// Drops the subscription and schedules the next attempt.
     pub(super) fn lost(&mut self, now_ms: u64, reason: &str, actions: &mut Vec<Action>) {
         match &self.phase {
             Phase::Subscribed { since_ms, .. } => {
@@ -351,7 +353,7 @@ impl Session {
     }
 
     fn refused(&mut self, message: String, actions: &mut Vec<Action>) {
-        // A framework that asked to be removed and is told that it was has what it wanted.
+        // After a teardown request, an error that the framework was removed means success.
         if self.tearing_down && self.subscription > 0 {
             return self.end(Ok(()), actions);
         }

@@ -1,20 +1,20 @@
-//! The pure half of a scheduler driver: what to do about everything that happens.
+//! Scheduler session: the pure state machine of the scheduler driver.
 //!
-//! Owns the phases of a subscription, the order of calls, what is repeated and what never is, and which updates reach the
-//! framework. Does no I/O, reads no clock and spawns nothing: the same inputs give the same actions, so it also runs in a
-//! simulation.
+//! It manages the phases of a subscription, the order of calls, which calls are retried, and which updates reach the
+//! framework. It does no I/O, reads no clock and spawns nothing. The same inputs give the same actions, so it also runs
+//! in simulation.
 //!
 //! ```text
 //!             Tick                Opened              SUBSCRIBED
 //!  Waiting ──────────▶ Opening ──────────▶ Greeting ──────────▶ Subscribed
-//!     ▲                   │ failed             │ ended, silent      │ ended, silent, 307, 403,
+//!     ▲                   │ failed             │ closed, timeout    │ closed, timeout, 307, 403,
 //!     └───────────────────┴────────────────────┴────────────────────┘ a call of unknown outcome
 //!
-//!  anywhere: ERROR, a refused SUBSCRIBE, TEARDOWN or stop ──▶ Ended
+//!  any phase: ERROR, a rejected SUBSCRIBE, TEARDOWN or stop ──▶ Ended
 //! ```
 //!
-//! A call of unknown outcome ends the subscription on purpose. The next one has another stream id, so the master refuses the
-//! lost call if it arrives late, and reconciliation tells what became of its tasks.
+//! A call of unknown outcome deliberately ends the subscription. The next one has a new stream ID, so the master
+//! rejects the lost call if it arrives late, and reconciliation reveals what happened to its tasks.
 
 mod input;
 mod lane;

@@ -1,4 +1,5 @@
-//! What follows from the answers to calls.
+//! Handling of call outcomes in the scheduler session: retrying, resubscribing, or reporting the failure to the
+//! framework.
 
 use super::super::event::{CallFailed, Event, Outcome};
 use super::input::{Action, CallAnswer};
@@ -18,11 +19,11 @@ impl Session {
         for (token, answer) in answers {
             again.extend(self.on_answer(now_ms, token, answer, actions));
         }
-        // In their old order, before all that waits.
+        // Retries keep their order and go before all queued calls.
         self.lane.push_first(again.into_iter());
     }
 
-    /// Returns the call if it is to be sent again.
+    /// Handles one outcome. Returns the call if it is to be retried.
     fn on_answer(
         &mut self,
         now_ms: u64,
@@ -33,8 +34,8 @@ impl Session {
         let flight = self.lane.answered(token)?;
         let is_current =
             flight.subscription == self.subscription && matches!(self.phase, Phase::Subscribed { .. });
-        // Losing the subscription comes first: it tells the framework before it learns of the single call, and what is
-        // put back below is not dropped.
+        // The subscription is dropped first, so that the framework gets `Disconnected` before `CallFailed`, and calls
+        // that are requeued below are not discarded.
         let (outcome, lost) = match answer {
             CallAnswer::Accepted => {
                 if flight.kind == Type::Teardown {
@@ -43,16 +44,16 @@ impl Session {
                 return None;
             }
             CallAnswer::Refused { status: 400, .. } if flight.kind == Type::Teardown && is_current => {
-                // Unknown framework: it is gone, which was the wish.
+                // Unknown framework: it is already gone, which is what was requested.
                 self.end(Ok(()), actions);
                 return None;
             }
             CallAnswer::Refused { status, reason } => {
-                let lost = (status == 403).then(|| format!("the master says: {reason}"));
+                let lost = (status == 403).then(|| format!("the master returned 403: {reason}"));
                 (Outcome::Refused { status, reason }, lost)
             }
             CallAnswer::NotLeading => {
-                let reason = "the master no longer leads".to_owned();
+                let reason = "the master is no longer the leader".to_owned();
                 (Outcome::NotSent { reason: reason.clone() }, Some(reason))
             }
             CallAnswer::NotSent { reason } => (Outcome::NotSent { reason: reason.clone() }, Some(reason)),
@@ -71,10 +72,11 @@ impl Session {
         outcome: Outcome,
         actions: &mut Vec<Action>,
     ) -> Option<Box<Call>> {
-        // A call that is late is refused for the subscription that it names, whatever else it says; 403 says that there is none.
+        // A late call is rejected for its stale stream ID regardless of its content, and 403 means "not subscribed".
+        // Neither is a rejection of the call itself.
         let is_refused = is_current && matches!(outcome, Outcome::Refused { status, .. } if status != 403);
         match (flight.kind, flight.again) {
-            // Agents repeat their updates; declined offers die with the subscription.
+            // Agents retry their updates, and declined offers become invalid with the subscription anyway.
             (Type::Acknowledge | Type::Decline, _) => return None,
             (_, Some(call)) if !is_refused => {
                 let is_overtaken = flight.subscription != self.subscription && self.roles.is_overtaken(&call);

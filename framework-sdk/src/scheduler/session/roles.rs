@@ -1,4 +1,4 @@
-//! Which roles want no offers, so that a new subscription says so from the start.
+//! Tracking of suppressed roles, so that a new subscription starts with the same roles suppressed.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +24,7 @@ impl Roles {
         Roles { all, suppressed: suppressed.iter().cloned().collect() }
     }
 
-    /// No role named means all of them.
+    /// Suppresses these roles, or all roles if the list is empty.
     pub(super) fn suppress(&mut self, roles: &[String]) {
         if roles.is_empty() {
             self.suppressed = self.all.clone();
@@ -33,7 +33,7 @@ impl Roles {
         }
     }
 
-    /// No role named means all of them.
+    /// Revives these roles, or all roles if the list is empty.
     pub(super) fn revive(&mut self, roles: &[String]) {
         if roles.is_empty() {
             self.suppressed.clear();
@@ -46,8 +46,9 @@ impl Roles {
         self.suppressed.iter().cloned().collect()
     }
 
-    /// Returns whether a call of an earlier subscription could only undo what was said since: this one began with the roles that were
-    /// suppressed then. REVIVE takes refusals back as well, which does no harm as long as its roles want offers.
+    /// Returns whether retrying a call of an earlier subscription could only undo later calls. The current subscription
+    /// already started with the roles that were suppressed at that time. REVIVE also clears decline filters, which is
+    /// harmless as long as none of its roles is suppressed.
     pub(super) fn is_overtaken(&self, call: &Call) -> bool {
         match kind_of(call) {
             Type::Suppress => true,
@@ -66,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_name_means_all_and_strangers_are_ignored() {
+    fn an_empty_list_means_all_roles_and_unknown_roles_are_ignored() {
         let framework = v1::FrameworkInfo { roles: vec!["a".into(), "b".into()], ..Default::default() };
         let mut roles = Roles::new(&framework, &[]);
         roles.suppress(&["b".into(), "z".into()]);
@@ -80,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_revive_brings_no_offers_that_are_not_wanted_any_more() {
+    fn a_late_revive_does_not_undo_a_later_suppress() {
         let framework = v1::FrameworkInfo { roles: vec!["a".into(), "b".into()], ..Default::default() };
         let mut roles = Roles::new(&framework, &[]);
         assert!(!roles.is_overtaken(&calls::revive(Vec::new())));

@@ -1,7 +1,7 @@
-//! The tasks that a driver knows, and which of their updates its framework needs to see.
+//! Task tracking of the scheduler session: automatic reconciliation and deduplication of status updates.
 //!
-//! Owns three memories: tasks that are not over, updates that the framework holds, and updates that it has taken. A repeated
-//! update is delivered once per process; after a restart of the framework it comes again.
+//! It tracks non-terminal tasks, updates that the framework is processing, and updates that it has acknowledged. A
+//! retried update is delivered once per process; after a restart of the framework it is delivered again.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -14,21 +14,22 @@ use crate::v1;
 use crate::v1::scheduler::Call;
 use crate::v1::scheduler::call::reconcile;
 
-/// Tasks asked about in one RECONCILE, so that no call grows without bound.
+/// Maximum tasks per RECONCILE call, to bound the size of a call.
 const RECONCILE_CHUNK: usize = 500;
-/// Tasks asked about at once. Questions go before all other calls, and a master that has just been elected has its agents to see to.
+/// Maximum tasks reconciled at once. Reconciliation goes before all other calls, and a newly elected master is busy
+/// re-registering agents.
 const PART: usize = 2 * RECONCILE_CHUNK;
-/// Between two parts of the questions about many tasks.
+/// Delay between two parts of a reconciliation round.
 const NEXT_PART_MS: u64 = 250;
-/// Taken updates remembered, so that a repetition is acknowledged again without troubling the framework.
+/// Number of acknowledged updates that are remembered, so that a retry is acknowledged again without being delivered.
 const TAKEN_LIMIT: usize = 4096;
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Tasks {
     known: BTreeMap<String, Known>,
-    /// Asked about by the driver itself and not answered yet.
+    /// Tasks that the driver is reconciling and that have had no update yet.
     unanswered: BTreeSet<String>,
-    /// The last that was asked about, while those behind it wait for their turn.
+    /// Last task ID sent in the current round, while later ones are still to be sent.
     asked_up_to: Option<String>,
     in_hand: BTreeSet<Bytes>,
     taken: BTreeSet<Bytes>,
@@ -46,14 +47,14 @@ struct Known {
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Verdict {
     Deliver,
-    /// Taken before: the acknowledgement was lost.
+    /// The update was already acknowledged, but the acknowledgement was lost.
     AcknowledgeAgain(Command),
-    /// In the framework's hands already, or nothing new.
+    /// The framework is already processing the update, or it carries no change.
     Drop,
 }
 
 impl Tasks {
-    /// Remembers tasks from the moment their launch is sent.
+    /// Starts tracking tasks when their launch is sent.
     pub(super) fn launching(&mut self, launched: &[(v1::TaskId, Option<v1::AgentId>)]) {
         for (task_id, agent_id) in launched {
             let known = self.known.entry(task_id.value().to_owned()).or_default();
@@ -100,7 +101,7 @@ impl Tasks {
         Verdict::Deliver
     }
 
-    /// Remembers that the framework took an update.
+    /// Records that the framework acknowledged an update.
     pub(super) fn taken(&mut self, uuid: &Bytes) {
         self.in_hand.remove(uuid);
         if self.taken.insert(uuid.clone()) {
@@ -113,13 +114,13 @@ impl Tasks {
         }
     }
 
-    /// Begins to ask about every task that is not over.
+    /// Starts reconciling all non-terminal tasks.
     pub(super) fn ask_about_all(&mut self) {
         self.unanswered = self.known.keys().cloned().collect();
         self.asked_up_to = None;
     }
 
-    /// The framework asks by itself, and wants every answer.
+    /// Handles a RECONCILE call by the framework itself, whose updates must all be delivered.
     pub(super) fn framework_asks(&mut self, call: &Call) {
         match call.reconcile.as_ref().map(|reconcile| reconcile.tasks.as_slice()) {
             None | Some([]) => self.unanswered.clear(),
@@ -133,18 +134,19 @@ impl Tasks {
         !self.unanswered.is_empty()
     }
 
-    /// Whether some have not had their turn since [`Self::questions`] began with the first.
+    /// Returns whether [`Self::questions`] has started a round and not yet covered all tasks.
     pub(super) fn is_in_a_round(&self) -> bool {
         self.asked_up_to.is_some()
     }
 
-    /// Returns when to ask next, if anything is open: the next part soon, and all of them again after `again_ms`.
+    /// Returns when to reconcile next, if any task is pending: soon for the next part of a round, after `again_ms` for
+    /// a new round.
     pub(super) fn ask_at_ms(&self, now_ms: u64, again_ms: u64) -> Option<u64> {
         let wait_ms = if self.is_in_a_round() { NEXT_PART_MS } else { again_ms };
         self.has_unanswered().then(|| now_ms.saturating_add(wait_ms))
     }
 
-    /// Returns the next part of the questions that are still open, as calls.
+    /// Returns the RECONCILE calls for the next part of the pending tasks.
     pub(super) fn questions(&mut self) -> Vec<Call> {
         let from = self.asked_up_to.take().map_or(Bound::Unbounded, Bound::Excluded);
         let mut open = self.unanswered.range((from, Bound::Unbounded));

@@ -1,4 +1,4 @@
-//! Scenarios of a subscription, told as inputs and actions.
+//! Tests of the scheduler session, as sequences of inputs and expected actions.
 
 use bytes::Bytes;
 
@@ -65,7 +65,7 @@ fn command(call: Call) -> Input {
     Input::Command(Command::Call(Box::new(call)))
 }
 
-/// Subscribes at `now_ms`, answers what is asked on the way, and returns the calls that were sent.
+/// Completes a subscription at `now_ms` and returns the calls that the session then sends.
 fn subscribe(session: &mut Session, now_ms: u64) -> Vec<(u64, Call)> {
     let opened = session.handle(now_ms, Input::Tick);
     assert!(matches!(opened[..], [Action::Open { .. }]), "{opened:?}");
@@ -77,7 +77,7 @@ fn sent(actions: &[Action]) -> Vec<(u64, Call)> {
     requests(actions).concat()
 }
 
-/// The same by requests.
+/// Like `sent`, but grouped by request.
 fn requests(actions: &[Action]) -> Vec<Vec<(u64, Call)>> {
     let sent = |action: &Action| match action {
         Action::Send { calls, .. } => {
@@ -105,7 +105,7 @@ fn answered(session: &mut Session, now_ms: u64, token: u64, answer: CallAnswer) 
 }
 
 #[test]
-fn subscribes_with_the_id_it_was_given_and_asks_what_it_inherits() {
+fn subscribes_with_its_id_and_reconciles_inherited_tasks() {
     let mut session = session(Some("f"));
     let opened = session.handle(0, Input::Tick);
     let [Action::Open { call }] = &opened[..] else { panic!("{opened:?}") };
@@ -114,11 +114,11 @@ fn subscribes_with_the_id_it_was_given_and_asks_what_it_inherits() {
     session.handle(0, Input::Opened { stream_id: "s".into() });
     let calls = sent(&session.handle(0, subscribed()));
     assert_eq!(kinds(&calls), [Type::Reconcile]);
-    assert!(calls[0].1.reconcile.as_ref().unwrap().tasks.is_empty(), "an implicit question");
+    assert!(calls[0].1.reconcile.as_ref().unwrap().tasks.is_empty(), "implicit reconciliation");
 }
 
 #[test]
-fn a_lost_stream_is_replaced_soon_and_then_less_often() {
+fn a_lost_stream_is_reopened_with_backoff() {
     let mut session = session(None);
     assert_eq!(subscribe(&mut session, 0), []);
     let lost = session.handle(5_000, wire(EventType::Heartbeat));
@@ -139,7 +139,7 @@ fn a_lost_stream_is_replaced_soon_and_then_less_often() {
 }
 
 #[test]
-fn silence_is_a_lost_stream() {
+fn missed_heartbeats_close_the_stream() {
     let mut session = session(None);
     subscribe(&mut session, 0);
     assert_eq!(session.handle(2_900, Input::Tick), []);
@@ -152,7 +152,7 @@ fn silence_is_a_lost_stream() {
 }
 
 #[test]
-fn a_master_that_takes_the_subscription_and_says_nothing_is_left() {
+fn the_stream_is_closed_if_subscribed_never_arrives() {
     let mut session = session(None);
     session.handle(0, Input::Tick);
     session.handle(1, Input::Opened { stream_id: "s".into() });
@@ -161,13 +161,13 @@ fn a_master_that_takes_the_subscription_and_says_nothing_is_left() {
 }
 
 #[test]
-fn an_accept_of_unknown_outcome_is_never_repeated_but_asked_about_on_a_new_stream() {
+fn an_accept_of_unknown_outcome_is_reconciled_on_a_new_stream_and_never_retried() {
     let mut session = session(None);
     subscribe(&mut session, 0);
     let calls = sent(&session.handle(10, launch("t")));
     assert_eq!(kinds(&calls), [Type::Accept]);
     let actions = answered(&mut session, 20, calls[0].0, CallAnswer::Unknown { reason: "cut".into() });
-    assert_eq!(actions[0], Action::Close, "the lost call must not be valid any more");
+    assert_eq!(actions[0], Action::Close, "the lost call must be invalidated");
     let failed = CallFailed {
         call: Type::Accept,
         task_ids: vec![id("t")],
@@ -179,7 +179,7 @@ fn an_accept_of_unknown_outcome_is_never_repeated_but_asked_about_on_a_new_strea
     let asked = &calls[0].1.reconcile.as_ref().unwrap().tasks;
     assert_eq!(asked[0].task_id, Some(id("t")));
     let actions = session.handle(110, answer_to_question("t", v1::TaskState::TaskLost));
-    assert_eq!(delivered(&actions).len(), 1, "the framework hears what became of it");
+    assert_eq!(delivered(&actions).len(), 1, "the framework learns the task's state");
     assert_eq!(session.tasks.known(), [""; 0]);
 }
 
@@ -204,7 +204,7 @@ fn an_accept_without_effect_is_reported_and_its_tasks_are_forgotten() {
 }
 
 #[test]
-fn an_accept_without_a_subscription_has_no_offers_to_name() {
+fn an_accept_without_a_subscription_is_not_sent() {
     let mut session = session(None);
     let actions = session.handle(0, launch("t"));
     let [Event::CallFailed(failed)] = &delivered(&actions)[..] else { panic!("{actions:?}") };
@@ -212,7 +212,7 @@ fn an_accept_without_a_subscription_has_no_offers_to_name() {
 }
 
 #[test]
-fn calls_go_one_after_the_other_and_acknowledgements_beside_them() {
+fn calls_are_sequential_and_acknowledgements_are_sent_in_parallel() {
     let mut session = session(None);
     subscribe(&mut session, 0);
     let first = sent(&session.handle(1, command(calls::suppress(Vec::new()))));
@@ -225,7 +225,7 @@ fn calls_go_one_after_the_other_and_acknowledgements_beside_them() {
     assert_eq!(kinds(&next), [Type::Revive]);
 }
 
-/// Answers all calls of a request alike.
+/// Completes all calls of a request with the same outcome.
 fn all_answered(
     session: &mut Session,
     now_ms: u64,
@@ -243,7 +243,7 @@ fn acknowledgement(number: u8) -> Input {
 }
 
 #[test]
-fn what_comes_up_while_a_request_is_under_way_travels_in_the_next_one() {
+fn calls_queued_during_a_request_are_batched_into_the_next() {
     let mut session = session(None);
     session.take_together(3);
     subscribe(&mut session, 0);
@@ -251,24 +251,24 @@ fn what_comes_up_while_a_request_is_under_way_travels_in_the_next_one() {
     assert_eq!(kinds(&first), [Type::Acknowledge], "nothing is held back");
     assert_eq!(session.handle(2, acknowledgement(1)), []);
     assert_eq!(session.handle(3, acknowledgement(2)), []);
-    assert_eq!(requests(&session.handle(4, acknowledgement(3))).len(), 1, "a full one leaves at once");
+    assert_eq!(requests(&session.handle(4, acknowledgement(3))).len(), 1, "a full batch is sent immediately");
     assert_eq!(session.handle(5, acknowledgement(4)), []);
     assert_eq!(session.handle(6, acknowledgement(5)), []);
 
     let kill = sent(&session.handle(7, command(calls::kill(id("a"), None, None))));
-    assert_eq!(kinds(&kill), [Type::Kill], "beside them");
+    assert_eq!(kinds(&kill), [Type::Kill], "sent in parallel to the acknowledgements");
     for call in [calls::suppress(Vec::new()), calls::revive(Vec::new()), calls::teardown()] {
         assert_eq!(session.handle(8, command(call)), []);
     }
     let next = requests(&answered(&mut session, 9, kill[0].0, CallAnswer::Accepted));
     assert_eq!(next.len(), 1);
-    assert_eq!(kinds(&next[0]), [Type::Suppress, Type::Revive], "TEARDOWN goes alone");
+    assert_eq!(kinds(&next[0]), [Type::Suppress, Type::Revive], "TEARDOWN is not batched");
     let last = all_answered(&mut session, 10, &next[0], &CallAnswer::Accepted);
     assert_eq!(kinds(&sent(&last)), [Type::Teardown]);
 }
 
 #[test]
-fn calls_that_were_lost_together_come_again_in_their_order() {
+fn a_lost_batch_is_retried_in_order() {
     let mut session = session(None);
     session.take_together(64);
     subscribe(&mut session, 0);
@@ -289,7 +289,7 @@ fn calls_that_were_lost_together_come_again_in_their_order() {
 }
 
 #[test]
-fn calls_that_come_after_their_subscription_are_said_again_and_undo_nothing() {
+fn calls_of_a_stale_subscription_are_retried_without_undoing_later_ones() {
     let mut session = session(None);
     session.take_together(64);
     subscribe(&mut session, 0);
@@ -311,7 +311,7 @@ fn calls_that_come_after_their_subscription_are_said_again_and_undo_nothing() {
 }
 
 #[test]
-fn a_teardown_that_comes_after_its_subscription_is_said_again() {
+fn a_teardown_of_a_stale_subscription_is_retried() {
     let mut session = session(None);
     subscribe(&mut session, 0);
     let late = sent(&session.handle(1, command(calls::teardown())));
@@ -323,7 +323,7 @@ fn a_teardown_that_comes_after_its_subscription_is_said_again() {
 }
 
 #[test]
-fn a_kill_survives_the_leader_and_a_decline_does_not() {
+fn a_kill_is_retried_after_a_leader_change_but_a_decline_is_not() {
     let mut session = session(None);
     subscribe(&mut session, 0);
     let kill = sent(&session.handle(1, command(calls::kill(id("t"), None, None))));
@@ -354,10 +354,10 @@ fn an_update_reaches_the_framework_once() {
     subscribe(&mut session, 0);
     let running = || status("t", v1::TaskState::TaskRunning, Some(b"1"));
     assert_eq!(delivered(&session.handle(1, update(running()))).len(), 1);
-    assert_eq!(session.handle(2, update(running())), [], "the framework holds it");
+    assert_eq!(session.handle(2, update(running())), [], "the framework is still processing it");
     session.handle(3, Input::StreamEnded { reason: String::new() });
     let taken = Command::acknowledge(&running()).unwrap();
-    assert_eq!(session.handle(4, Input::Command(taken)), [], "nobody to tell");
+    assert_eq!(session.handle(4, Input::Command(taken)), [], "nothing is sent while disconnected");
     subscribe(&mut session, 100);
     let again = session.handle(101, update(running()));
     assert_eq!(delivered(&again), []);
@@ -365,7 +365,7 @@ fn an_update_reaches_the_framework_once() {
 }
 
 #[test]
-fn reconciliation_is_silent_when_nothing_changed_and_goes_on_until_it_is_answered() {
+fn reconciliation_drops_unchanged_states_and_retries_until_every_task_is_reported() {
     let mut session = session(None);
     subscribe(&mut session, 0);
     for task in ["same", "changed", "silent"] {
@@ -382,7 +382,7 @@ fn reconciliation_is_silent_when_nothing_changed_and_goes_on_until_it_is_answere
     let mut now_ms = 102;
     let calls = loop {
         now_ms += 500;
-        assert!(now_ms < 10_000, "never asked again");
+        assert!(now_ms < 10_000, "reconciliation was never retried");
         let calls = sent(&session.handle(now_ms, wire(EventType::Heartbeat)));
         if !calls.is_empty() {
             break calls;
@@ -394,7 +394,7 @@ fn reconciliation_is_silent_when_nothing_changed_and_goes_on_until_it_is_answere
     let wanted = session.handle(now_ms, command(calls::reconcile(Vec::new())));
     assert_eq!(sent(&wanted), [], "one call at a time");
     let heard = session.handle(now_ms, answer_to_question("silent", v1::TaskState::TaskRunning));
-    assert_eq!(delivered(&heard).len(), 1, "the framework asked by itself");
+    assert_eq!(delivered(&heard).len(), 1, "the framework requested this reconciliation");
 }
 
 #[test]
@@ -411,7 +411,7 @@ fn an_error_is_final() {
 }
 
 #[test]
-fn a_teardown_ends_well_even_if_its_answer_is_lost() {
+fn a_teardown_succeeds_even_if_its_response_is_lost() {
     let mut session = session(None);
     subscribe(&mut session, 0);
     assert!(!session.is_leaving());
@@ -426,7 +426,7 @@ fn a_teardown_ends_well_even_if_its_answer_is_lost() {
 }
 
 #[test]
-fn an_abandoned_session_finishes_what_was_asked_for() {
+fn an_abandoned_session_finishes_its_pending_calls() {
     let mut session = session(None);
     subscribe(&mut session, 0);
     let calls = sent(&session.handle(1, command(calls::kill(id("t"), None, None))));
@@ -436,7 +436,7 @@ fn an_abandoned_session_finishes_what_was_asked_for() {
 }
 
 #[test]
-fn an_abandoned_teardown_goes_on_after_the_leader_died() {
+fn an_abandoned_teardown_is_retried_after_a_leader_change() {
     let mut session = session(None);
     subscribe(&mut session, 0);
     let calls = sent(&session.handle(1, command(calls::teardown())));
@@ -449,7 +449,7 @@ fn an_abandoned_teardown_goes_on_after_the_leader_died() {
 }
 
 #[test]
-fn events_that_make_no_sense_change_nothing() {
+fn malformed_events_are_ignored() {
     let mut session = session(None);
     subscribe(&mut session, 0);
     for kind in 0..20 {
@@ -464,7 +464,7 @@ fn events_that_make_no_sense_change_nothing() {
 }
 
 #[test]
-fn many_tasks_are_asked_about_in_parts_and_none_is_left_out() {
+fn many_tasks_are_reconciled_in_parts_and_none_is_skipped() {
     for (asks_too, expected) in [(false, [1_000, 1_000, 500, 0]), (true, [2_500, 0, 0, 0])] {
         let mut session = session(None);
         subscribe(&mut session, 0);
