@@ -6,8 +6,8 @@ use std::process::{Command, Stdio};
 
 use anyhow::Context;
 
-/// Prefixes of the variables with which `cargo run` describes the running package. Some build scripts watch them, so a nested Cargo
-/// that inherits them rebuilds half of the workspace.
+/// Prefixes of the variables with which `cargo run` describes the running package. Some build scripts watch them, so a
+/// nested Cargo that inherits them rebuilds half of the workspace.
 const PACKAGE_VARIABLES: [&str; 3] = ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"];
 
 /// Returns `cargo SUBCOMMAND` for this workspace.

@@ -1,5 +1,5 @@
-//! Everything that proves Tepui: the harness for real clusters, the fuzz targets, the conformance scenarios, the
-//! fault campaigns and the benchmarks. Owns no product code and is imported by nothing.
+//! Tepui's system test library: the harness for real clusters, the fuzz targets, the conformance scenarios, the fault
+//! campaigns and the benchmarks. It contains no product code, and no product package depends on it.
 
 pub mod benches;
 pub mod cargo;
@@ -9,23 +9,23 @@ pub mod fuzz;
 pub mod harness;
 pub mod points;
 
-/// The subcommands by which a process of a test cluster is started.
+/// The `tepui` subcommands with which the processes of a test cluster are started.
 const SUBCOMMANDS: [&str; 8] =
     ["master", "agent", "supervise", "executor", "stream-driver", "stream-executor", "local", "demo"];
 
-/// Tells whether this process was started as the `tepui` binary.
+/// Returns whether this process was started as the `tepui` binary.
 ///
-/// Each campaign binary also serves as the binary under test, so that `cargo run --bin chaos` needs no second build and no path:
-/// the clusters that it starts run its own executable.
+/// Each campaign binary also serves as the binary under test, so that `cargo run --bin chaos` needs no second build and
+/// no path: the clusters that it starts run its own executable.
 pub fn acts_as_tepui() -> bool {
     std::env::args().nth(1).is_some_and(|first| SUBCOMMANDS.contains(&first.as_str()))
 }
 
-/// Runs a campaign until it ends, or until somebody wants this process to end: then it is dropped, and with it every process that
-/// it has started.
+/// Runs a campaign until it completes or this process receives SIGINT or SIGTERM. A signal drops the campaign, which
+/// kills every process that it started.
 ///
 /// # Errors
-/// Those of the campaign; an interruption is one.
+/// When the campaign fails or is interrupted.
 pub async fn unless_interrupted<T>(campaign: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     tokio::select! {
@@ -34,6 +34,6 @@ pub async fn unless_interrupted<T>(campaign: impl Future<Output = anyhow::Result
             interrupted?;
             anyhow::bail!("interrupted")
         }
-        _told = terminate.recv() => anyhow::bail!("told to end"),
+        _told = terminate.recv() => anyhow::bail!("terminated by SIGTERM"),
     }
 }

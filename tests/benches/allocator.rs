@@ -1,5 +1,7 @@
-//! P1 to P3: the allocator alone, in one thread, on the grids of Mesos' own allocator benchmarks. A cycle plans every agent that
-//! has something to give, in the master's slices, and charges what it gives away.
+//! Allocator benchmarks (P1 to P3): the allocator in isolation, single-threaded, on the parameter grids of Mesos' own
+//! allocator benchmarks.
+//!
+//! A cycle plans every agent that has free resources, in slices as large as the master's, and charges the allocations.
 
 use std::time::Instant;
 
@@ -12,28 +14,28 @@ use tepui_scheduler_core::ids::{AgentId, FrameworkId};
 
 use super::{Figure, Settings};
 
-/// What each agent has.
+/// Resources of each agent.
 const AGENT: &str = "cpus:24;mem:4096;disk:4096;ports:[31000-32000]";
-/// Work of one slice, as the master has it.
+/// Work budget of one slice, the same as the master's.
 const SLICE: usize = 80_000;
 const MANY_CYCLES: usize = 15;
 const TASK_ENDS: usize = 1_000;
-/// Long enough that no refusal ends in a run.
+/// Long enough that no decline filter expires during a run.
 const FOR_GOOD_MS: u64 = 1 << 40;
 
-/// A cluster of the grid.
+/// A cluster at one point of the parameter grid.
 struct Bench {
     allocator: Allocator,
     agents: usize,
     frameworks: usize,
     roles: Vec<String>,
     held: Vec<Allocation>,
-    /// Longest slice so far, milliseconds.
+    /// Duration of the longest slice so far, in milliseconds.
     longest_ms: f64,
 }
 
 impl Bench {
-    /// All frameworks in one role, or each in one of its own.
+    /// Puts all frameworks in one role or, with `own_roles`, each in its own.
     fn new(agents: usize, frameworks: usize, own_roles: bool) -> Bench {
         let mut allocator = Allocator::new(7);
         let resources = Resources::parse(AGENT).unwrap_or_default().to_proto();
@@ -54,7 +56,7 @@ impl Bench {
         Bench { allocator, agents, frameworks, roles, held: Vec::new(), longest_ms: 0.0 }
     }
 
-    /// Gives every role this much, guaranteed and no more, in units of an agent.
+    /// Sets every role's guarantee and limit to this multiple of one agent's resources.
     fn quotas(&mut self, of_an_agent: f64) {
         let milli = |units: f64| (units * of_an_agent * 1000.0) as u64;
         let amounts = Amounts::from([
@@ -63,12 +65,12 @@ impl Bench {
             ("disk".to_owned(), milli(4096.0)),
         ]);
         for role in &self.roles {
-            // The names are the usual ones, for which there is always room.
+            // Cannot fail: there is always room for the standard resource names.
             let _ = self.allocator.set_quota(role, &amounts, &amounts);
         }
     }
 
-    /// One cycle, in milliseconds.
+    /// Runs one allocation cycle and returns its duration in milliseconds.
     fn cycle(&mut self) -> f64 {
         let began = Instant::now();
         loop {
@@ -82,7 +84,7 @@ impl Bench {
         }
     }
 
-    /// Everything comes back; `refuse` decides for how many milliseconds each is not wanted again.
+    /// Recovers all allocations and, unless `refuse_ms` is zero, installs a decline filter of that duration for each.
     fn give_back(&mut self, refuse_ms: u64) {
         for one in std::mem::take(&mut self.held) {
             self.allocator.recover(&one.framework, &one.role, &one.agent, &one.resources);
@@ -93,7 +95,7 @@ impl Bench {
         }
     }
 
-    /// Makes every agent with something to give dirty, without changing anything.
+    /// Marks every agent with free resources dirty without changing any state.
     fn touch_all(&mut self) {
         let (id, role) = (framework(0), self.roles[0].clone());
         self.allocator.suppress(&id, std::slice::from_ref(&role));
@@ -109,7 +111,7 @@ fn framework(number: usize) -> FrameworkId {
     FrameworkId::from(format!("framework-{number:04}"))
 }
 
-/// What is done in a process of its own, to see how much memory it takes.
+/// A scenario that also runs in a separate process to measure its memory use.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Grid {
     OneRole,
@@ -135,7 +137,7 @@ impl Grid {
         if self == Self::Declining { FOR_GOOD_MS } else { 0 }
     }
 
-    /// Most memory that a process of its own has had after all cycles.
+    /// Measures the peak RSS of a separate process that runs all cycles.
     fn peak(self, settings: &Settings, agents: usize, frameworks: usize, name: &str) -> Figure {
         let mut command = std::process::Command::new("/proc/self/exe");
         command.arg("allocator-peak").arg(format!("{self:?}"));
@@ -147,8 +149,8 @@ impl Grid {
     }
 }
 
-/// The process that `Grid::peak` starts: prints megabytes.
-#[expect(clippy::print_stdout, reason = "the answer to the process that asked")]
+/// Entry point of the process that `Grid::peak` starts. Prints its peak RSS in megabytes.
+#[expect(clippy::print_stdout, reason = "the parent process reads the result from stdout")]
 pub fn peak(mut arguments: impl Iterator<Item = String>) -> std::process::ExitCode {
     let grids = [Grid::OneRole, Grid::Declining, Grid::NoQuotas, Grid::SmallQuotas, Grid::LargeQuotas];
     let name = arguments.next().unwrap_or_default();
@@ -188,7 +190,7 @@ pub(super) fn full_cycles(settings: &Settings) -> Vec<Figure> {
         let mut samples = Vec::new();
         for _ in 0..cycles(settings) {
             samples.push(bench.cycle());
-            assert_eq!(bench.held.len(), agents, "every agent goes to somebody");
+            assert_eq!(bench.held.len(), agents, "every agent must be allocated");
             bench.give_back(0);
         }
         let (name, longest) = (bench.name(), bench.longest_ms);
@@ -203,7 +205,7 @@ pub(super) fn full_cycles(settings: &Settings) -> Vec<Figure> {
     figures
 }
 
-/// Everybody declines everything for good, again and again: refusals pile up, one on each agent a round.
+/// Every framework declines every offer indefinitely, so decline filters accumulate: one per agent per round.
 fn declining(settings: &Settings, agents: usize, frameworks: usize) -> Vec<Figure> {
     let mut bench = Grid::Declining.build(agents, frameworks);
     let mut samples = Vec::new();
@@ -216,7 +218,7 @@ fn declining(settings: &Settings, agents: usize, frameworks: usize) -> Vec<Figur
     vec![Figure::of("P1", &what, "ms", "", samples), peak]
 }
 
-/// A part of the frameworks suppresses before each cycle.
+/// An additional fraction of the frameworks suppresses offers after each cycle.
 fn suppressing(settings: &Settings, agents: usize, frameworks: usize) -> Figure {
     let mut bench = Bench::new(agents, frameworks, false);
     let mut samples = Vec::new();
@@ -234,7 +236,7 @@ fn suppressing(settings: &Settings, agents: usize, frameworks: usize) -> Figure 
     Figure::of("P1", &format!("cycle while frameworks suppress, {}", bench.name()), "ms", "", samples)
 }
 
-/// P2: a role for each framework, small and large quotas, and none.
+/// P2: one role per framework, with no, small and large quotas.
 pub(super) fn quotas(settings: &Settings) -> Vec<Figure> {
     let size = if settings.short { 300 } else { 3_000 };
     let mut figures = Vec::new();
@@ -253,7 +255,7 @@ pub(super) fn quotas(settings: &Settings) -> Vec<Figure> {
             bench.touch_all();
             let before = bench.held.len();
             idle.push(bench.cycle());
-            assert_eq!(bench.held.len(), before, "nothing could be placed");
+            assert_eq!(bench.held.len(), before, "a cycle on a full allocation must place nothing");
             bench.give_back(0);
         }
         let figure = Figure::of("P2", &format!("full cycle, {name}"), "ms", "<= 100", full);
@@ -276,7 +278,7 @@ pub(super) fn quotas(settings: &Settings) -> Vec<Figure> {
     figures
 }
 
-/// P3: on a full cluster one task ends; its resources are offered again.
+/// P3: time from a task's termination on a full cluster until its resources are offered again.
 pub(super) fn one_end(settings: &Settings) -> Vec<Figure> {
     let (agents, frameworks) = if settings.short { (1_000, 100) } else { (50_000, 6_000) };
     let mut bench = Bench::new(agents, frameworks, false);
@@ -288,7 +290,7 @@ pub(super) fn one_end(settings: &Settings) -> Vec<Figure> {
         bench.allocator.recover(&one.framework, &one.role, &one.agent, &one.resources);
         bench.cycle();
         samples.push(began.elapsed().as_secs_f64() * 1000.0);
-        assert_eq!(bench.held.len(), agents, "the agent is offered again");
+        assert_eq!(bench.held.len(), agents, "the agent must be offered again");
     }
     let what = format!("a task ends, its resources are offered again, {}", bench.name());
     vec![Figure::of("P3", &what, "ms", "<= 1", samples)]

@@ -1,5 +1,7 @@
-//! P10: real commands that do nothing, on one agent with one master: how many a second, how long until one runs, and what the agent
-//! keeps in memory for each that runs. `soak` runs 100,000 of them and watches whether anything grows.
+//! Command task benchmarks on one agent and one master, using real no-op commands.
+//!
+//! P10 measures throughput, launch latency and the memory overhead per running command. `soak` runs 100,000 commands
+//! and checks for resource leaks.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,14 +17,14 @@ use tepui_sdk::scheduler::Event;
 use super::{Figure, Settings, plot};
 use crate::harness::{MachineLock, PATIENCE, TestFramework, pss, slow_timers, task};
 
-/// Tasks that were launched and have not ended.
+/// Maximum number of tasks in flight (launched but not yet terminal).
 const TOGETHER: usize = 200;
-/// As the harness makes them.
+/// CPUs per task, as set by the harness.
 const CPUS_EACH: f64 = 0.1;
-/// Tasks between two looks of the soak.
+/// Number of tasks between two samples of the soak test.
 const SOAK_STEP: usize = 5_000;
 
-/// One master, one agent with plenty of everything, one framework.
+/// A cluster of one master and one agent with ample resources, plus one framework.
 struct Site {
     cluster: LocalCluster,
     framework: TestFramework,
@@ -59,16 +61,16 @@ impl Site {
     }
 
     async fn event(&mut self) -> anyhow::Result<Option<v1::TaskStatus>> {
-        let event = tokio::time::timeout(PATIENCE, self.framework.next())
-            .await
-            .with_context(|| format!("nothing was heard for {PATIENCE:?}\n{}", self.cluster.tails()))??;
+        let event = tokio::time::timeout(PATIENCE, self.framework.next()).await.with_context(|| {
+            format!("no scheduler event received for {PATIENCE:?}\n{}", self.cluster.tails())
+        })??;
         match event {
             Event::Offers(offers) => self.offers.extend(offers),
             Event::Rescind(id) => self.offers.retain(|offer| offer.id.as_ref() != Some(&id)),
             Event::Update(status) => {
                 anyhow::ensure!(
                     !status.state().is_terminal() || status.state() == TaskFinished,
-                    "a command that does nothing failed: {status:?}"
+                    "a no-op command failed: {status:?}"
                 );
                 return Ok(Some(*status));
             }
@@ -77,7 +79,8 @@ impl Site {
         Ok(None)
     }
 
-    /// Launches so many on everything that is offered, if that is anything: what ended a moment ago is offered by itself.
+    /// Launches `count` tasks on all held offers together, because recently freed resources arrive in separate offers.
+    /// Returns false if the offers do not suffice.
     async fn launch(&mut self, count: usize, program: &str, arguments: &[&str]) -> anyhow::Result<bool> {
         let resources = self.offers.iter().flat_map(|offer| &offer.resources);
         let cpus = resources.filter(|one| one.name() == "cpus").filter_map(|one| one.scalar?.value);
@@ -101,12 +104,12 @@ impl Site {
         Ok(true)
     }
 
-    /// Runs so many commands that do nothing, some of them at once.
+    /// Runs `total` no-op commands, up to `TOGETHER` at a time.
     async fn run(&mut self, total: usize) -> anyhow::Result<()> {
         let (mut launched, mut finished) = (0, 0);
         while finished < total {
             let count = (TOGETHER - (launched - finished)).min(total - launched);
-            // A few at a time would spend more on calls than on commands.
+            // With small batches, the API calls would cost more than the commands.
             if count >= (TOGETHER / 4).min(total - launched).max(1)
                 && self.launch(count, "/bin/true", &["true"]).await?
             {
@@ -119,7 +122,7 @@ impl Site {
         Ok(())
     }
 
-    /// Runs one command; returns the time from ACCEPT to the word that it runs, ms.
+    /// Runs one command and returns the time from ACCEPT to TASK_RUNNING, in milliseconds.
     async fn run_one(&mut self) -> anyhow::Result<f64> {
         while self.offers.is_empty() {
             self.event().await?;
@@ -130,14 +133,16 @@ impl Site {
         loop {
             match self.event().await?.map(|status| status.state()) {
                 Some(TaskRunning) => running_ms = Some(began.elapsed().as_secs_f64() * 1e3),
-                Some(TaskFinished) => return running_ms.context("a command ended before it ran"),
+                Some(TaskFinished) => {
+                    return running_ms.context("a command finished without reporting TASK_RUNNING");
+                }
                 _other => {}
             }
         }
     }
 }
 
-/// P10.
+/// P10: throughput, launch latency and memory overhead of command tasks.
 pub(super) async fn commands(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let mut site = Site::start(settings, &[]).await?;
     let (rounds, each, ones, kept) = if settings.short { (2, 200, 5, 5) } else { (5, 1_000, 100, 100) };
@@ -173,7 +178,7 @@ pub(super) async fn commands(settings: &Settings) -> anyhow::Result<Vec<Figure>>
     ])
 }
 
-/// What this machine can do at this time: that changes by half from one day to the next.
+/// Measures the machine's current process spawn rate as a baseline. It varies by 50% from day to day.
 fn bare_rate(count: usize) -> anyhow::Result<f64> {
     let threads = std::thread::available_parallelism()?.get();
     let run =
@@ -187,20 +192,21 @@ fn bare_rate(count: usize) -> anyhow::Result<f64> {
 }
 
 impl Site {
-    /// Waits until the agent has cleared away the containers that it kept for more commands.
+    /// Waits until the agent has drained its warm pool of containers.
     async fn rest(&self) -> anyhow::Result<()> {
-        let agent = self.cluster.agent_pid(0).context("the agent runs")?;
+        let agent = self.cluster.agent_pid(0).context("the agent is not running")?;
         let deadline = Instant::now() + PATIENCE;
         while !supervisors(agent).is_empty() {
-            anyhow::ensure!(Instant::now() < deadline, "supervising processes stay without a command");
+            anyhow::ensure!(Instant::now() < deadline, "idle shims did not exit");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         Ok(())
     }
 
-    /// Starts so many commands that stay, and returns what each has beside it: its parent, and what it costs the agent. MB.
+    /// Starts `count` long-running commands and returns the memory overhead of each in MB: its shim plus its share of
+    /// the agent's growth.
     async fn memory_of_each(&mut self, count: usize) -> anyhow::Result<Vec<f64>> {
-        let agent = self.cluster.agent_pid(0).context("the agent runs")?;
+        let agent = self.cluster.agent_pid(0).context("the agent is not running")?;
         let before = pss(agent)?;
         while !self.launch(count, "/bin/sleep", &["sleep", "1000"]).await? {
             self.event().await?;
@@ -209,20 +215,20 @@ impl Site {
         while running < count {
             running += usize::from(self.event().await?.is_some_and(|status| status.state() == TaskRunning));
         }
-        // What several processes share is told apart only while all of them are there.
+        // PSS apportions shared pages correctly only while all the processes are alive.
         let own = (pss(agent)? - before).max(0.0) / count as f64;
         let children = supervisors(agent);
-        anyhow::ensure!(children.len() >= count, "{} processes for {count} commands", children.len());
+        anyhow::ensure!(children.len() >= count, "found {} shims for {count} commands", children.len());
         children.into_iter().map(|pid| Ok(pss(pid)? + own)).collect()
     }
 }
 
-/// One process of the agent forks those that stand beside commands.
+/// Returns the PIDs of the shims. They are children of the zygote, which is a child of the agent.
 fn supervisors(agent: i32) -> Vec<i32> {
     children_of(agent).into_iter().flat_map(children_of).collect()
 }
 
-/// Threads come and go during the look.
+/// Returns the children of all threads of a process. Ignores threads that exit during the scan.
 fn children_of(parent: i32) -> Vec<i32> {
     let threads = fs::read_dir(format!("/proc/{parent}/task")).into_iter().flatten().flatten();
     let lists: String =
@@ -230,7 +236,7 @@ fn children_of(parent: i32) -> Vec<i32> {
     lists.split_whitespace().filter_map(|pid| pid.parse().ok()).collect()
 }
 
-/// One for each command that ended a short while ago.
+/// Counts the sandboxes. Each recently terminated command has one.
 fn sandboxes(work_dir: &Path) -> usize {
     let below = |folders: Vec<std::path::PathBuf>| -> Vec<std::path::PathBuf> {
         folders
@@ -244,13 +250,13 @@ fn sandboxes(work_dir: &Path) -> usize {
     below(below(frameworks).iter().map(|framework| framework.join("executors")).collect()).len()
 }
 
-/// What must not grow with the number of tasks that have ended.
+/// Samples the quantities that must not grow with the number of terminated tasks.
 fn look(agent: i32, work_dir: &Path) -> anyhow::Result<BTreeMap<&'static str, f64>> {
     let entries = |path: &Path| fs::read_dir(path).map_or(0, Iterator::count) as f64;
-    // It forks the supervising processes, and so waits for them.
+    // The zygote forks the shims, so it must also reap them.
     let name = |pid: i32| fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     let nursery = children_of(agent).into_iter().find(|pid| name(*pid).trim() == "nursery");
-    let nursery = nursery.context("the process that forks")?;
+    let nursery = nursery.context("the agent has no zygote process")?;
     let zombies = [children_of(agent), children_of(nursery)]
         .into_iter()
         .flatten()
@@ -279,7 +285,7 @@ fn look(agent: i32, work_dir: &Path) -> anyhow::Result<BTreeMap<&'static str, f6
     ]))
 }
 
-/// Draws samples as a line of text that can stand in a page: each against the greatest.
+/// Renders samples as a sparkline for the documentation, scaled to the maximum.
 fn drawn(samples: &[f64]) -> String {
     let most = samples.iter().copied().fold(f64::MIN_POSITIVE, f64::max);
     let steps = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
@@ -287,25 +293,26 @@ fn drawn(samples: &[f64]) -> String {
     samples.iter().map(step).collect()
 }
 
-/// 100,000 tasks; a figure for each thing that might grow, whose samples are in the order of time on standard error, drawn and as numbers.
+/// Runs 100,000 tasks and returns one figure per quantity that could leak. Prints each time series to stderr, as a
+/// sparkline and as numbers.
 pub(super) async fn soak(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
-    // Sandboxes are to come and go within the run.
+    // Sandboxes must be garbage-collected during the run.
     let mut site = Site::start(settings, &["--gc-delay", "1mins"]).await?;
     let (steps, each) = if settings.short { (3, 200) } else { (20, SOAK_STEP) };
-    let agent = site.cluster.agent_pid(0).context("the agent runs")?;
+    let agent = site.cluster.agent_pid(0).context("the agent is not running")?;
     let work_dir = site.cluster.agent_dir(0).to_owned();
     let mut curves: BTreeMap<&'static str, Vec<f64>> = BTreeMap::new();
     for _step in 0..steps {
         let began = Instant::now();
         site.run(each).await?;
         curves.entry("tasks a second").or_default().push(each as f64 / began.elapsed().as_secs_f64());
-        // What has ended is forgotten once its end is acknowledged.
+        // The agent drops a task once its terminal update is acknowledged.
         tokio::time::sleep(Duration::from_secs(2)).await;
         site.rest().await?;
         for (what, value) in look(agent, &work_dir)? {
             curves.entry(what).or_default().push(value);
         }
-        // After each step: a wrong path shows early, and a run that fails leaves what it saw.
+        // Write after each step, so that a bad path fails early and a failed run keeps its samples.
         if let Some(path) = &settings.plot {
             fs::write(path, plot::svg(&curves, each)).with_context(|| format!("write {}", path.display()))?;
         }
@@ -313,7 +320,7 @@ pub(super) async fn soak(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let mut figures = Vec::new();
     for (what, samples) in curves {
         let points: Vec<String> = samples.iter().map(|value| format!("{value:.1}")).collect();
-        eprintln!("{} {what}, after each {each} tasks: [{}]", drawn(&samples), points.join(", "));
+        eprintln!("{} {what}, every {each} tasks: [{}]", drawn(&samples), points.join(", "));
         figures.push(Figure::of("soak", what, "", "flat", samples));
     }
     Ok(figures)

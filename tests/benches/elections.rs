@@ -1,5 +1,7 @@
-//! How often three healthy masters elect without need: while nothing happens, and beside two busy loops of normal priority. The number
-//! wanted is zero; where it cannot be had together with P4, it goes first.
+//! Spurious election benchmark: counts the elections of three healthy masters, idle and next to two busy loops at
+//! normal priority.
+//!
+//! The target is zero. If it conflicts with the failover target of P4, it takes precedence.
 
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -11,10 +13,10 @@ use tepui_sdk::operator::Client;
 use super::{Figure, Settings};
 use crate::harness::{MachineLock, PATIENCE};
 
-/// Between two looks at the term.
+/// Interval at which the term is polled.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// Processes that do nothing but compute, until dropped.
+/// CPU-bound processes that run until dropped.
 struct BusyLoops(Vec<Child>);
 
 impl BusyLoops {
@@ -35,14 +37,14 @@ impl BusyLoops {
 impl Drop for BusyLoops {
     fn drop(&mut self) {
         for shell in &mut self.0 {
-            // Gone already: fine.
+            // The process may have exited already.
             drop(shell.kill());
             drop(shell.wait());
         }
     }
 }
 
-/// Counts elections of a healthy cluster, idle and beside busy loops.
+/// Counts the elections of a healthy cluster, idle and next to busy loops.
 pub(super) async fn spurious(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
@@ -67,14 +69,14 @@ pub(super) async fn spurious(settings: &Settings) -> anyhow::Result<Vec<Figure>>
     Ok(figures)
 }
 
-/// How far the term rose.
+/// Returns the increase of the term over `length`.
 async fn watch(cluster: &LocalCluster, operator: &Client, length: Duration) -> anyhow::Result<u64> {
-    let first = term(cluster, operator).await.context("no master says its term")?;
+    let first = term(cluster, operator).await.context("no master reported its term")?;
     let began = Instant::now();
     let mut last = first;
     while began.elapsed() < length {
         tokio::time::sleep(LOOK).await;
-        // A master that does not answer now will answer later; terms only rise.
+        // Skipping a failed poll loses nothing, because terms only increase.
         let Some(now) = term(cluster, operator).await else { continue };
         if now > last {
             eprintln!("term {last} -> {now} after {:.1} s", began.elapsed().as_secs_f64());
@@ -84,7 +86,7 @@ async fn watch(cluster: &LocalCluster, operator: &Client, length: Duration) -> a
     Ok(last - first)
 }
 
-/// The highest term that any master knows.
+/// Returns the highest term that any master reports.
 async fn term(cluster: &LocalCluster, operator: &Client) -> Option<u64> {
     let mut highest = None;
     for master in cluster.masters() {

@@ -1,5 +1,7 @@
-//! P4 and P6: from the end of a leader to the first write that a successor acknowledges. The write is a compare-and-set answered OK; a 202
-//! would acknowledge nothing.
+//! Failover benchmarks (P4 and P6): time from the loss of the leader to the first write that its successor
+//! acknowledges.
+//!
+//! The write is a compare-and-set that returns OK. A 202 response would not prove that anything was committed.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +19,7 @@ use crate::harness::{MachineLock, PATIENCE, eventually, task};
 
 const NAME: &str = "bench";
 
-/// A cluster with a driver whose register is written.
+/// A cluster with one driver, whose register the benchmark writes.
 struct Bench {
     cluster: LocalCluster,
     operator: Client,
@@ -45,7 +47,7 @@ impl Bench {
                 name: Some(NAME.to_owned()),
                 command: Some(v1::CommandInfo { value: Some(command), ..v1::CommandInfo::default() }),
                 resources: task("bench", "").resources,
-                // Nobody renews: the driver only has to exist.
+                // The lease is never renewed: the driver only has to exist.
                 lease_ms: Some(86_400_000),
                 ..operator::DriverSpec::default()
             })
@@ -53,7 +55,7 @@ impl Bench {
         let told = eventually("driver", || async { std::fs::read_to_string(&file).ok() }).await?;
         let value = |name: &str| {
             let line = told.lines().find_map(|line| line.strip_prefix(&format!("{name}=")));
-            line.map(str::to_owned).with_context(|| format!("the driver was not told {name}"))
+            line.map(str::to_owned).with_context(|| format!("the driver's environment lacks {name}"))
         };
         let http = reqwest::Client::builder()
             .no_proxy()
@@ -72,7 +74,7 @@ impl Bench {
         })
     }
 
-    /// Tries one write at one master.
+    /// Attempts one write on one master and returns whether it succeeded.
     async fn write_at(&self, master: &str) -> bool {
         let call = operator::Call {
             r#type: Some(operator::call::Type::StateCas as i32),
@@ -103,7 +105,7 @@ impl Bench {
         answer.state_cas.is_some_and(|cas| cas.result() == operator::response::state_cas::Result::Ok)
     }
 
-    /// Writes until some master in `masters` says OK; the write is the same each time, so repeating it is safe.
+    /// Retries a write until one of `masters` returns OK. The write is idempotent, so retrying is safe.
     async fn write(&mut self, masters: &[String]) -> anyhow::Result<()> {
         let began = Instant::now();
         for master in masters.iter().cycle() {
@@ -113,7 +115,7 @@ impl Bench {
             }
             anyhow::ensure!(
                 began.elapsed() < PATIENCE,
-                "no write after {PATIENCE:?}\n{}",
+                "no write succeeded within {PATIENCE:?}\n{}",
                 self.cluster.tails()
             );
             tokio::time::sleep(Duration::from_millis(2)).await;
@@ -121,11 +123,12 @@ impl Bench {
         Ok(())
     }
 
-    /// Waits until every master follows the leader closely, so that each round starts from health.
+    /// Waits until every master has caught up, so that each round starts from a healthy cluster. Returns the leader's
+    /// index.
     async fn settle(&mut self) -> anyhow::Result<usize> {
         let masters = self.cluster.masters();
         self.write(&masters).await?;
-        eventually("three masters in step", || async {
+        eventually("three caught-up masters", || async {
             let leader = self.cluster.leader().await?;
             let status = self.operator.get_raft(&masters[leader]).await.ok()?;
             let last = status.last_log_index?;
@@ -143,7 +146,7 @@ impl Bench {
     }
 }
 
-/// P4: the leader is killed.
+/// P4: failover after the leader is killed.
 pub(super) async fn kill(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let mut bench = Bench::start(settings).await?;
@@ -164,16 +167,16 @@ pub(super) async fn kill(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     Ok(vec![Figure::of("P4", &what, "ms", "p50 <= 350, p99 <= 1000", samples)])
 }
 
-/// P6: the leader is told to stop.
+/// P6: leadership transfer after the leader receives SIGTERM.
 pub(super) async fn hand_over(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let mut bench = Bench::start(settings).await?;
     let mut samples = Vec::new();
     for _round in 0..if settings.short { 3 } else { 50 } {
         let leader = bench.settle().await?;
-        let pid = bench.cluster.master_pid(leader).context("the leader runs")?;
+        let pid = bench.cluster.master_pid(leader).context("the leader is not running")?;
         let masters = bench.cluster.masters();
-        // Writes follow each other closely; the gap is the longest time between two that were acknowledged.
+        // Writes run back to back. The gap is the longest time between two acknowledged writes.
         let stop = Duration::from_millis(30);
         let began = Instant::now();
         let (mut told, mut last, mut gap) = (false, Instant::now(), Duration::ZERO);
@@ -205,7 +208,7 @@ pub(super) async fn hand_over(settings: &Settings) -> anyhow::Result<Vec<Figure>
     Ok(vec![Figure::of("P6", &what, "ms", "<= 50", samples)])
 }
 
-/// How samples lie, in words: how many fell into each step.
+/// Formats a histogram of the samples as text.
 fn distribution(samples: &[f64]) -> String {
     const EDGES: [f64; 9] = [10.0, 20.0, 50.0, 100.0, 200.0, 350.0, 500.0, 1_000.0, f64::INFINITY];
     let mut below = 0;

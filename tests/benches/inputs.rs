@@ -1,5 +1,7 @@
-//! `kafka` and `receivers`: how many records a second a stream takes out of Apache Kafka and puts back there, and how many it takes from
-//! senders over HTTP, which costs two disks each. The servers, the senders and the cluster share the machine.
+//! Stream input benchmarks, in records per second.
+//!
+//! `kafka` reads from Apache Kafka and writes back to it. `receivers` ingests records over HTTP, each of which is
+//! written to two disks. The servers, the senders and the cluster share one machine.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -18,13 +20,13 @@ use crate::harness::{MachineLock, PATIENCE, doors, eventually, within};
 
 const TOPIC: &str = "in";
 const PARTITIONS: i32 = 4;
-/// Messages that may wait for their broker.
+/// Maximum number of messages awaiting the broker's acknowledgement.
 const TOGETHER: usize = 10_000;
 const SENDERS: u64 = 8;
-/// Records of one request.
+/// Records per request.
 const LINES: u64 = 1_000;
 
-/// What both have: large batches, as soon as the last one is done, on two executors.
+/// Job settings of both benchmarks: large back-to-back batches on two executors.
 const QUICK: &str = "[batch]\ninterval_ms = 10\nmax_records = 200000\n[backpressure]\nenabled = false\n\
                      [executors]\ncount = 2\ncpus = 1\n";
 
@@ -67,7 +69,7 @@ fn from_kafka(name: &str, brokers: &str, steps: &str, sink: &str, root: &Path) -
     Ok(Job::from_toml_str(&text)?)
 }
 
-/// Nothing where Apache Kafka is not installed, which is said.
+/// Runs the `kafka` benchmark. If Apache Kafka is not installed, reports the skip and returns no figures.
 pub(super) async fn kafka(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let Some(server) = tokio::task::spawn_blocking(KafkaServer::start).await? else { return Ok(Vec::new()) };
@@ -105,7 +107,7 @@ fn from_senders(name: &str, root: &Path) -> anyhow::Result<Job> {
     Ok(Job::from_toml_str(&text)?)
 }
 
-/// One request after the other, each until it is taken.
+/// Sends requests sequentially, retrying each until it is accepted.
 async fn send(door: String, sender: u64, requests: u64) -> anyhow::Result<()> {
     let http = reqwest::Client::builder().no_proxy().timeout(PATIENCE).build()?;
     for number in 1..=requests {
@@ -119,14 +121,14 @@ async fn send(door: String, sender: u64, requests: u64) -> anyhow::Result<()> {
             if request.send().await.is_ok_and(|answer| answer.status().is_success()) {
                 break;
             }
-            anyhow::ensure!(Instant::now() < deadline, "{door} does not take request {number}");
+            anyhow::ensure!(Instant::now() < deadline, "{door} did not accept request {number}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
     Ok(())
 }
 
-/// Waits until the stream has committed so many records.
+/// Waits until the stream has committed `records` records.
 async fn committed(client: &Client, name: &str, records: u64) -> anyhow::Result<()> {
     within(PATIENCE * 5, "the last record", || async {
         let found = client.state_get(name, REGISTER_KEY).await.ok()?;
@@ -148,8 +150,8 @@ pub(super) async fn receivers(settings: &Settings) -> anyhow::Result<Vec<Figure>
         tepui::commands::submit::submit_job(&cluster.masters(), &job).await?;
         let open = || async { Some(doors(&job)).filter(|doors| doors.len() == 2) };
         let doors = eventually("two receivers", open).await?;
-        // Once somebody has been served, all of it is there.
-        let first = doors.first().context("a receiver")?.1.clone();
+        // Warm-up: once one request is committed, the whole pipeline is up.
+        let first = doors.first().context("no receiver found")?.1.clone();
         send(first, SENDERS, 1).await?;
         committed(&client, &job.name, LINES).await?;
         let began = Instant::now();

@@ -1,5 +1,7 @@
-//! P7, a first form: launches end to end over real connections with three masters and fsync: offer, ACCEPT, commit, RUN_TASK to a simulated agent, its
-//! RUNNING, the framework's acknowledgement. The agents are simulated: they answer each launch at once and run nothing.
+//! Launch throughput benchmark (P7, basic form), end to end over real connections with three masters and fsync.
+//!
+//! A launch consists of the offer, ACCEPT, commit, RUN_TASK, the agent's TASK_RUNNING and the framework's
+//! acknowledgement. The agents are simulated: they respond to each launch immediately and run nothing.
 
 use std::time::{Duration, Instant};
 
@@ -21,7 +23,6 @@ use crate::harness::{MachineLock, PATIENCE, TestFramework, eventually, slow_time
 use tepui_fleet::TOGETHER;
 
 const AGENTS: usize = 20;
-/// Tasks of one ACCEPT.
 const TASKS_PER_ACCEPT: usize = 200;
 
 /// One simulated agent.
@@ -47,7 +48,7 @@ impl Agent {
         request
     }
 
-    /// Registers and answers launches until the stream ends.
+    /// Registers and responds to launches until the event stream ends.
     async fn live(self) -> anyhow::Result<()> {
         let info = agent_info(&format!("simulated-{}", self.number), "cpus:100000;mem:100000000");
         let register = Call {
@@ -61,13 +62,17 @@ impl Agent {
             }),
             ..Call::default()
         };
-        // The others may name a leader that does not serve yet.
+        // The other masters may name a leader that is not serving yet.
         let answer = eventually("registration", || async {
             self.post(&register, None).send().await.ok()?.error_for_status().ok()
         })
         .await?;
-        let stream =
-            answer.headers().get("tepui-agent-stream-id").context("a stream id")?.to_str()?.to_owned();
+        let stream = answer
+            .headers()
+            .get("tepui-agent-stream-id")
+            .context("the response has no stream ID")?
+            .to_str()?
+            .to_owned();
         let mut body = answer.bytes_stream();
         let mut decoder = Decoder::new(16 << 20);
         let mut agent_id = None;
@@ -88,7 +93,7 @@ impl Agent {
                     _nothing_to_do => {}
                 }
             }
-            // What waits travels together, as a real agent's calls do.
+            // Batch the pending calls, as a real agent does.
             let mut calls = calls.into_iter().peekable();
             while calls.peek().is_some() {
                 let mut together = calls.by_ref().take(TOGETHER);
@@ -164,7 +169,7 @@ pub(super) async fn rate(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
         let event = tokio::select! {
             event = framework.next() => event?,
             ended = agents.join_next() => {
-                anyhow::bail!("a simulated agent ended: {ended:?}\n{}", cluster.tails());
+                anyhow::bail!("a simulated agent exited: {ended:?}\n{}", cluster.tails());
             }
         };
         match event {

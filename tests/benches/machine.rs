@@ -1,8 +1,8 @@
-//! The machine in one line, so that a figure is never without it.
+//! One-line description of the machine, attached to every figure.
 
 use std::fs;
 
-/// Processor, cores and memory.
+/// Returns the CPU model, core count, memory size and build profile.
 pub(super) fn describe() -> String {
     let cpus = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = cpus.lines().find_map(|line| line.strip_prefix("model name")).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! P12, idle part: proportional set size of a master and an agent that have nothing to do.
+//! Idle memory benchmark (part of P12): proportional set size (PSS) of idle masters and agents.
 
 use std::time::Duration;
 
@@ -19,8 +19,8 @@ pub(super) async fn idle(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     for _sample in 0..if settings.short { 2 } else { 5 } {
         tokio::time::sleep(Duration::from_secs(2)).await;
         for index in 0..3 {
-            masters.push(pss(cluster.master_pid(index).context("a master runs")?)?);
-            agents.push(pss(cluster.agent_pid(index).context("an agent runs")?)?);
+            masters.push(pss(cluster.master_pid(index).context("a master is not running")?)?);
+            agents.push(pss(cluster.agent_pid(index).context("an agent is not running")?)?);
         }
     }
     Ok(vec![

@@ -1,4 +1,5 @@
-//! The figures of `docs/benchmarks.md`: each has an id, a target, and a way to measure it. Prints; judges nothing.
+//! Benchmark suite behind `docs/benchmarks.md`. Each figure has an ID, a target and a measurement. Results are
+//! reported, never asserted.
 
 mod allocator;
 mod commands;
@@ -23,18 +24,18 @@ mod streams;
 
 use serde::Serialize;
 
-/// What every benchmark gets.
+/// Settings shared by all benchmarks.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// A smoke run: few repetitions.
+    /// Selects a smoke run with few repetitions.
     pub short: bool,
-    /// How long each part of a soak lasts.
+    /// Duration of each phase of `elections`.
     pub minutes: f64,
-    /// The masters' `--raft-profile`, where the benchmark runs masters; their default without it.
+    /// The `--raft-profile` for benchmarks that run masters. `None` uses the masters' default.
     pub profile: Option<String>,
     /// The `tepui` executable that is measured.
     pub executable: std::path::PathBuf,
-    /// Where `soak` draws its curves, as SVG.
+    /// SVG file to which `soak` writes its plots.
     pub plot: Option<std::path::PathBuf>,
 }
 
@@ -43,7 +44,7 @@ pub struct Settings {
 pub struct Figure {
     pub id: &'static str,
     pub what: String,
-    /// The figure to compare with the target: a median, a rate, a size.
+    /// The value to compare with the target: a median, a rate or a size.
     pub value: f64,
     pub unit: &'static str,
     pub target: &'static str,
@@ -56,7 +57,7 @@ pub struct Figure {
 }
 
 impl Figure {
-    /// A figure whose value is the median of samples.
+    /// Creates a figure whose value is the median of the samples.
     pub fn of(
         id: &'static str,
         what: &str,
@@ -85,7 +86,7 @@ impl Figure {
     }
 }
 
-/// All ids, in order. Those without a benchmark answer "not yet".
+/// All benchmark IDs, in order. Those without an implementation are reported as "not yet".
 pub const IDS: [&str; 22] = [
     "P1",
     "P2",
@@ -111,10 +112,10 @@ pub const IDS: [&str; 22] = [
     "soak",
 ];
 
-/// Measures one id. None: there is no benchmark for it yet.
+/// Runs the benchmark with this ID. Returns `None` if it is not implemented.
 ///
 /// # Errors
-/// When the measurement could not be carried out.
+/// When the measurement cannot be carried out.
 pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec<Figure>>> {
     Ok(Some(match id {
         "P1" => alone(settings, allocator::full_cycles).await?,
@@ -142,18 +143,18 @@ pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec
 }
 
 impl Settings {
-    /// What masters are started with.
+    /// Returns the extra command-line arguments for the masters.
     fn master_args(&self) -> Vec<String> {
         self.profile.iter().flat_map(|name| ["--raft-profile".to_owned(), name.clone()]).collect()
     }
 
-    /// The profile of the masters, for people.
+    /// Returns the masters' Raft profile for display.
     fn profile_name(&self) -> &str {
         self.profile.as_deref().unwrap_or("default")
     }
 }
 
-/// What needs a thread and nothing else.
+/// Runs a synchronous, in-process benchmark on a blocking thread.
 async fn alone(settings: &Settings, measure: fn(&Settings) -> Vec<Figure>) -> anyhow::Result<Vec<Figure>> {
     let settings = settings.clone();
     Ok(tokio::task::spawn_blocking(move || measure(&settings)).await?)

@@ -1,5 +1,8 @@
-//! `nexmark`: how many events a second go through the queries of NEXMark and the word count, as they stand in `examples/`; beside a
-//! program of one thread that makes the same rows of the same files. The events are short, so only compare within one run.
+//! NEXMark benchmark (`nexmark`): throughput of the NEXMark queries and the word count in `examples/`, in events per
+//! second.
+//!
+//! Each query has a single-threaded baseline that computes the same rows from the same files. The events are small, so
+//! only compare results within one run.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -16,13 +19,13 @@ use toml::{Table, Value};
 use super::{Figure, Settings, streams};
 use crate::harness::MachineLock;
 
-/// Makes a query's rows of the files in a folder; returns how many records these had.
+/// A baseline: computes a query's rows from the files in a directory and returns the number of input records.
 type Alone = fn(&Path, &mut BufWriter<File>) -> anyhow::Result<u64>;
 
 const WORDS: &str = include_str!("../../examples/words.toml");
 const Q0: &str = include_str!("../../examples/nexmark/q0.toml");
 
-/// What it is, its job, the target, and the same without a framework.
+/// Description, job file, target and baseline of each query.
 const QUERIES: [(&str, &str, &str, Alone); 7] = [
     ("q0, events as they are", Q0, ">= 500000", q0),
     ("q1, prices in another currency", include_str!("../../examples/nexmark/q1.toml"), ">= 500000", q1),
@@ -64,7 +67,7 @@ pub(super) async fn queries(settings: &Settings) -> anyhow::Result<Vec<Figure>> 
     Ok(figures)
 }
 
-/// Has the events written by the query that leaves them as they are.
+/// Generates the input events by running q0, the pass-through query.
 async fn write_events(root: &Path, count: i64) -> anyhow::Result<()> {
     let path = |name: &str| Value::String(root.join(name).display().to_string());
     let changes = [
@@ -83,7 +86,7 @@ async fn write_events(root: &Path, count: i64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Ten of a thousand words a line, over one day.
+/// Writes lines of ten words from a vocabulary of about a thousand, with timestamps spread over one day.
 fn write_lines(folder: &Path, lines: u64) -> anyhow::Result<()> {
     fs::create_dir_all(folder)?;
     let mut file = BufWriter::new(File::create(folder.join("lines.csv"))?);
@@ -100,7 +103,7 @@ fn write_lines(folder: &Path, lines: u64) -> anyhow::Result<()> {
     Ok(file.flush()?)
 }
 
-/// Large batches, as soon as the last one is done.
+/// Returns the job settings for large back-to-back batches.
 fn quick() -> [(&'static str, Value); 4] {
     [
         ("slots", Value::Integer(4)),
@@ -110,7 +113,7 @@ fn quick() -> [(&'static str, Value); 4] {
     ]
 }
 
-/// The example over the files in `input`.
+/// Adapts an example job to read the files in `input`.
 fn job(example: &str, name: &str, root: &Path, input: &Path) -> anyhow::Result<Job> {
     let columns = Job::from_toml_str(example)?.source.columns;
     let columns =
@@ -156,7 +159,7 @@ fn number(record: &ByteRecord, index: usize) -> anyhow::Result<u64> {
     Ok(text(record, index)?.parse()?)
 }
 
-/// Second of the day, all of them are of the same one.
+/// Returns the event's second of the day. All events fall on the same day.
 fn second(event: &ByteRecord) -> anyhow::Result<u64> {
     let time = text(event, 7)?;
     let part = |at: usize| -> anyhow::Result<u64> { Ok(time[at..at + 2].parse()?) };
@@ -195,7 +198,7 @@ fn q5(input: &Path, output: &mut BufWriter<File>) -> anyhow::Result<u64> {
     let mut counts: HashMap<(u64, u64), u64> = HashMap::new();
     let records = read(input, |event| {
         if is_bid(event) {
-            // Window 0 begins five seconds before the day.
+            // Window 0 starts five seconds before midnight.
             let (window, auction) = (second(event)? / 5, number(event, 2)?);
             *counts.entry((window, auction)).or_default() += 1;
             *counts.entry((window + 1, auction)).or_default() += 1;

@@ -1,13 +1,14 @@
-//! Curves as a picture that can stand in a page. Owns the drawing: a panel for each, always from zero, so that what is flat looks flat.
+//! SVG line charts for the documentation, one panel per series. The y-axis always starts at zero, so that a flat series
+//! looks flat.
 
 use std::collections::BTreeMap;
 
 const COLUMNS: usize = 3;
-/// Of a panel with its words, and of the frame in it.
+/// Size of a panel including its labels, and of the plot area inside it.
 const PANEL: (usize, usize) = (290, 125);
 const FRAME: (f64, f64) = (220.0, 70.0);
 
-/// Returns SVG. Each curve has a sample after every `step` tasks, and a name without markup.
+/// Renders the series as SVG. Each has one sample per `step` tasks. Names must not contain markup.
 pub(super) fn svg(curves: &BTreeMap<&'static str, Vec<f64>>, step: usize) -> String {
     let (width, height) = (COLUMNS * PANEL.0, curves.len().div_ceil(COLUMNS) * PANEL.1);
     let panels = curves.iter().enumerate().map(|(place, (what, samples))| panel(place, what, samples, step));
@@ -49,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn curves_are_drawn_from_zero_even_if_they_never_leave_it() {
+    fn the_y_axis_starts_at_zero_even_for_an_all_zero_series() {
         let drawn = svg(&BTreeMap::from([("memory", vec![20.0, 40.0]), ("zombies", vec![0.0, 0.0])]), 500);
         for part in ["\"110.0,35.0 220.0,0.0\"", "\"110.0,70.0 220.0,70.0\"", ">40<", ">1000 tasks<"] {
             assert!(drawn.contains(part), "{part}: {drawn}");

@@ -1,5 +1,7 @@
-//! P13: what the replicated log carries. Three processes with fsync on, commands of 256 bytes, proposed inside the leading one: by one client
-//! after the other's answer, and by many at once.
+//! Raft log benchmark (P13): commit latency and throughput of three processes with fsync enabled.
+//!
+//! Commands of 256 bytes are proposed inside the leader process, first by one sequential client and then by many
+//! concurrent ones.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -18,10 +20,10 @@ use super::{Figure, Settings};
 use crate::harness::{MachineLock, PATIENCE};
 
 const COMMAND_BYTES: usize = 256;
-/// Proposals in flight together in the grouped measurement.
+/// Number of concurrent proposals in the throughput measurement.
 const IN_FLIGHT: usize = 512;
 
-/// Counts what is applied.
+/// State machine that counts applied entries.
 struct Counter(u64);
 
 impl StateMachine for Counter {
@@ -48,16 +50,16 @@ impl StateMachine for Counter {
     }
 }
 
-/// What the leading process measured.
+/// Results that the leader process reports.
 #[derive(Serialize, Deserialize)]
 struct Measured {
-    /// Milliseconds of each command, one client.
+    /// Latency of each command with one client, in milliseconds.
     single_ms: Vec<f64>,
-    /// Commands per second, many clients, one figure for each slice of the run.
+    /// Commands per second with many clients, one sample per second of the run.
     grouped: Vec<f64>,
 }
 
-/// One process of the measurement: `bench raft-node <id> <dir> <peer ports>`.
+/// Entry point of one Raft node process: `bench raft-node <id> <dir> <peer ports>`.
 pub fn node() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(2).collect();
     let outcome = tokio::runtime::Runtime::new()
@@ -72,7 +74,7 @@ pub fn node() -> ExitCode {
     }
 }
 
-#[expect(clippy::print_stdout, reason = "its parent reads the answers there")]
+#[expect(clippy::print_stdout, reason = "the parent process reads the results from stdout")]
 async fn serve(arguments: &[String]) -> anyhow::Result<()> {
     let [id, dir, ports] = arguments else { anyhow::bail!("expected <id> <dir> <ports>") };
     let id: u64 = id.parse()?;
@@ -81,7 +83,7 @@ async fn serve(arguments: &[String]) -> anyhow::Result<()> {
         .zip(&ports)
         .map(|(id, port)| (id, Peer { peer_addr: format!("127.0.0.1:{port}"), api_addr: String::new() }))
         .collect();
-    let me = members.get(&id).cloned().context("a port for this node")?;
+    let me = members.get(&id).cloned().context("no port given for this node")?;
     let port = ports[usize::try_from(id)? - 1];
     let config = Config::new(id, dir, (Ipv4Addr::LOCALHOST, port).into(), me);
     let store = RaftStore::open(config, Counter(0)).await?;
@@ -166,19 +168,19 @@ pub(super) async fn throughput(settings: &Settings) -> anyhow::Result<Vec<Figure
     let mut waiting = JoinSet::new();
     for mut child in children {
         waiting.spawn(async move {
-            let mut lines = BufReader::new(child.stdout.take().context("its output")?).lines();
+            let mut lines = BufReader::new(child.stdout.take().context("capture the node's stdout")?).lines();
             let line = lines.next_line().await?;
             Ok::<_, anyhow::Error>((child, lines, line))
         });
     }
     let first = tokio::time::timeout(PATIENCE, waiting.join_next()).await.context("no leader")?;
     let (mut leader, mut lines, line) = first.context("no process")???;
-    anyhow::ensure!(line.as_deref() == Some("leading"), "a node ended early: {line:?}");
+    anyhow::ensure!(line.as_deref() == Some("leading"), "a node exited early: {line:?}");
     let seconds = if settings.short { 1 } else { 5 };
-    let stdin = leader.stdin.as_mut().context("its input")?;
+    let stdin = leader.stdin.as_mut().context("open the leader's stdin")?;
     stdin.write_all(format!("{seconds}\n").as_bytes()).await?;
     let line = tokio::time::timeout(PATIENCE, lines.next_line()).await.context("no result")??;
-    let measured: Measured = serde_json::from_str(&line.context("the leader ended early")?)?;
+    let measured: Measured = serde_json::from_str(&line.context("the leader exited early")?)?;
     Ok(vec![
         Figure::of(
             "P13",

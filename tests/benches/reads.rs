@@ -1,5 +1,8 @@
-//! P11: how long the whole state of a big cluster takes to read, and what readers cost everybody else. A real master, whose log begins
-//! with that cluster; readers, and those who are measured beside them, in this process on the same cores.
+//! State read benchmark (P11): time to read the full state of a large cluster, and the impact of readers on other
+//! clients.
+//!
+//! One real master is bootstrapped with that cluster's state. The readers and the probing clients run in this process,
+//! on the same cores.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -18,7 +21,7 @@ use crate::harness::MachineLock;
 
 const POLLERS: usize = 20;
 
-/// What is read, and with which body if it is posted.
+/// A read request to measure. With a `call` it is a POST with that body.
 struct Read {
     what: &'static str,
     path: &'static str,
@@ -49,7 +52,7 @@ const READS: [Read; 4] = [
     },
 ];
 
-/// What one read took, in milliseconds, and its length in bytes.
+/// Time to the first and to the last byte of one read, in milliseconds, and its size in bytes.
 struct Took {
     first: f64,
     whole: f64,
@@ -75,7 +78,7 @@ impl Bench {
     }
 
     fn url(&self, path: &str) -> anyhow::Result<String> {
-        let master = self.cluster.masters().first().cloned().context("there is a master")?;
+        let master = self.cluster.masters().first().cloned().context("the cluster has no master")?;
         Ok(format!("http://{master}{path}"))
     }
 
@@ -91,7 +94,7 @@ impl Bench {
         }
         let began = Instant::now();
         let mut answer = request.send().await?;
-        anyhow::ensure!(answer.status() == 200, "{} answered {}", read.what, answer.status());
+        anyhow::ensure!(answer.status() == 200, "{} returned {}", read.what, answer.status());
         let mut took = Took { first: 0.0, whole: 0.0, bytes: 0 };
         while let Some(piece) = answer.chunk().await? {
             if took.bytes == 0 {
@@ -103,8 +106,8 @@ impl Bench {
         Ok(took)
     }
 
-    /// How long answers take that need next to nothing, milliseconds: the process' health, and a change that goes through the event loop and
-    /// the log.
+    /// Measures the latency of two cheap requests, in milliseconds: `/health`, and a weight update that passes through
+    /// the event loop and the Raft log.
     async fn probe(&self, samples: usize) -> anyhow::Result<(Vec<f64>, Vec<f64>)> {
         let (health, weights) = (self.url("/health")?, self.url("/weights")?);
         let (mut alive, mut changed) = (Vec::new(), Vec::new());
@@ -122,7 +125,7 @@ impl Bench {
     }
 }
 
-/// Half of all tasks run, as many have ended.
+/// Builds a registry with as many completed tasks as running ones.
 fn with_history(size: Size) -> Registry {
     let mut cluster = Cluster::new(size);
     cluster.build();

@@ -1,4 +1,4 @@
-//! P15: how long a stream commits nothing after an executor, its driver or the leading master has died.
+//! Stream recovery benchmark (P15): the pause in commits after an executor, the driver or the leading master is killed.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tepui::cluster::Options;
 use super::{Figure, Settings};
 use crate::harness::{MachineLock, SteadyStream, Victim};
 
-/// A pause of this length is explained by what the processes have logged meanwhile.
+/// For a pause at least this long, the benchmark prints what the processes logged during it.
 const STRANGE: Duration = Duration::from_secs(3);
 
 pub(super) async fn pauses(settings: &Settings) -> anyhow::Result<Vec<Figure>> {

@@ -1,5 +1,7 @@
-//! The Registry at full size, in one thread: what it costs to apply, to clone, to write and to read, how much memory it takes, and how
-//! long a new leader's turns are. 50,000 agents, 500,000 running tasks of 300 frameworks; ten thousand agents come back at once.
+//! Registry benchmark at full scale, single-threaded: the cost of applying operations, cloning, and writing and reading
+//! snapshots; memory use; and the length of a new leader's event loop turns.
+//!
+//! The cluster has 50,000 agents and 500,000 running tasks of 300 frameworks. 10,000 agents re-register at once.
 
 use std::time::Instant;
 
@@ -11,7 +13,7 @@ use super::{Figure, Settings};
 
 const CLONES: usize = 100_000;
 
-/// Everything in one go, since each part needs what the one before made.
+/// Runs all measurements in sequence, because each needs the state that the previous one built.
 pub(super) fn registry(settings: &Settings) -> Vec<Figure> {
     let size = if settings.short { Size::short() } else { Size::full() };
     let mut figures = Vec::new();
@@ -35,7 +37,7 @@ pub(super) fn registry(settings: &Settings) -> Vec<Figure> {
     for (what, unit, target, samples) in Lead::new(cluster, size).run() {
         add(what, unit, target, samples);
     }
-    // Last, since the allocator has work for long with what is left behind.
+    // Runs last, because the memory that it frees keeps the allocator busy for a long time.
     for (what, unit, value) in snapshots(&registry) {
         add(what.to_owned(), unit, "", vec![value]);
     }
@@ -50,7 +52,7 @@ fn clones(registry: &Registry) -> f64 {
     began.elapsed().as_secs_f64() * 1e9 / CLONES as f64
 }
 
-/// Of tasks that lie far apart, so that none is in a cache for its neighbour's sake.
+/// Times lookups of tasks that are far apart, so that none is cached because of a neighbor.
 fn lookups(registry: &Registry) -> Vec<f64> {
     let keys: Vec<_> = registry.tasks.keys().step_by(499).collect();
     let timed = keys.into_iter().map(|key| {
@@ -83,7 +85,7 @@ fn snapshots(registry: &Registry) -> Vec<(&'static str, &'static str, f64)> {
     let began = Instant::now();
     let read = Registry::read_snapshot(&mut bytes.as_slice());
     let took = began.elapsed().as_secs_f64() * 1e3;
-    assert!(read.is_ok_and(|read| read == *registry), "a snapshot gives the same Registry");
+    assert!(read.is_ok_and(|read| read == *registry), "the registry must survive a snapshot round trip");
     vec![
         ("snapshot", "MB", bytes.len() as f64 / 1e6),
         ("write a snapshot to memory", "ms", written),
@@ -93,7 +95,7 @@ fn snapshots(registry: &Registry) -> Vec<(&'static str, &'static str, f64)> {
     ]
 }
 
-/// Memory of this process that is in use, megabytes.
+/// Returns the RSS of this process in megabytes.
 pub(super) fn resident_mb() -> f64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap_or_default();

@@ -1,5 +1,6 @@
-//! A cluster of any size as a log makes it: agents, frameworks, tasks that run. Each envelope goes through its bytes, and after each
-//! one the Registry is shown to readers, as a master does it.
+//! Synthetic registry of any size, built by applying log entries for agents, frameworks and running tasks.
+//!
+//! As in a master, each envelope is encoded and decoded, and the registry is published to readers after each one.
 
 use std::path::Path;
 use std::time::Instant;
@@ -19,16 +20,16 @@ use tepui_scheduler_testing as testing;
 use super::Settings;
 use crate::harness::PATIENCE;
 
-/// Observations in one batch.
+/// Observations per batch.
 const BATCH: usize = 1_000;
 
-/// How large.
+/// Size of the synthetic cluster.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Size {
     pub(super) agents: usize,
     pub(super) tasks_each: usize,
     pub(super) frameworks: usize,
-    /// Agents that come back after a change of leader.
+    /// Number of agents that re-register after a leader change.
     pub(super) returning: usize,
 }
 
@@ -47,13 +48,13 @@ impl Size {
     }
 }
 
-/// Times by what was applied, microseconds.
+/// Apply times in microseconds, by kind of operation.
 pub(super) type Times = Vec<(&'static str, Vec<f64>)>;
 
 pub(super) struct Cluster {
     size: Size,
     registry: Registry,
-    /// What readers see: as long as it lives, whatever is changed is copied.
+    /// The clone that readers see. While it is alive, every change causes a copy-on-write.
     shown: Registry,
     now_ms: u64,
 }
@@ -75,7 +76,7 @@ pub(super) fn agent_info(number: usize) -> v1::AgentInfo {
     info
 }
 
-/// The task in this place of an agent, and whose it is.
+/// Returns an agent's task with index `place`, and the framework that owns it.
 pub(super) fn task(size: Size, agent: usize, place: usize) -> (FrameworkId, v1::TaskInfo) {
     let framework = (agent * 7 + place * 13) % size.frameworks;
     let mut info = testing::task(&format!("service-{framework}.instance-{agent}-{place}"), "cpus:1;mem:2048");
@@ -112,7 +113,7 @@ impl Cluster {
         self.registry
     }
 
-    /// Commits one operation; returns microseconds.
+    /// Commits one operation and returns the time taken, in microseconds.
     fn commit(&mut self, operation: Operation) -> f64 {
         self.now_ms += 1;
         let envelope = Envelope {
@@ -153,7 +154,7 @@ impl Cluster {
         })
     }
 
-    /// Makes everything; returns what each kind of operation cost.
+    /// Populates the registry and returns the cost of each kind of operation.
     pub(super) fn build(&mut self) -> Times {
         let size = self.size;
         self.commit(Operation::TakeLead(TakeLead { node_id: 1, ..Default::default() }));
@@ -179,7 +180,7 @@ impl Cluster {
         for place in 0..size.tasks_each {
             launches.extend((0..size.agents).map(|agent| self.launch(agent, place)));
         }
-        assert_eq!(self.registry.tasks.len(), size.agents * size.tasks_each, "every task fits");
+        assert_eq!(self.registry.tasks.len(), size.agents * size.tasks_each, "every task must fit");
         let (mut events, mut statuses) = (Vec::new(), Vec::new());
         for state in [TaskState::TaskStarting, TaskState::TaskRunning] {
             for agent in 0..size.agents {
@@ -210,7 +211,7 @@ impl Cluster {
         ]
     }
 
-    /// Tasks end and others take their places.
+    /// Finishes some tasks and launches replacements.
     pub(super) fn churn(&mut self) -> Times {
         let size = self.size;
         let (mut ends, mut launches) = (Vec::new(), Vec::new());
@@ -261,7 +262,8 @@ fn observed(framework: &FrameworkId, info: &v1::TaskInfo, state: TaskState) -> O
     }
 }
 
-/// Starts one real master whose log begins with this Registry, and waits until it leads. Its agents and frameworks never come, and are waited for.
+/// Bootstraps one real master from this registry and waits until it is the leader. Its agents and frameworks never
+/// connect; long failover grace periods keep them in the registry.
 pub(super) async fn found(
     settings: &Settings,
     folder: &Path,
@@ -275,8 +277,9 @@ pub(super) async fn found(
         .extend(["--agent-failover-grace=1hrs", "--framework-failover-grace=1hrs"].map(str::to_owned));
     options.log = "warn".to_owned();
     let mut cluster = LocalCluster::prepare(options)?;
-    let api_addr = cluster.masters().first().cloned().context("there is a master")?;
-    let peer_addr = format!("127.0.0.1:{}", cluster.peer_ports().first().context("it has a port")?);
+    let api_addr = cluster.masters().first().cloned().context("the cluster has no master")?;
+    let peer_addr =
+        format!("127.0.0.1:{}", cluster.peer_ports().first().context("the master has no peer port")?);
     let founding = Founding {
         cluster_id: uuid::Uuid::new_v4().to_string(),
         node_id: 1,

@@ -1,5 +1,7 @@
-//! A new leader of a large cluster: how long its turns are until it serves, while thousands of agents come back, and until the first
-//! offers are out. The log commits at once, so what is measured is the core alone.
+//! Leader takeover benchmark on a large registry. Measures the length of event loop turns until the new leader serves,
+//! while thousands of agents re-register, and until the first offers are sent.
+//!
+//! Proposals commit immediately, so only the master core is measured.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -11,7 +13,7 @@ use tepui_scheduler_core::{Config, Effect, Input, Master, MasterIdentity, Now, R
 
 use super::registry_cluster::{Cluster, Size, agent_id, agent_info, framework_id, status, task};
 
-/// Registrations that a turn of the shell takes in before their entries come back from the log.
+/// Number of registrations that the event loop accepts in one turn, before their entries are applied.
 const BATCH: usize = 64;
 
 type Line = (String, &'static str, &'static str, Vec<f64>);
@@ -23,7 +25,7 @@ pub(super) struct Lead {
     now: Now,
     wake_ms: Option<u64>,
     offers: usize,
-    /// Milliseconds of each turn since the last look: by the clock, and what of it this thread had the processor for.
+    /// Wall-clock time and thread CPU time of each turn in the current phase, in milliseconds.
     turns: Vec<(f64, f64)>,
 }
 
@@ -41,14 +43,14 @@ impl Lead {
         }
     }
 
-    /// Measures the phases, one after the other.
+    /// Measures the phases in sequence.
     pub(super) fn run(mut self) -> Vec<Line> {
         let mut lines = Vec::new();
         let size = self.size.name();
         self.phase(&mut lines, &format!("elected, until it serves, {size}"), |lead| {
             let identity = MasterIdentity { master_id: "m2".to_owned(), node_id: 2, ..Default::default() };
             lead.feed([Input::Elected { registry: lead.registry.clone(), identity, seed: [7; 32] }]);
-            assert!(lead.master.serving(), "the log commits at once");
+            assert!(lead.master.serving(), "the master must be serving, as proposals commit immediately");
         });
         self.phase(&mut lines, "a framework subscribes", |lead| lead.subscribe(0));
         self.phase(&mut lines, "what is left to do behind the election", Self::rest);
@@ -84,7 +86,7 @@ impl Lead {
         lines.push((format!("{what}: most processor time of {turns} turns"), "ms", "", vec![busiest]));
     }
 
-    /// Inputs of one turn of the shell, and then what comes back from the log, in one batch.
+    /// Feeds the inputs of one event loop turn, then the applied results of their proposals as one batch.
     fn feed(&mut self, inputs: impl IntoIterator<Item = Input>) {
         let mut inputs: VecDeque<Input> = inputs.into_iter().collect();
         while !inputs.is_empty() {
@@ -119,7 +121,7 @@ impl Lead {
         self.feed([Input::Tick]);
     }
 
-    /// Ticks until the next thing to do lies more than a second away.
+    /// Ticks until the next wake-up is more than half a second away.
     fn rest(&mut self) {
         while self.wake_ms.is_some_and(|at_ms| at_ms <= self.now.cluster_ms + 500) {
             self.tick();
@@ -141,7 +143,7 @@ impl Lead {
     }
 }
 
-/// Processor time of this thread, which other programs do not lengthen.
+/// Returns the CPU time of this thread in milliseconds. Other processes do not inflate it.
 fn processor_ms() -> f64 {
     let used = clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(std::time::Duration::from);
     used.unwrap_or_default().as_secs_f64() * 1e3

@@ -1,6 +1,8 @@
-//! What snapshots of a large state cost those who write: the longest time between two acknowledged changes while nothing else happens,
-//! while the leader takes a snapshot, and while a new master is sent one and installs it. Real masters with the timers that users have: the
-//! first begins with the Registry of 50,000 agents and 500,000 tasks, two join it, and then a fourth.
+//! Snapshot benchmark: the impact of large Raft snapshots on writers.
+//!
+//! Measures the longest time between two acknowledged writes when idle, while the leader takes a snapshot, and while a
+//! new master receives and installs one. The masters are real processes with the default timers. The first is
+//! bootstrapped with 50,000 agents and 500,000 tasks; two more join it, and then a fourth.
 
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
@@ -14,12 +16,12 @@ use super::registry_cluster::{Cluster, Size, found};
 use super::{Figure, Settings};
 use crate::harness::MachineLock;
 
-/// Four masters hold the state on two cores.
+/// Generous, because four masters with this state share two cores.
 const PATIENCE: Duration = Duration::from_secs(1_200);
 const CALM: Duration = Duration::from_secs(5);
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
-/// Starts one more master, and returns what the first one says once all of them vote.
+/// Adds a master and returns the first master's Raft status once all members are voters.
 async fn join(cluster: &mut LocalCluster, operator: &Client) -> anyhow::Result<GetRaft> {
     let index = cluster.add_master()?;
     cluster.start_master(index)?;
@@ -29,12 +31,12 @@ async fn join(cluster: &mut LocalCluster, operator: &Client) -> anyhow::Result<G
         if status.members.iter().filter(|member| member.voter()).count() > index && !status.changing() {
             return Ok(status);
         }
-        anyhow::ensure!(began.elapsed() < PATIENCE, "a master does not join\n{}", cluster.tails());
+        anyhow::ensure!(began.elapsed() < PATIENCE, "a master failed to join\n{}", cluster.tails());
         tokio::time::sleep(LOOK_AGAIN).await;
     }
 }
 
-/// Does something beside a client that changes a weight again as soon as it was answered. A change that is refused ends the measurement.
+/// Runs `work` while a client updates a weight back to back. A rejected update aborts the measurement.
 async fn beside_writes<T>(
     master: &str,
     what: &str,
@@ -52,7 +54,7 @@ async fn beside_writes<T>(
     };
     let done = tokio::select! {
         done = work => done?,
-        ended = write => anyhow::bail!("a change was refused while {what}: {ended:?}"),
+        ended = write => anyhow::bail!("a write was rejected while {what}: {ended:?}"),
     };
     let mut answered = answered.into_inner();
     answered.push(Instant::now());
@@ -73,10 +75,10 @@ pub(super) async fn pauses(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
     let mut cluster = found(settings, folder.path(), registry.await?).await?;
     let operator = Client::new(cluster.masters())?;
-    let leader = cluster.masters().first().cloned().context("there is a master")?;
+    let leader = cluster.masters().first().cloned().context("the cluster has no master")?;
     join(&mut cluster, &operator).await?;
     let before = join(&mut cluster, &operator).await?;
-    // Those who have just come make themselves ready to lead.
+    // Let the new masters finish preparing for leadership.
     tokio::time::sleep(CALM).await;
     let calm = async {
         tokio::time::sleep(CALM).await;

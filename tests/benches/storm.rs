@@ -1,5 +1,7 @@
-//! P5: the leader is killed under a fleet of simulated agents and running tasks; all agents and frameworks have to be back, and whoever
-//! reads meanwhile must not see a part of the state.
+//! Reconnection storm benchmark (P5): kills the leader of a large fleet of simulated agents with running tasks, and
+//! measures the time until all agents and frameworks have re-registered.
+//!
+//! Readers must never see partial state in the meantime.
 
 use std::collections::BTreeSet;
 use std::process::Stdio;
@@ -21,15 +23,15 @@ use crate::harness::{MachineLock, PATIENCE, TestFramework, eventually, task};
 
 const FRAMEWORKS: usize = 4;
 const PROCESSES: usize = 2;
-/// Longer than the time after which an agent repeats an update.
+/// Longer than the agents' status update retry interval.
 const SETTLED: Duration = Duration::from_secs(12);
-/// For so long after the end of a leader its successor is asked for numbers, and this often, as an eager monitor would.
+/// For how long and how often the new leader's metrics are polled after the kill, as an aggressive monitor would.
 const WATCHED: Duration = Duration::from_secs(3);
 const EAGER: Duration = Duration::from_secs(1);
-/// Connections that each master, and each process of agents, needs beside those of agents.
+/// File descriptors that each master and each agent process needs in addition to the agent connections.
 const SPARE_FILES: usize = 1_000;
 
-/// How large it is.
+/// Scale of the benchmark.
 #[derive(Clone, Copy)]
 struct Size {
     agents: usize,
@@ -37,18 +39,18 @@ struct Size {
     rounds: usize,
 }
 
-/// What a framework or a process of agents has to say.
+/// An event from a framework or from a process of simulated agents.
 #[derive(Debug)]
 enum Said {
     Subscribed {
         again: bool,
         at: Instant,
     },
-    /// One more task runs, or was heard of again.
+    /// A status update. `first` marks a task's first TASK_RUNNING.
     Update {
         first: bool,
     },
-    /// So many of a hundred agents of one process are registered.
+    /// This percentage of one process's agents is registered.
     Part {
         process: usize,
         percent: u32,
@@ -61,7 +63,7 @@ fn size(settings: &Settings) -> Size {
     if settings.short {
         return Size { agents: 300, tasks: 3_000, rounds: 1 };
     }
-    // One connection an agent at each master; each process of agents has one to every master.
+    // Each agent has a connection to each of the three masters.
     let files = nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE)
         .map_or(1_024, |(_, most)| usize::try_from(most).unwrap_or(usize::MAX));
     let room = files.saturating_sub(SPARE_FILES);
@@ -72,7 +74,7 @@ pub(super) async fn storm(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let size = size(settings);
     let (_, most) = nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE)?;
-    // Children inherit it. What cannot be raised is said by the number of agents.
+    // Child processes inherit the limit. A low hard limit shows in the reported number of agents.
     nix::sys::resource::setrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE, most, most)?;
     let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
     let mut options = Options::new(&settings.executable, folder.path().join("cluster"));
@@ -110,7 +112,7 @@ pub(super) async fn storm(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let pids: Vec<i32> = processes.iter().filter_map(Child::id).map(u32::cast_signed).collect();
     let mut figures = Samples::default();
     for number in 0..size.rounds {
-        // Reading all of the state takes as much time as some thousand agents do, so it is looked at once.
+        // Reading the full state costs as much as a few thousand agents do, so only the first round reads it.
         round(&mut cluster, size, number == 0, &pids, &mut heard, &mut figures).await?;
     }
     drop(processes);
@@ -141,12 +143,12 @@ struct Samples {
     most: Vec<f64>,
     agents: Vec<f64>,
     frameworks: Vec<f64>,
-    /// Seconds of the processor.
+    /// CPU seconds.
     masters_used: Vec<f64>,
     agents_used: Vec<f64>,
 }
 
-/// Seconds of the processor that these processes have used so far.
+/// Returns the total CPU seconds that these processes have used so far.
 fn used(pids: &[i32]) -> anyhow::Result<f64> {
     pids.iter().map(|pid| processor::seconds(*pid)).sum()
 }
@@ -159,8 +161,8 @@ async fn round(
     heard: &mut mpsc::UnboundedReceiver<Said>,
     samples: &mut Samples,
 ) -> anyhow::Result<()> {
-    // Launching so many keeps two cores busy, and so does what a new leader leaves for later; what is not acknowledged in time is said again.
-    // The leader is killed when all of that is over.
+    // The launches saturate two cores, as does a new leader's deferred work, and updates that are not acknowledged in
+    // time are resent. Wait until all of that has settled before killing the leader.
     while let Ok(Some(_)) = tokio::time::timeout(SETTLED, heard.recv()).await {}
     let leader = cluster.wait_for_leader(PATIENCE).await?;
     let others = (0..cluster.masters().len()).filter(|index| *index != leader);
@@ -171,7 +173,7 @@ async fn round(
     let reader = read(cluster, size, whole);
     let mut frameworks = Vec::new();
     let [mut agents, mut half, mut most] = [[None; PROCESSES]; 3];
-    let all = wait(heard, "everybody back", |said| {
+    let all = wait(heard, "re-registration of all agents and frameworks", |said| {
         match said {
             Said::Subscribed { again: true, at } => frameworks.push(*at),
             Said::Part { process, percent: 100, at, .. } => agents[*process] = Some(*at),
@@ -192,27 +194,28 @@ async fn round(
     samples.half.extend(half.into_iter().flatten().max().map(ms));
     samples.most.extend(most.into_iter().flatten().max().map(ms));
     samples.frameworks.extend(frameworks.into_iter().max().map(ms));
-    let (masters_used, agents_used) = after.context("not all agents came back")??;
+    let (masters_used, agents_used) = after.context("not all agents re-registered")??;
     samples.masters_used.push(masters_used - before.0);
     samples.agents_used.push(agents_used - before.1);
     cluster.start_master(leader)?;
-    // A master that still opens its log has no vote in the next round.
+    // A master that is still opening its log could not vote in the next round.
     let back = cluster.masters().swap_remove(leader);
     let http = reqwest::Client::builder().no_proxy().build()?;
-    eventually("the killed master's return", || async {
+    eventually("the killed master's restart", || async {
         http.get(format!("http://{back}/health")).send().await.ok()?.error_for_status().ok()
     })
     .await?;
     Ok(())
 }
 
-/// Reads counts from the new leader from its first answer on: they must be whole, and all of the state if that is asked for. Returns when it
-/// first answered.
+/// Polls the new leader's metrics from its first response on and checks that the counts are complete. With `whole`,
+/// also checks `/state`. Returns the time of the first response.
 async fn read(cluster: &LocalCluster, size: Size, whole: bool) -> anyhow::Result<Instant> {
     let http = reqwest::Client::builder().no_proxy().build()?;
     let (began, mut first) = (Instant::now(), None);
     while began.elapsed() < WATCHED {
-        // This costs the masters nothing. To count so many tasks does, and who is about to lead has other things to do.
+        // Finding the leader is cheap for the masters. Counting this many tasks is not, and would slow down a master
+        // that is taking over.
         let leader = cluster.wait_for_leader(PATIENCE).await?;
         let master = cluster.masters().swap_remove(leader);
         let Some(shown) = numbers(&http, &master).await else {
@@ -226,24 +229,24 @@ async fn read(cluster: &LocalCluster, size: Size, whole: bool) -> anyhow::Result
         let frameworks = number("master/frameworks_connected") + number("master/frameworks_disconnected");
         anyhow::ensure!(
             tasks == size.tasks as f64 && frameworks >= FRAMEWORKS as f64,
-            "a new leader showed {tasks} running tasks and {frameworks} frameworks"
+            "a new leader reported {tasks} running tasks and {frameworks} frameworks"
         );
         if is_first && whole {
             whole_state(&http, &master, size).await?;
         }
         tokio::time::sleep(EAGER).await;
     }
-    first.context("no new leader answered")
+    first.context("no new leader responded")
 }
 
-/// The numbers of a master, if it leads.
+/// Returns a master's metrics if it is the leader.
 async fn numbers(http: &reqwest::Client, master: &str) -> Option<serde_json::Value> {
     let answer = http.get(format!("http://{master}/metrics/snapshot")).send().await.ok()?;
     let shown: serde_json::Value = answer.error_for_status().ok()?.json().await.ok()?;
     (shown["master/elected"] == 1.0).then_some(shown)
 }
 
-/// As much of `/state` as is counted.
+/// The parts of `/state` that are counted.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Shown {
@@ -258,7 +261,7 @@ struct ShownFramework {
     tasks: Vec<IgnoredAny>,
 }
 
-/// The whole state, once: nothing is missing in it.
+/// Reads `/state` once and checks that it is complete.
 async fn whole_state(http: &reqwest::Client, master: &str, size: Size) -> anyhow::Result<()> {
     let shown: Shown = http.get(format!("http://{master}/state")).send().await?.json().await?;
     let agents = shown.slaves.len() + shown.recovered_slaves.len();
@@ -270,7 +273,7 @@ async fn whole_state(http: &reqwest::Client, master: &str, size: Size) -> anyhow
     Ok(())
 }
 
-/// Starts one process of agents and passes on what it says.
+/// Starts one process of simulated agents and forwards its progress reports.
 fn agents(
     cluster: &LocalCluster,
     process: usize,
@@ -283,13 +286,15 @@ fn agents(
         .args([(process * count).to_string(), count.to_string()])
         .arg(cluster.secret_file())
         .arg(cluster.masters().join(","))
-        // Huge pages, where the host gives them only to who asks: a quarter of their time went into finding pages. Masters run as they are.
+        // Request huge pages on hosts that grant them only on request: without them, page lookups take a quarter of the
+        // agents' time. The masters run with default settings.
         .env("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
         .context("start simulated agents")?;
-    let mut lines = BufReader::new(child.stdout.take().context("its output")?).lines();
+    let mut lines =
+        BufReader::new(child.stdout.take().context("capture the stdout of the simulated agents")?).lines();
     let said = said.clone();
     tasks.spawn(async move {
         while let Ok(Some(line)) = lines.next_line().await {
@@ -300,17 +305,17 @@ fn agents(
                 let _ = said.send(Said::Part { process, percent, at });
             }
         }
-        let _ = said.send(Said::Ended(format!("process {process} of agents")));
+        let _ = said.send(Said::Ended(format!("agent process {process}")));
     });
     Ok(child)
 }
 
-/// Launches so many tasks, each agent's share on its offer, and stays subscribed; refuses all offers after that.
+/// Launches `total` tasks, a share on each agent's offer. Then stays subscribed and declines all offers.
 async fn launch(mut framework: TestFramework, total: usize, said: mpsc::UnboundedSender<Said>) {
     let name = framework.id.value().to_owned();
     let mut launched = 0;
     let mut running = BTreeSet::new();
-    // Few, so that every agent gets some.
+    // Small, so that every agent gets tasks.
     const PER_OFFER: usize = 10;
     loop {
         let event = match framework.next().await {
@@ -376,7 +381,7 @@ async fn wait(
     let waiting = async {
         while let Some(said) = heard.recv().await {
             if let Said::Ended(who) = &said {
-                anyhow::bail!("{who} ended");
+                anyhow::bail!("{who} terminated unexpectedly");
             }
             if until(&said) {
                 break;
@@ -384,5 +389,7 @@ async fn wait(
         }
         Ok(())
     };
-    tokio::time::timeout(PATIENCE * 3, waiting).await.with_context(|| format!("no {what} in time"))?
+    tokio::time::timeout(PATIENCE * 3, waiting)
+        .await
+        .with_context(|| format!("timed out waiting for {what}"))?
 }

@@ -1,4 +1,5 @@
-//! P14: how many records a second a stream takes in, and what a commit costs; beside a program of one thread that computes the same without any of it.
+//! Stream throughput benchmark (P14): records per second and commit latency, compared with a single-threaded baseline
+//! that computes the same result without the framework.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -16,7 +17,7 @@ use crate::harness::{MachineLock, PATIENCE};
 const KEYS: u64 = 1_000;
 const FILES: u64 = 8;
 
-/// Numbered records, some forty bytes each, in files of equal size.
+/// Writes numbered records of about 40 bytes into files of equal size.
 fn write_input(folder: &Path, records: u64) -> anyhow::Result<()> {
     std::fs::create_dir_all(folder)?;
     for file in 0..FILES {
@@ -41,11 +42,11 @@ fn job(name: &str, root: &Path, rest: &str) -> anyhow::Result<Job> {
     Ok(Job::from_toml_str(&text)?)
 }
 
-/// Three masters and two agents, below `folder`: a job spreads its two executors over as many.
+/// Starts three masters and two agents under `folder`. A job spreads its two executors over the two agents.
 pub(super) async fn cluster(settings: &Settings, folder: &Path) -> anyhow::Result<LocalCluster> {
     let mut options = Options::new(&settings.executable, folder.join("cluster"));
     options.agents = 2;
-    // For the driver and both executors, and for those of the last job, which may still be ending.
+    // Enough for the driver and both executors, plus those of the previous job, which may still be exiting.
     options.resources = "cpus:8;mem:8192;disk:4096;ports:[31000-32000]".to_owned();
     options.log = "warn".to_owned();
     options.master_args = settings.master_args();
@@ -54,13 +55,13 @@ pub(super) async fn cluster(settings: &Settings, folder: &Path) -> anyhow::Resul
     Ok(cluster)
 }
 
-/// Runs a job to its end; returns records a second and the milliseconds of each commit.
+/// Runs a job to completion. Returns its records per second and the latency of each commit in milliseconds.
 pub(super) async fn run(cluster: &LocalCluster, job: &Job) -> anyhow::Result<(f64, Vec<f64>)> {
     tepui::commands::submit::submit_job(&cluster.masters(), job).await?;
     let client = tepui_sdk::operator::Client::new(cluster.masters())?;
     let deadline = Instant::now() + PATIENCE * 5;
     let register: Register = loop {
-        anyhow::ensure!(Instant::now() < deadline, "{} does not end\n{}", job.name, cluster.tails());
+        anyhow::ensure!(Instant::now() < deadline, "job {} did not finish\n{}", job.name, cluster.tails());
         tokio::time::sleep(Duration::from_millis(100)).await;
         let Ok(found) = client.state_get(&job.name, REGISTER_KEY).await else { continue };
         let register = serde_json::from_slice::<Register>(&found.value.unwrap_or_default());
@@ -78,7 +79,7 @@ pub(super) async fn run(cluster: &LocalCluster, job: &Job) -> anyhow::Result<(f6
     Ok((rate, batches.iter().map(|batch| batch.commit_ms as f64).collect()))
 }
 
-/// The same filter by one thread that reads, compares and writes.
+/// Single-threaded baseline of the filter job.
 fn filter_alone(folder: &Path) -> anyhow::Result<f64> {
     let began = Instant::now();
     let mut writer = csv::Writer::from_path(folder.join("passed-alone.csv"))?;
@@ -92,7 +93,7 @@ fn filter_alone(folder: &Path) -> anyhow::Result<f64> {
     Ok(records as f64 / began.elapsed().as_secs_f64())
 }
 
-/// Shows each record; returns how many there were.
+/// Calls `take` with each input record and returns the number of records.
 fn read_input(
     folder: &Path,
     mut take: impl FnMut(&csv::ByteRecord) -> anyhow::Result<()>,
@@ -112,7 +113,7 @@ fn number(record: &csv::ByteRecord, index: usize) -> anyhow::Result<i64> {
     Ok(std::str::from_utf8(&record[index])?.parse()?)
 }
 
-/// The same windows by one thread that reads, counts and writes.
+/// Single-threaded baseline of the windowed aggregation.
 fn alone(folder: &Path) -> anyhow::Result<f64> {
     let began = Instant::now();
     let mut counts: HashMap<(i64, Vec<u8>), (u64, u64)> = HashMap::new();

@@ -1,4 +1,4 @@
-//! `bench`: measures figures by their ids. Prints a table for people, or one line of JSON a figure.
+//! The `bench` command: runs benchmarks by ID and prints a table, or one JSON line per figure.
 
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -7,41 +7,42 @@ use std::process::{Command, ExitCode};
 use clap::Parser;
 use tepui_tests::benches::{self, Figure, IDS, Settings};
 
-/// With one of these every error takes a backtrace along: 15 per cent of the simulated agents' time in P5.
+/// With either variable set, every error captures a backtrace, which costs 15% of the simulated agents' time in P5.
 const BACKTRACES: [&str; 2] = ["RUST_BACKTRACE", "RUST_LIB_BACKTRACE"];
 
 #[derive(Parser)]
 #[command(
-    about = "Measures Tepui",
+    about = "Runs Tepui's benchmarks",
     after_help = "Examples:\n  bench P4 P13\n  bench all --json\n  bench P12 --short\n  bench elections --minutes 10 --profile wan"
 )]
 struct Arguments {
-    /// Ids from P1 to P15, `elections`, `kafka`, `nexmark`, `receivers`, `registry`, `snapshots`, `soak`, or `all`.
+    /// Benchmarks to run: P1 to P15, `elections`, `kafka`, `nexmark`, `receivers`, `registry`, `snapshots`, `soak`, or
+    /// `all`.
     #[arg(required = true)]
     ids: Vec<String>,
-    /// A smoke run with few repetitions.
+    /// Do a smoke run with few repetitions.
     #[arg(long)]
     short: bool,
-    /// Minutes of each part of `elections`; ten are the proof.
+    /// Duration of each phase of `elections`, in minutes. Use 10 for a conclusive result.
     #[arg(long, default_value_t = 0.5)]
     minutes: f64,
-    /// The masters' `--raft-profile`.
+    /// Start the masters with this `--raft-profile`.
     #[arg(long)]
     profile: Option<String>,
     /// The `tepui` executable to measure [default: the result of `cargo build --release`].
     #[arg(long, value_name = "FILE")]
     tepui: Option<std::path::PathBuf>,
-    /// Where `soak` draws its curves, as SVG.
+    /// Write the plots of `soak` to this SVG file.
     #[arg(long, value_name = "FILE")]
     plot: Option<std::path::PathBuf>,
-    /// One line of JSON a figure.
+    /// Print one JSON line per figure.
     #[arg(long)]
     json: bool,
 }
 
 fn main() -> ExitCode {
     if let Err(error) = run_without_backtraces() {
-        eprintln!("start again without backtraces: {error}");
+        eprintln!("failed to re-execute without backtraces: {error}");
         return ExitCode::FAILURE;
     }
     if std::env::args().nth(1).as_deref() == Some("raft-node") {
@@ -57,15 +58,15 @@ fn main() -> ExitCode {
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!("start the runtime: {error}");
+            eprintln!("failed to start the runtime: {error}");
             return ExitCode::FAILURE;
         }
     };
     runtime.block_on(measure_all(&arguments))
 }
 
-/// Becomes the same command without backtraces if they are wanted, so that figures do not depend on who measures. What it starts has its
-/// environment.
+/// Re-executes this command with backtraces disabled if they are enabled, so that results do not depend on the caller's
+/// environment. Child processes inherit the change.
 fn run_without_backtraces() -> io::Result<()> {
     let wanted = |name: &str| std::env::var_os(name).is_some_and(|value| value != "0");
     if !BACKTRACES.into_iter().any(wanted) {
@@ -76,7 +77,7 @@ fn run_without_backtraces() -> io::Result<()> {
     for name in BACKTRACES {
         again.env_remove(name);
     }
-    // Returns only if that is not possible.
+    // `exec` returns only on failure.
     Err(again.exec())
 }
 
@@ -88,13 +89,13 @@ async fn measure_all(arguments: &Arguments) -> ExitCode {
         arguments.ids.clone()
     };
     if let Some(unknown) = ids.iter().find(|id| !IDS.contains(&id.as_str())) {
-        eprintln!("unknown id {unknown}; known are {}", IDS.join(" "));
+        eprintln!("unknown benchmark {unknown}; available: {}", IDS.join(" "));
         return ExitCode::from(2);
     }
     let executable = match arguments.tepui.clone().map_or_else(tepui_tests::cargo::build_release, Ok) {
         Ok(executable) => executable,
         Err(error) => {
-            eprintln!("failed to build tepui: {error:#}. Name an executable with --tepui.");
+            eprintln!("failed to build tepui: {error:#}; specify an executable with --tepui");
             return ExitCode::FAILURE;
         }
     };

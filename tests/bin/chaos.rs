@@ -1,5 +1,7 @@
-//! `chaos`: kills, pauses, stops, cuts off and starves real processes under load, cycle after cycle. Prints what was done, what was
-//! lost, and how long recovery took. Exit code 1 on any loss.
+//! The `chaos` command: runs a fault campaign that kills, pauses, stops, partitions and starves real processes under
+//! load, one fault per cycle.
+//!
+//! Prints the injected faults, any losses and the recovery times. Exits with code 1 on any loss.
 
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
@@ -13,73 +15,74 @@ use tepui_tests::points;
 
 #[derive(Parser)]
 #[command(
-    about = "Kills, pauses and cuts off a real cluster under load, and checks that nothing is lost",
+    about = "Kills, pauses and partitions a real cluster under load, and checks that nothing is lost",
     after_help = "Examples:\n  chaos --cycles 20\n  chaos --cycles 1000 --sum campaign.jsonl --masters 5\n  chaos --minutes 30 --json\n  chaos --fail-points 500\n  chaos --stream 60\n\n\
-        With --sum, --cycles is the sum over all runs with that file: a run that was ended is gone on with by the same command."
+        With --sum, --cycles is the total over all runs with that file: repeat the command to resume a run."
 )]
 struct Arguments {
-    /// How many faults, one after the other; without end if only --minutes is given.
+    /// Number of faults to inject, one per cycle. Unlimited if only --minutes is given.
     #[arg(long)]
     cycles: Option<u64>,
-    /// Ends after the cycle in which this time is over.
+    /// Stop after the cycle in which this many minutes have elapsed.
     #[arg(long)]
     minutes: Option<f64>,
-    /// The same seed gives the same faults; their effects depend on the machine.
+    /// Random seed. The same seed injects the same faults; their effects depend on the machine.
     #[arg(long)]
     seed: Option<u64>,
-    /// 3 or 5.
+    /// Number of masters, typically 3 or 5.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=9))]
     masters: u8,
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=20))]
     agents: u8,
-    /// Tasks launched a second, all the time.
+    /// Number of tasks to launch per second throughout the run.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(0..=100))]
     launches: u32,
-    /// No streaming job beside the rest.
+    /// Do not run a streaming job during the campaign.
     #[arg(long)]
     no_stream: bool,
-    /// Only kinds of faults that have this text in them, such as `leader kill`.
+    /// Inject only the fault kinds whose name contains this text, such as `leader kill`.
     #[arg(long, value_name = "TEXT")]
     only: Option<String>,
-    /// Leaves the campaign's folder, /tmp/tepui-chaos-…, with all logs, until the next campaign.
+    /// Keep the campaign's directory, /tmp/tepui-chaos-…, with all logs, until the next campaign.
     #[arg(long)]
     keep: bool,
-    /// How the network is made.
+    /// How to set up the cluster's network.
     #[arg(long, value_enum, default_value_t = Form::Auto)]
     form: Form,
-    /// Adds each cycle to this file, and counts and prints all that are in it.
+    /// Append each cycle to this file, and report totals over all cycles in it.
     #[arg(long, value_name = "FILE")]
     sum: Option<PathBuf>,
-    /// Writes down every operation on the registers, one JSON object a line.
+    /// Record every register operation in this file, one JSON object per line.
     #[arg(long, value_name = "FILE")]
     record: Option<PathBuf>,
-    /// Instead of faults: so many rounds in which every link is interrupted for moments while a scheduler launches jobs.
+    /// Instead of the campaign, run this many rounds that briefly interrupt every link while a scheduler launches jobs.
     #[arg(long, value_name = "ROUNDS", conflicts_with_all = ["cycles", "minutes", "sum"])]
     interruptions: Option<u64>,
-    /// Instead of faults: kills one agent so often, each time at another named point of its work.
+    /// Instead of the campaign, kill one agent this many times, each time at a different fail point.
     #[arg(long, value_name = "CYCLES", conflicts_with_all = ["cycles", "minutes", "sum", "interruptions"])]
     fail_points: Option<u64>,
-    /// Instead of faults: one stream for so long, of which something is killed every few seconds, and the memory of all processes.
+    /// Instead of the campaign, run one stream for this long, kill a process every few seconds, and track the memory of
+    /// all processes.
     #[arg(long, value_name = "MINUTES", conflicts_with_all = ["cycles", "minutes", "sum", "interruptions", "fail_points"])]
     stream: Option<f64>,
-    /// Seconds from one of these kills to the next.
+    /// Interval between the kills of --stream.
     #[arg(long, value_name = "SECONDS", default_value_t = 20, requires = "stream")]
     every: u64,
-    /// One line of JSON a figure instead of text.
+    /// Print one JSON line per figure instead of text.
     #[arg(long)]
     json: bool,
-    /// Timers for a debug build on a busy machine; recovery times mean nothing then.
+    /// Use slow timers, for a debug build on a busy machine. Recovery times are then meaningless.
     #[arg(long)]
     slow_timers: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Form {
-    /// The full form where the system allows, else the reduced one.
+    /// The full form if the system allows it, otherwise the reduced form.
     Auto,
-    /// A network namespace for every master and agent (root).
+    /// A network namespace for every master and agent (requires root).
     Full,
-    /// Loopback, with a gateway in front of everything that a master listens on.
+    /// Loopback, with a proxy in front of every port that a master listens on.
     Reduced,
 }
 
@@ -96,7 +99,7 @@ fn main() -> ExitCode {
         Stage::Campaign => campaign(&arguments, true),
     };
     done.unwrap_or_else(|error| {
-        // A cluster that does not come back has lost everything.
+        // A cluster that does not recover counts as a total loss.
         eprintln!("{error:#}");
         ExitCode::FAILURE
     })
@@ -104,17 +107,20 @@ fn main() -> ExitCode {
 
 fn outside(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     inside::sweep();
-    let possible =
-        if arguments.form == Form::Reduced { Err("asked for".to_owned()) } else { inside::is_possible() };
+    let possible = if arguments.form == Form::Reduced {
+        Err("requested with --form".to_owned())
+    } else {
+        inside::is_possible()
+    };
     match possible {
         Ok(()) => match inside::go()? {},
         Err(why) => {
-            anyhow::ensure!(arguments.form != Form::Full, "no full form here: {why}");
+            anyhow::ensure!(arguments.form != Form::Full, "the full form is not available: {why}");
             if arguments.stream.is_some() {
-                say(arguments, &format!("among the processes of this machine ({why})"));
+                say(arguments, &format!("running without namespaces ({why})"));
                 return endure(arguments);
             }
-            say(arguments, &format!("reduced form: loopback and gateways ({why})"));
+            say(arguments, &format!("reduced form: loopback and proxies ({why})"));
             campaign(arguments, false)
         }
     }
@@ -137,7 +143,7 @@ fn campaign(arguments: &Arguments, full: bool) -> anyhow::Result<ExitCode> {
     let settings = Settings {
         cycles: wanted.saturating_sub(sum.cycles()),
         within: arguments.minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0)),
-        // A run that goes on with others does not repeat them.
+        // A resumed run must not repeat the faults of earlier runs.
         seed: seed.wrapping_add(sum.cycles()),
         masters: usize::from(arguments.masters),
         agents: usize::from(arguments.agents),
@@ -168,7 +174,7 @@ fn campaign(arguments: &Arguments, full: bool) -> anyhow::Result<ExitCode> {
     Ok(if report.losses.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// One agent, killed at named points.
+/// Runs the fail point campaign against one agent.
 #[expect(clippy::print_stdout, reason = "a command that prints results")]
 fn points(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     let settings = points::Settings {
@@ -185,7 +191,7 @@ fn points(arguments: &Arguments) -> anyhow::Result<ExitCode> {
         say(arguments, &format!("{times:>5}  {point}"));
     }
     println!(
-        "seed {}: killed {} times in {:.0} s; {} tasks ran once, {} told as not run, {} lost",
+        "seed {}: killed {} times in {:.0} s; {} tasks ran once, {} reported as not run, {} lost",
         settings.seed,
         settings.cycles,
         began.elapsed().as_secs_f64(),
@@ -199,14 +205,14 @@ fn points(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     Ok(if report.losses.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// One stream for a long time.
+/// Runs the stream endurance test.
 #[expect(clippy::print_stdout, reason = "a command that prints results")]
 fn endure(arguments: &Arguments) -> anyhow::Result<ExitCode> {
-    // Better known now than at the end.
+    // Fail now rather than at the end of the run.
     let python = Command::new("python3").arg("--version").output();
     anyhow::ensure!(
         python.is_ok_and(|python| python.status.success()),
-        "there is no python3, which counts the output again"
+        "python3 is required to verify the output, but was not found"
     );
     let settings = Settings {
         seed: arguments.seed.unwrap_or_else(|| u64::from(rand::random::<u32>())),
@@ -223,7 +229,7 @@ fn endure(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     let endured = tokio::runtime::Runtime::new()?
         .block_on(tepui_tests::unless_interrupted(run))
         .map_err(|error| error.context(format!("seed {}", settings.seed)))?;
-    say(arguments, "\nkilled; milliseconds without a commit   times      p50      p99      max");
+    say(arguments, "\nvictim (ms without a commit)            kills      p50      p99      max");
     for figure in endured.figures() {
         if arguments.json {
             println!("{}", serde_json::to_string(&figure)?);
@@ -231,7 +237,7 @@ fn endure(arguments: &Arguments) -> anyhow::Result<ExitCode> {
         let Figure { what, n, p50, p99, max, .. } = &figure;
         say(arguments, &format!("{what:<40} {n:>4} {p50:>8.0} {p99:>8.0} {max:>8.0}"));
     }
-    say(arguments, "\nmemory, MB, median of a third of the time     begin   middle      end");
+    say(arguments, "\nmemory (MB, median of each third of run)      start   middle      end");
     for (name, parts) in endured.memory() {
         if arguments.json {
             let memory = serde_json::json!({ "id": "R5", "what": format!("memory of {name}"), "unit": "MB", "thirds": parts });
@@ -242,16 +248,16 @@ fn endure(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     }
     endured.ended.iter().for_each(|server| println!("{server}"));
     println!(
-        "\n{:.1} min, seed {}: {} killed, {} servers ended by themselves, {} records read; counted again: {}",
+        "\n{:.1} min, seed {}: {} killed, {} servers exited unexpectedly, {} records read; recount: {}",
         endured.lasted.as_secs_f64() / 60.0,
         settings.seed,
         endured.deaths.len(),
         endured.ended.len(),
         endured.records,
         match endured.recount.as_deref() {
-            Some("each once") => "0 lost, 0 twice",
+            Some("each once") => "0 lost, 0 duplicated",
             Some(wrong) => wrong,
-            None => "not at all",
+            None => "not performed",
         }
     );
     Ok(if endured.is_whole() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -267,7 +273,8 @@ fn interrupted(arguments: &Arguments, brief: &chaos::Brief) -> anyhow::Result<Ex
     say(
         arguments,
         &format!(
-            "{} interruptions in {} rounds: {} jobs run once, {} told as not run; a job after a round has run after p50 {:.0}, max {:.0} ms\n{} lost",
+            "{} interruptions in {} rounds: {} jobs ran once, {} reported as not run; \
+             job completion after a round: p50 {:.0}, max {:.0} ms\n{} lost",
             brief.interruptions,
             brief.goes_on_after.len(),
             brief.jobs,
@@ -308,7 +315,8 @@ fn total(arguments: &Arguments, report: &Report, sum: &Sum, took: Duration) -> a
         return Ok(());
     }
     println!(
-        "\n{} cycles in {:.0} s: {} acknowledged writes by {} launches of the driver, {} zombies fenced, {} tasks run once, {} told as not run",
+        "\n{} cycles in {:.0} s: {} acknowledged writes by {} launches of the driver, {} zombies fenced, \
+         {} tasks ran once, {} reported as not run",
         report.cycles.len(),
         took.as_secs_f64(),
         report.writes,
@@ -317,14 +325,14 @@ fn total(arguments: &Arguments, report: &Report, sum: &Sum, took: Duration) -> a
         report.tasks,
         report.dropped
     );
-    println!("operations on registers: {}; looks at what is in use: {}", report.operations, report.looks);
-    println!("checkpoints at which all masters had the same state: {}", report.checkpoints);
-    println!("streams: {} counted again, {} times forward", report.streams, report.batches);
+    println!("register operations: {}; resource usage checks: {}", report.operations, report.looks);
+    println!("consistency checks passed by all masters: {}", report.checkpoints);
+    println!("streams: {} recounted, {} advances observed", report.streams, report.batches);
     for without in &report.without {
         println!("note: {without}");
     }
     let seeds: Vec<String> = sum.seeds().iter().map(|(seed, count)| format!("{seed} ({count})")).collect();
-    println!("{} cycles in all; seeds and their cycles: {}", sum.cycles(), seeds.join(", "));
+    println!("{} cycles in total; seeds (cycles): {}", sum.cycles(), seeds.join(", "));
     for figure in &figures[1..] {
         println!(
             "  {:<76} n {:>4}  p50 {:>7.0}  p99 {:>7.0}  max {:>7.0} ms",

@@ -1,4 +1,5 @@
-//! `conformance`: carries out the scenarios of `docs/conformance.md` on clusters of its own. Prints what passed, failed and was skipped.
+//! The `conformance` command: runs the scenarios of `docs/reference/conformance.md` on local clusters that it starts,
+//! and prints which passed, failed or were skipped.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -8,7 +9,7 @@ use tepui_proto::MediaType;
 use tepui_tests::conformance::{self, Encodings, Outcome, Report, Settings, State, Summary};
 
 /// The page that `--write-docs` writes.
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/conformance.md");
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/conformance.md");
 
 #[derive(Parser)]
 #[command(
@@ -16,19 +17,19 @@ const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/conformance.md"
     after_help = "Examples:\n  conformance --list\n  conformance --run 46 110b task_groups\n  conformance --json"
 )]
 struct Arguments {
-    /// Show all scenarios and run none.
+    /// List all scenarios without running them.
     #[arg(long, conflicts_with_all = ["run", "write_docs"])]
     list: bool,
     /// Run the scenarios with these numbers or names [default: all].
     #[arg(long, value_name = "N", num_args = 0..)]
     run: Option<Vec<String>>,
-    /// Give all masters the timers that users have, instead of the slow ones of tests: for timings, in a release build.
+    /// Run the masters with the default timers instead of the slow test timers. Use it for timings in a release build.
     #[arg(long)]
     default_timers: bool,
-    /// One line of JSON a scenario and encoding, and one with the count.
+    /// Print one JSON line per scenario and encoding, and one with the totals.
     #[arg(long)]
     json: bool,
-    /// Run all and write the page in the documentation.
+    /// Run all scenarios and regenerate docs/reference/conformance.md.
     #[arg(long, conflicts_with = "run")]
     write_docs: bool,
 }

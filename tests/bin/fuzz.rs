@@ -1,4 +1,5 @@
-//! `fuzz`: feeds decoders by command. One line for each target; a failure prints the lines that repeat it.
+//! The `fuzz` command: runs the fuzz targets and prints one line per target. On a failure it prints the commands that
+//! reproduce it.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -6,24 +7,25 @@ use std::process::ExitCode;
 use clap::Parser;
 use tepui_tests::fuzz::{self, Target};
 
-/// Stack of the thread that decodes: what a server's worker has, so that depth which is too much for one shows here.
+/// Stack size of the fuzzing thread. It matches a server's worker threads, so that recursion too deep for them
+/// overflows here too.
 const STACK_BYTES: usize = 2 << 20;
 
 #[derive(Parser)]
-#[command(about = "Feeds decoders with generated and damaged input")]
+#[command(about = "Fuzzes the decoders with generated and corrupt input")]
 struct Arguments {
-    /// Name of a target, or `all`; `list` prints the names.
+    /// Target to run, or `all`. `list` prints the available targets.
     #[arg(long, default_value = "all")]
     target: String,
-    /// Inputs for each target.
+    /// Number of inputs per target.
     #[arg(long, default_value_t = 1_000_000)]
     inputs: u64,
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Feeds this one input, given in hexadecimal digits.
+    /// Run only this input, given in hexadecimal.
     #[arg(long, value_name = "HEX")]
     input: Option<String>,
-    /// Writes each input to this file before it is fed: the last one is what ended the process.
+    /// Write each input to this file before running it, to capture an input that crashes the process.
     #[arg(long)]
     trace: Option<PathBuf>,
 }
@@ -46,7 +48,7 @@ fn work(arguments: &Arguments) -> bool {
     }
     targets.retain(|target| arguments.target == "all" || target.name() == arguments.target);
     if targets.is_empty() {
-        println!("there is no target '{}'; --target list names all", arguments.target);
+        println!("unknown target '{}'; use --target list to see the available targets", arguments.target);
         return false;
     }
     let mut good = true;

@@ -1,4 +1,4 @@
-//! The binary that users run, built by this package so that its tests can start it.
+//! The `tepui` executable, built by this package too so that its tests can start it.
 
 use std::process::ExitCode;
 

@@ -1,8 +1,10 @@
-//! The case in which Mesos with Chronos broke for good in 2015: the network was interrupted for moments, again and again; the scheduler
-//! was given up, or did not come back, and its jobs never ran again until somebody restarted it.
+//! Flapping network test: brief, repeated link interruptions.
 //!
-//! Here every link is interrupted for moments, in turn and all at once, while a scheduler with the default settings launches jobs. It must
-//! always go on by itself, as the same framework.
+//! This scenario permanently broke Mesos with Chronos in 2015: the scheduler was removed or never reconnected, and its
+//! jobs did not run again until an operator restarted it.
+//!
+//! The test briefly interrupts every link, one at a time and all at once, while a scheduler with default settings
+//! launches jobs. The scheduler must always recover on its own, with the same framework ID.
 
 use std::time::{Duration, Instant};
 
@@ -14,28 +16,28 @@ use super::run::Campaign;
 use super::{Settings, inside};
 use crate::harness::MachineLock;
 
-/// How long a link is interrupted, and how long it is whole before the next one is, milliseconds.
+/// Ranges for the duration of an interruption and of the pause before the next one, in milliseconds.
 const INTERRUPTED: (u64, u64) = (50, 900);
 const WHOLE: (u64, u64) = (20, 300);
 
-/// What came of it.
+/// Results of the flapping network test.
 #[derive(Clone, Debug, Default)]
 pub struct Brief {
     pub interruptions: u64,
-    /// Jobs that ran, once each.
+    /// Jobs that ran exactly once.
     pub jobs: usize,
-    /// Jobs of which the scheduler was told that they did not run.
+    /// Jobs that were reported to the scheduler as not run.
     pub dropped: usize,
-    /// After each round, how long it took until a job that was wanted then had run, milliseconds.
+    /// For each round, the time until a job submitted right after it had finished, in milliseconds.
     pub goes_on_after: Vec<f64>,
-    /// Broken promises.
+    /// Violated guarantees.
     pub losses: Vec<String>,
 }
 
-/// Interrupts every link so many times, in two ways: packets that vanish, and connections that break.
+/// Runs `rounds` rounds. Each interrupts every link in two ways: by dropping packets and by resetting connections.
 ///
 /// # Errors
-/// When the cluster does not come up, or jobs do not run any more.
+/// When the cluster does not start, or jobs stop running.
 pub async fn interrupt(settings: &Settings, rounds: u64) -> anyhow::Result<Brief> {
     let _lock = tokio::task::block_in_place(MachineLock::shared)?;
     let folder = tempfile::Builder::new().prefix(&inside::folder_prefix()).tempdir()?;
@@ -59,7 +61,7 @@ impl Campaign {
         let (masters, agents) = (self.reach.masters, self.reach.agents);
         let mut turns: Vec<(Vec<Site>, Vec<Site>)> =
             links(masters, agents).into_iter().map(|(one, other)| (vec![one], vec![other])).collect();
-        // And all at once.
+        // The last turn interrupts all links at once.
         turns.push(((0..masters).map(Site::Master).collect(), sites(masters, agents)));
         for (ones, others) in &turns {
             for trouble in [Trouble::Cut, Trouble::Broken] {
@@ -75,7 +77,7 @@ impl Campaign {
         let since = Instant::now();
         self.tasks.go_on(false);
         self.tasks.launch(&format!("after-round-{round}"));
-        self.tasks.settle().await.context("jobs do not run any more")?;
+        self.tasks.settle().await.context("jobs stopped running")?;
         brief.goes_on_after.push(since.elapsed().as_secs_f64() * 1_000.0);
         self.healthy().await?;
         let (tally, wrong) = self.tasks.check(false)?;
@@ -86,11 +88,11 @@ impl Campaign {
         brief.losses.extend(self.broken_promises());
         let ids = self.tasks.ids();
         if ids.len() != 1 {
-            brief.losses.push(format!("the scheduler had to become another framework: {ids:?}"));
+            brief.losses.push(format!("the scheduler's framework ID changed: {ids:?}"));
         }
         let known = self.operator.get_frameworks().await?;
         if !known.completed_frameworks.is_empty() || known.frameworks.iter().any(|one| !one.active()) {
-            brief.losses.push("a framework was given up, or is not active".to_owned());
+            brief.losses.push("a framework was removed or is inactive".to_owned());
         }
         Ok(())
     }

@@ -1,5 +1,7 @@
-//! Clients that read and write a few registers at once, each operation once, whatever becomes of it: that is what the histories are made
-//! of. They write with the token of the driver's newest launch.
+//! Register clients that generate the histories for the linearizability check.
+//!
+//! The clients concurrently read and write a few registers and never retry an operation, whatever its outcome. They
+//! write with the token of the driver's latest launch.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -18,15 +20,15 @@ use super::drivers::Launch;
 use super::history::{Action, Answer, Histories, Outcome};
 use super::writer::NAME;
 
-/// Registers, and clients of each.
+/// Number of registers, and of clients per register.
 const REGISTERS: usize = 3;
 const CLIENTS: usize = 3;
-/// Between two operations of a client.
+/// Pause between two operations of a client.
 const PAUSE: Duration = Duration::from_millis(15);
-/// After this nobody waits for an answer any more.
+/// Request timeout.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// What all clients share.
+/// State shared by all clients.
 pub(super) struct Shared {
     histories: Mutex<Histories>,
     launch: Mutex<Option<Launch>>,
@@ -34,7 +36,7 @@ pub(super) struct Shared {
     began: Instant,
 }
 
-/// One line of the record of operations.
+/// One line of the operation log that `--record` writes.
 #[derive(Serialize)]
 struct Line<'a> {
     client: usize,
@@ -46,12 +48,12 @@ struct Line<'a> {
 }
 
 impl Shared {
-    /// The histories so far.
+    /// Locks and returns the histories recorded so far.
     pub(super) fn histories(&self) -> MutexGuard<'_, Histories> {
         self.histories.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on this launch writes.
+    /// Makes the clients write with this launch's token and generation from now on.
     pub(super) fn launched(&self, launch: &Launch) {
         *self.launch.lock().unwrap_or_else(PoisonError::into_inner) = Some(launch.clone());
     }
@@ -63,23 +65,23 @@ impl Shared {
     fn write(&self, line: &Line<'_>) {
         if let Some(file) = &self.file {
             let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
-            // A record for people: what is judged is in memory.
+            // Errors are ignored: the file is only for debugging, and the checker uses the in-memory history.
             let _full = serde_json::to_string(line).map(|line| writeln!(file, "{line}"));
         }
     }
 }
 
-/// Runs until it is dropped.
+/// The client tasks, which run until this is dropped.
 pub(super) struct Clients {
     pub(super) shared: Arc<Shared>,
     _work: JoinSet<()>,
 }
 
 impl Clients {
-    /// Starts them.
+    /// Starts the clients.
     ///
     /// # Errors
-    /// When the record of operations cannot be written, or no HTTP client can be made.
+    /// When the operation log or an HTTP client cannot be created.
     pub(super) fn start(masters: &[String], record: Option<&Path>) -> anyhow::Result<Self> {
         let file = record.map(std::fs::File::create).transpose()?;
         let shared = Arc::new(Shared {
@@ -118,7 +120,7 @@ struct Client {
     at: usize,
     number: usize,
     key: String,
-    /// The newest version it has heard of.
+    /// The latest version that this client has seen.
     version: u64,
 }
 
@@ -129,11 +131,11 @@ impl Client {
             tokio::time::sleep(PAUSE).await;
             let Some(launch) = self.shared.launch() else { continue };
             values += 1;
-            // No two writes write the same.
+            // Every write has a unique value.
             let value = values * 1_000 + self.number as u64 + 1;
             let reads = rand::rng().random_range(0..3) == 0;
             let action = if reads { Action::Read } else { Action::Cas { expected: self.version, value } };
-            // A read may go to any master, if that is told to prove that it misses nothing.
+            // A read may go to any master if it asks for `consistent=true`.
             let anywhere = reads && rand::rng().random_range(0..2) == 0;
             let master = if anywhere { rand::rng().random_range(0..self.masters.len()) } else { self.at };
             let invoked = self.shared.began.elapsed();
@@ -165,7 +167,7 @@ impl Client {
         }
     }
 
-    /// Does it once. With a read comes the place in the log that it shows.
+    /// Performs one operation without retrying. For a read, also returns the log index that it reflects.
     async fn perform(
         &self,
         action: Action,
@@ -206,13 +208,13 @@ impl Client {
             .body(wire::encode(MediaType::Protobuf, &call));
         let answer = match request.send().await {
             Ok(answer) => answer,
-            // It was never sent.
+            // The request was never sent.
             Err(error) if error.is_connect() => return (Outcome::Failed, None),
             Err(_unknown) => return (Outcome::Unknown, None),
         };
         match answer.status().as_u16() {
             200 => {}
-            // Whoever sends elsewhere has done nothing.
+            // A master that redirects has not applied the request.
             307 => return (Outcome::Failed, None),
             _unclear => return (Outcome::Unknown, None),
         }
@@ -230,7 +232,7 @@ fn outcome(action: Action, response: Response) -> Outcome {
     match (action, response.state_get, response.state_cas) {
         (Action::Read, Some(found), _) => {
             let text = std::str::from_utf8(found.value()).unwrap_or_default();
-            // What is no number was written by nobody, and neither was this.
+            // No client writes a non-numeric value or `u64::MAX`, so the checker will flag it.
             let value = if found.version() == 0 { 0 } else { text.parse().unwrap_or(u64::MAX) };
             Outcome::Ok(Answer::Found { version: found.version(), value })
         }

@@ -1,4 +1,5 @@
-//! Carries out one fault: begins it, waits for the first write that is acknowledged afterwards, ends it, and brings back what was taken.
+//! Fault injection for one cycle: injects the fault, waits for the first acknowledged write after it, heals the fault
+//! and restarts the processes that are down.
 
 use std::time::{Duration, Instant};
 
@@ -13,33 +14,33 @@ use super::writer::open;
 use super::{Fault, Way, hosts};
 use crate::harness::{PATIENCE, eventually};
 
-/// How late packets are where they are slow.
+/// Added latency of a slow link.
 const LATE: Duration = Duration::from_millis(80);
-/// Of a thousand packets so many are lost.
+/// Packet loss rate of a lossy link, per thousand.
 const LOST: u32 = 50;
-/// Bytes a second of a slow drip.
+/// Bandwidth of a throttled link, in bytes per second.
 const DRIP: u32 = 2_000;
-/// A link that is interrupted is so for the first part of this time.
+/// Downtime and period of a link flap: the link is down at the start of each period.
 const FLAP: (Duration, Duration) = (Duration::from_millis(400), Duration::from_millis(600));
 
-/// A fault that has begun.
+/// A fault in progress.
 struct Begun {
     at: Instant,
     leader: usize,
-    /// The driver's generation from which on writes count.
+    /// Lowest driver generation whose writes count as recovery.
     generation: u64,
-    /// How far the streams had come.
+    /// Progress of the streams when the fault began.
     progress: u64,
-    /// What can open only so many files, and how many it could.
+    /// The process whose file descriptor limit was lowered, and its previous limit.
     limited: Option<(i32, u64)>,
 }
 
 impl Campaign {
-    /// Does it, waits for the first write that is acknowledged afterwards, and brings back what was taken away. Returns how long that
-    /// write took.
+    /// Injects the fault, waits for the first acknowledged write after it, and restores the cluster. Returns the time
+    /// from the fault to that write.
     ///
     /// # Errors
-    /// When there is no such write in time, or something cannot be done.
+    /// When no write is acknowledged in time, or a step fails.
     pub(super) async fn disturb(&mut self, fault: Fault, launches: &[String]) -> anyhow::Result<Duration> {
         let leader = self.cluster.wait_for_leader(PATIENCE).await?;
         let mut begun = self.begin(fault, leader)?;
@@ -70,19 +71,27 @@ impl Campaign {
                 begun.at = self.drivers.kill_newest();
                 begun.generation += 1;
             }
-            Fault::KillStream => self.stream.as_ref().context("a stream")?.kill("stream-driver", false),
-            Fault::KillExecutor => self.stream.as_ref().context("a stream")?.kill("stream-executor", true),
+            Fault::KillStream => {
+                self.stream.as_ref().context("this fault needs a stream")?.kill("stream-driver", false)
+            }
+            Fault::KillExecutor => {
+                self.stream.as_ref().context("this fault needs a stream")?.kill("stream-executor", true)
+            }
             Fault::StopLeader => self.signal(self.cluster.master_pid(leader), Signal::SIGTERM)?,
             Fault::KillAgent(agent, _) => begun.at = self.cluster.kill_agent(agent),
             Fault::PauseAgent(agent, _) => self.signal(self.cluster.agent_pid(agent), Signal::SIGSTOP)?,
-            Fault::FullDisk(_) => self.disk.as_ref().context("a small disk")?.fill()?,
+            Fault::FullDisk(_) => self.disk.as_ref().context("this fault needs the small disk")?.fill()?,
             Fault::FewFiles(_) => {
-                let pid = self.cluster.master_pid(leader).context("the leader runs")?;
+                let pid = self.cluster.master_pid(leader).context("the leader is not running")?;
                 begun.limited = Some((pid, hosts::few_files(pid)?));
             }
             Fault::ClockJump(host, hours, _) => {
                 let by = Duration::from_secs(3_600 * u64::from(hours.unsigned_abs()));
-                self.clocks.as_ref().context("clocks")?.set(host, by, hours > 0)?;
+                self.clocks.as_ref().context("this fault needs the clock offset library")?.set(
+                    host,
+                    by,
+                    hours > 0,
+                )?;
             }
             Fault::FullRestart => {
                 for master in 0..self.reach.masters {
@@ -102,7 +111,7 @@ impl Campaign {
         Ok(begun)
     }
 
-    /// What the network is like so long after the beginning of a fault.
+    /// Returns the network conditions at `elapsed` after the start of a fault.
     fn weather(&self, fault: Fault, leader: usize, elapsed: Duration) -> Weather {
         let (masters, agents) = (self.reach.masters, self.reach.agents);
         let others: Vec<Site> = (0..masters).filter(|one| *one != leader).map(Site::Master).collect();
@@ -141,7 +150,8 @@ impl Campaign {
         }
     }
 
-    /// Waits for a write that was sent after the fault; ends faults that last.
+    /// Waits for the acknowledgement of a write sent after the fault, and heals a timed fault when its duration is
+    /// over.
     async fn recovered(&mut self, fault: Fault, begun: &Begun) -> anyhow::Result<Duration> {
         let mut lasts = fault.span();
         let mut first = None;
@@ -169,14 +179,14 @@ impl Campaign {
         }
     }
 
-    /// Ends a fault that lasts.
+    /// Heals a timed fault.
     fn end_fault(&mut self, fault: Fault, begun: &Begun) -> anyhow::Result<()> {
         match fault {
             Fault::PauseLeader(_) => self.cluster.resume_master(begun.leader),
             Fault::PauseFollower(place, _) => self.cluster.resume_master(self.follower(begun.leader, place)),
             Fault::KillAgent(agent, _) => self.cluster.start_agent(agent)?,
             Fault::PauseAgent(agent, _) => self.signal(self.cluster.agent_pid(agent), Signal::SIGCONT)?,
-            Fault::FullDisk(_) => self.disk.as_ref().context("a small disk")?.clear()?,
+            Fault::FullDisk(_) => self.disk.as_ref().context("this fault needs the small disk")?.clear()?,
             Fault::FewFiles(_) => {
                 if let Some((pid, before)) = begun.limited
                     && !self.cluster.master_has_ended(begun.leader)
@@ -185,14 +195,18 @@ impl Campaign {
                 }
             }
             Fault::ClockJump(host, ..) => {
-                self.clocks.as_ref().context("clocks")?.set(host, Duration::ZERO, true)?;
+                self.clocks.as_ref().context("this fault needs the clock offset library")?.set(
+                    host,
+                    Duration::ZERO,
+                    true,
+                )?;
             }
             _network => self.network.set(Weather::new())?,
         }
         Ok(())
     }
 
-    /// Steps of a fault that come before anything can be expected of the cluster.
+    /// Performs the steps of a multi-step fault that must finish before the cluster can be expected to recover.
     async fn restarts(&mut self, fault: Fault, begun: &mut Begun) -> anyhow::Result<Steps> {
         let leader = begun.leader;
         match fault {
@@ -222,7 +236,7 @@ impl Campaign {
         Ok(Steps::Done)
     }
 
-    /// Starts what does not run.
+    /// Restarts the masters that are down.
     async fn bring_back(&mut self, fault: Fault, leader: usize) -> anyhow::Result<()> {
         match fault {
             Fault::KillLeader => self.cluster.start_master(leader)?,
@@ -240,16 +254,16 @@ impl Campaign {
         for master in 0..self.reach.masters {
             if self.cluster.master_has_ended(master) {
                 let may = fault.may_end_a_master() && !Mind::is_odd(&self.cluster, master);
-                anyhow::ensure!(may, "master {} ended by itself", master + 1);
-                self.ended.push(format!("{}: a master ended and was started again", fault.kind()));
+                anyhow::ensure!(may, "master {} exited unexpectedly", master + 1);
+                self.ended.push(format!("{}: a master exited and was restarted", fault.kind()));
                 self.cluster.start_master(master)?;
             }
         }
         Ok(())
     }
 
-    /// Waits until a master has ended, or applies what it did not have before. One whose log has failed takes a while to end, and is not far behind
-    /// meanwhile: it would be taken for healthy, and never be started again.
+    /// Waits until a master has either exited or applied a new entry. A master whose log has failed takes a while to
+    /// exit and lags only slightly until then, so it would pass for healthy and never be restarted.
     async fn ends_or_goes_on(&mut self, master: usize) -> anyhow::Result<()> {
         let (address, began, mut had) = (self.cluster.masters().swap_remove(master), Instant::now(), None);
         while !self.cluster.master_has_ended(master) {
@@ -258,20 +272,25 @@ impl Campaign {
             {
                 break;
             }
-            anyhow::ensure!(began.elapsed() < PATIENCE, "master {} neither ends nor goes on", master + 1);
+            anyhow::ensure!(
+                began.elapsed() < PATIENCE,
+                "master {} neither exited nor progressed",
+                master + 1
+            );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         Ok(())
     }
 
-    /// A master that is down finds its files damaged, and must not start with them; then somebody puts them back.
+    /// Corrupts the log of a stopped master and checks that it exits at startup. Then restores its files and restarts
+    /// it.
     async fn damaged(&mut self, master: usize) -> anyhow::Result<()> {
         let folder = self.cluster.master_dir(master).to_path_buf();
         let files = hosts::copy(&folder)?;
         let name = hosts::damage(&files, "log")?;
         self.cluster.start_master(master)?;
         let cluster = std::cell::RefCell::new(&mut self.cluster);
-        eventually(&format!("refusal of the damaged {name}"), || async {
+        eventually(&format!("exit of the master with the corrupt {name}"), || async {
             cluster.borrow_mut().master_has_ended(master).then_some(())
         })
         .await?;
@@ -279,9 +298,9 @@ impl Campaign {
         self.cluster.start_master(master)
     }
 
-    /// Signals a process that was started by this campaign and not reaped since.
+    /// Signals a process that this campaign started and has not yet reaped.
     fn signal(&self, pid: Option<i32>, signal: Signal) -> anyhow::Result<()> {
-        Ok(kill(Pid::from_raw(pid.context("it runs")?), signal)?)
+        Ok(kill(Pid::from_raw(pid.context("the process is not running")?), signal)?)
     }
 
     fn progress(&self) -> u64 {
@@ -299,7 +318,7 @@ enum Steps {
     Left,
 }
 
-/// Of this weather only what a site sends, or gets.
+/// Restricts network faults to what `site` sends or receives, according to `way`.
 fn only(way: Way, site: Site, weather: Weather) -> Weather {
     let fits = |from: Site| match way {
         Way::Both => true,

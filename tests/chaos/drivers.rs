@@ -1,4 +1,5 @@
-//! The supervised driver: submitted once, it writes what it was told into a file and sleeps. Notices every launch and starts its writer.
+//! The campaign's supervised driver. It is submitted once; each launch dumps its environment to a file and sleeps. This
+//! module detects each launch and starts a register writer for it.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -14,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::writer::{Book, NAME, Registers, Writer};
 use crate::harness::{PATIENCE, task};
 
-/// One launch: what it was told.
+/// Generation and token of one launch of the driver.
 #[derive(Clone, Debug)]
 pub(super) struct Launch {
     pub(super) generation: u64,
@@ -52,7 +53,7 @@ impl Drivers {
                 name: Some(NAME.to_owned()),
                 command: Some(v1::CommandInfo { value: Some(command), ..v1::CommandInfo::default() }),
                 resources: task("driver", "").resources,
-                // Nobody renews: only its end brings about the next launch.
+                // The lease is never renewed: only the driver's exit may trigger the next launch.
                 lease_ms: Some(86_400_000),
                 supervise: Some(Supervise {
                     policy: Some(supervise::Policy::Always as i32),
@@ -76,7 +77,7 @@ impl Drivers {
         Ok(drivers)
     }
 
-    /// The newest launch that has said something.
+    /// Returns the generation of the latest launch detected so far.
     pub(super) fn newest(&self) -> u64 {
         self.launches.last().map_or(0, |launch| launch.generation)
     }
@@ -91,14 +92,14 @@ impl Drivers {
             self.look()?;
             anyhow::ensure!(
                 Instant::now() < until,
-                "no launch {generation} of the driver after {PATIENCE:?}"
+                "driver generation {generation} was not launched within {PATIENCE:?}"
             );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         Ok(())
     }
 
-    /// Looks for launches that are new, and starts their writers. Those of older ones go on until they are fenced.
+    /// Detects new launches and starts their writers. The writers of older launches continue until they are fenced.
     pub(super) fn look(&mut self) -> anyhow::Result<()> {
         let mut found = Vec::new();
         for entry in std::fs::read_dir(&self.folder)? {
@@ -126,7 +127,7 @@ impl Drivers {
         Ok(())
     }
 
-    /// `kill -9` for all processes of the newest launch. Returns the instant of the kill.
+    /// Sends SIGKILL to all processes of the latest launch. Returns the time of the kill.
     pub(super) fn kill_newest(&self) -> Instant {
         let token = self.launches.last().map(|launch| PathBuf::from(&launch.token)).unwrap_or_default();
         let pids = tepui::cluster::find_processes(&[("TEPUI_DRIVER_TOKEN", token.as_path())]);
@@ -137,7 +138,7 @@ impl Drivers {
         at
     }
 
-    /// Ends all writers.
+    /// Stops all writers.
     pub(super) async fn stop(mut self) {
         self.stop.cancel();
         while self.writers.join_next().await.is_some() {}

@@ -1,5 +1,7 @@
-//! One stream for a long time, of which something is killed every few seconds: nothing may be lost or counted twice, and no process may grow.
-//! Owns the order of the kills and the figures; the stream itself is the harness's.
+//! Stream endurance test: runs one stream for a long time and kills a process every few seconds. No record may be lost
+//! or duplicated, and no process may leak memory.
+//!
+//! This module schedules the kills and computes the figures. The stream itself comes from the harness.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,14 +17,14 @@ use super::{Settings, inside};
 use crate::benches::Figure;
 use crate::harness::{MachineLock, SteadyStream, Victim, megabytes};
 
-/// How things stand is told about so often.
+/// Approximate interval between progress reports.
 const TOLD_EVERY: Duration = Duration::from_secs(60);
-/// A pause of this length is explained by what all processes have logged meanwhile.
+/// For a pause at least this long, the test prints what all processes logged during it.
 const STRANGE: Duration = Duration::from_secs(60);
-/// The beginning, the middle and the end.
+/// Number of parts of the run whose memory use is compared: start, middle and end.
 const PARTS: usize = 3;
 
-/// One death, and what it has cost.
+/// One kill and the pause that it caused.
 #[derive(Clone, Copy, Debug)]
 pub struct Death {
     pub victim: Victim,
@@ -30,19 +32,19 @@ pub struct Death {
     pub pause: Duration,
 }
 
-/// How things stand.
+/// A progress report.
 #[derive(Clone, Debug)]
 pub struct Moment {
-    /// Since the stream began.
+    /// Time since the stream started.
     pub at: Duration,
     pub batch: u64,
     pub records: u64,
     pub deaths: usize,
-    /// The most expensive one since the last moment.
+    /// The kill with the longest pause since the previous report.
     pub worst: Option<Death>,
-    /// Memory of each process by its name, MB.
+    /// Memory use in MB, by process name.
     pub memory: BTreeMap<String, f64>,
-    /// All that the cluster and the stream have on disk, MB.
+    /// Disk use of the cluster and the stream, in MB.
     pub disk: f64,
 }
 
@@ -61,32 +63,33 @@ impl fmt::Display for Moment {
     }
 }
 
-/// The whole run.
+/// Results of an endurance run.
 #[derive(Clone, Debug, Default)]
 pub struct Endured {
     pub lasted: Duration,
-    /// That were read, each once.
+    /// Number of distinct records read.
     pub records: u64,
     pub deaths: Vec<Death>,
     pub moments: Vec<Moment>,
-    /// What the recount found: `each once`, or what is lost, wrong or there twice; nothing without a `python3`.
+    /// Result of the recount: `each once`, or a description of the lost, wrong or duplicate records. `None` without
+    /// `python3`.
     pub recount: Option<String>,
-    /// Servers that ended by themselves, with their last words.
+    /// Servers that exited unexpectedly, with their last log lines.
     pub ended: Vec<String>,
 }
 
 impl Endured {
-    /// Whether nothing was lost or counted twice, as far as it was counted, and no server ended by itself.
+    /// Returns true if no server exited unexpectedly and the recount, if it ran, found no lost or duplicate records.
     pub fn is_whole(&self) -> bool {
         self.ended.is_empty() && self.recount.as_deref().is_none_or(|found| found == "each once")
     }
 
-    /// Median memory of each process in the first, the middle and the last third of the run, MB; nothing where it was never seen.
+    /// Returns each process's median memory use in each third of the run, in MB. `None` marks a third without samples.
     pub fn memory(&self) -> Vec<(&str, [Option<f64>; PARTS])> {
         let count = self.moments.len();
         let parts = [0, 1, 2].map(|part| {
             let first = part * count / PARTS;
-            // Of a short run some moments stand for several parts.
+            // In a short run, one sample may cover several parts.
             let end = ((part + 1) * count / PARTS).max(first + 1).min(count);
             &self.moments[first..end]
         });
@@ -101,7 +104,7 @@ impl Endured {
         names.into_iter().map(|name| (name, parts.map(|moments| median(moments, name)))).collect()
     }
 
-    /// What deaths have cost, by victim, and all together.
+    /// Returns the commit pauses by victim and overall.
     pub fn figures(&self) -> Vec<Figure> {
         let samples = |is_one: &dyn Fn(Victim) -> bool| -> Vec<f64> {
             let deaths = self.deaths.iter().filter(|death| is_one(death.victim));
@@ -131,11 +134,12 @@ impl Endured {
     }
 }
 
-/// Streams what `length` of input is, at the pace at which it comes, and kills something every so often; tells how things stand. It takes
-/// longer than that by all the time without a driver. Of the settings those of the cluster, `seed` and `keep` count.
+/// Streams `length` of input at its real-time rate, kills a process every `every`, and passes progress reports to
+/// `tell`. The run exceeds `length` by the total time without a driver. Only the cluster settings, `seed` and `keep`
+/// apply.
 ///
 /// # Errors
-/// When the stream does not begin, or does not go on. Its folder is left then, as it is if something was lost.
+/// When the stream does not start or does not resume. Its directory is then kept, as it is after a loss.
 pub async fn endure(
     settings: &Settings,
     length: Duration,
@@ -148,7 +152,7 @@ pub async fn endure(
     let endured = Box::pin(live(settings, folder.path(), length, every, &mut tell)).await;
     if !endured.as_ref().is_ok_and(Endured::is_whole) {
         folder.disable_cleanup(true);
-        eprintln!("logs and data are left in {} until the next campaign", folder.path().display());
+        eprintln!("logs and data are kept in {} until the next campaign", folder.path().display());
     }
     endured
 }
@@ -170,12 +174,12 @@ async fn live(
     tell(endured.look(&stream, folder, Duration::ZERO));
     let (mut due, mut told) = (began, began);
     loop {
-        // What took longer than that is not made up for: the stream would be hit again and again before it has recovered.
+        // Do not catch up on missed kills: the stream would be hit repeatedly before it has recovered.
         due = (due + every).max(Instant::now());
         tokio::time::sleep_until(due.into()).await;
         let victim = Victim::ALL[random.random_range(0..Victim::ALL.len())];
         let struck = Box::pin(stream.strike(victim)).await;
-        let struck = struck.with_context(|| format!("after {} deaths", endured.deaths.len()))?;
+        let struck = struck.with_context(|| format!("after {} kills", endured.deaths.len()))?;
         let Some(struck) = struck else { break };
         if struck.pause >= STRANGE {
             eprintln!(
@@ -216,9 +220,9 @@ mod tests {
     }
 
     #[test]
-    fn the_beginning_is_compared_with_the_middle_and_the_end() {
+    fn memory_is_reported_for_each_third_of_the_run() {
         for (moments, expected) in [(1, [1.0, 1.0, 1.0]), (2, [1.0, 1.0, 2.0]), (9, [2.0, 5.0, 8.0])] {
-            assert_eq!(endured(moments).memory(), [("master-1", expected.map(Some))], "{moments} moments");
+            assert_eq!(endured(moments).memory(), [("master-1", expected.map(Some))], "{moments} samples");
         }
         let mut endured = endured(9);
         endured.moments[8].memory.insert("driver-1".to_owned(), 7.0);
@@ -227,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_lost_and_who_ended_by_himself_is_told() {
+    fn lost_records_and_unexpected_exits_fail_the_run() {
         let mut endured = Endured::default();
         assert!(endured.is_whole());
         endured.recount = Some("each once".to_owned());
@@ -239,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn deaths_are_counted_by_victim() {
+    fn kills_are_counted_by_victim() {
         let death = |victim, ms| Death { victim, pause: Duration::from_millis(ms) };
         let deaths = vec![death(Victim::Driver, 5), death(Victim::Leader, 7), death(Victim::Driver, 9)];
         let figures = Endured { deaths, ..Endured::default() }.figures();

@@ -1,81 +1,82 @@
-//! What is done to the cluster in each cycle, drawn from the seed. Does nothing itself.
+//! Fault catalog of the campaign, and the seeded random choice of each cycle's fault. `disturb.rs` injects them.
 
 use std::fmt;
 use std::time::Duration;
 
 use rand::Rng;
 
-/// One disturbance. Followers go by their place among those that do not lead.
+/// One fault. A follower is identified by its index among the non-leaders.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
-    /// `kill -9` for the leading master.
+    /// SIGKILL to the leader.
     KillLeader,
-    /// `kill -9` for another master.
+    /// SIGKILL to a follower.
     KillFollower(usize),
-    /// SIGSTOP for the leading master, for so long.
+    /// SIGSTOP to the leader, for this duration.
     PauseLeader(Duration),
     PauseFollower(usize, Duration),
-    /// `kill -9` for the driver.
+    /// SIGKILL to the driver.
     KillDriver,
-    /// SIGTERM for the leading master.
+    /// SIGTERM to the leader.
     StopLeader,
-    /// `kill -9` for the stream's driver.
+    /// SIGKILL to the stream's driver.
     KillStream,
-    /// `kill -9` for one of the stream's executors.
+    /// SIGKILL to one of the stream's executors.
     KillExecutor,
-    /// `kill -9` for an agent, back after so long; its tasks go on.
+    /// SIGKILL to an agent, which restarts after this duration. Its tasks keep running.
     KillAgent(usize, Duration),
-    /// SIGSTOP for an agent; its tasks go on.
+    /// SIGSTOP to an agent. Its tasks keep running.
     PauseAgent(usize, Duration),
-    /// The leading master is cut off from the others for so long, but not from agents, frameworks and drivers.
+    /// The leader is partitioned from the other masters for this duration, but not from agents, frameworks and drivers.
     CutLeader(Way, Duration),
-    /// The leading master is cut off from one of the others.
+    /// The leader is partitioned from one follower.
     CutFollower(usize, Way, Duration),
-    /// An agent, with all that it runs, is cut off from all masters.
+    /// An agent and its tasks are partitioned from all masters.
     CutAgent(usize, Way, Duration),
-    /// Clients are cut off from the leading master, which goes on leading.
+    /// Clients are partitioned from the leader, which keeps its leadership.
     CutClients(Duration),
-    /// Links are interrupted one after the other, each for a moment.
+    /// Links go down briefly, one after another.
     Flap(Duration),
-    /// Packets are lost on all ways between servers.
+    /// Packet loss on all links between servers.
     Lossy(Duration),
-    /// What the leading master gets from others and sends to them comes late.
+    /// Added latency between the leader and the other masters, in both directions.
     SlowLeader(Duration),
-    /// A follower gets what the leader sends a few bytes at a time.
+    /// The link from the leader to a follower is throttled to a few bytes at a time.
     DripFollower(usize, Duration),
-    /// The small disk of the last master is full.
+    /// The small disk of the last master fills up.
     FullDisk(Duration),
-    /// The leading master can open no more files and connections.
+    /// The leader runs out of file descriptors.
     FewFiles(Duration),
-    /// Files of a follower are damaged while it is down: it must refuse to start, and is put back by an operator.
+    /// A follower's files are corrupted while it is down. It must fail to start; the files are then restored, as an
+    /// operator would do.
     DamagedFollower(usize),
-    /// The wall clock of a host jumps by so many hours and back; hosts are the masters and, after them, the agents.
+    /// A host's wall clock jumps by this many hours and later back. Hosts are numbered masters first, then agents.
     ClockJump(usize, i32, Duration),
-    /// All masters are stopped and started, one after the other.
+    /// All masters are restarted, one at a time.
     RollingRestart,
-    /// All masters are killed at once and started again.
+    /// All masters are killed at once and restarted.
     FullRestart,
-    /// Another master is told to lead.
+    /// Leadership is transferred to a follower.
     MoveLead(usize),
-    /// A follower loses its disk: its number is removed, and it comes in anew under another one.
+    /// A follower loses its disk. Its node ID is removed, and it rejoins under a new one.
     ReplaceFollower(usize),
-    /// The leading master is removed, and comes in anew.
+    /// The leader is removed from the cluster and rejoins as a new member.
     ReplaceLeader,
-    /// A follower is replaced, and the leading master is killed so long after the new one was started.
+    /// A follower is replaced, and the leader is killed this long after the replacement starts.
     ReplaceInTurmoil(usize, Duration),
 }
 
-/// Which messages are held up.
+/// Direction of the traffic that a partition blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Way {
     Both,
-    /// Those that it sends.
+    /// Outgoing traffic only.
     Out,
-    /// Those that it gets.
+    /// Incoming traffic only.
     In,
 }
 
-/// What there is to disturb, and what the campaign is able to.
+/// The cluster's size and the optional facilities that are available, which together determine the possible faults.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reach {
     pub(super) masters: usize,
@@ -86,7 +87,7 @@ pub(super) struct Reach {
 }
 
 impl Fault {
-    /// Draws one; leaders and drivers more often than the rest.
+    /// Picks a random fault, weighted toward faults of the leader and the driver.
     pub(super) fn draw(random: &mut impl Rng, reach: Reach) -> Self {
         let mut span = |least: u64, most: u64| Duration::from_millis(random.random_range(least..=most));
         let (pause, absence, cut, long) =
@@ -137,7 +138,7 @@ impl Fault {
         Fault::KillLeader
     }
 
-    /// The kind alone, for figures.
+    /// Returns the name of the fault's kind, which figures, `--only` and `--sum` files use.
     pub fn kind(self) -> &'static str {
         match self {
             Fault::KillLeader => "leader kill -9",
@@ -177,7 +178,7 @@ impl Fault {
         }
     }
 
-    /// How long it lasts, if it does not end by itself at once.
+    /// Returns the fault's duration, or `None` for a one-time fault.
     pub(super) fn span(self) -> Option<Duration> {
         match self {
             Fault::PauseLeader(span)
@@ -211,12 +212,12 @@ impl Fault {
         }
     }
 
-    /// Whether it is the stream that must go on.
+    /// Returns whether recovery is measured by the stream's progress rather than by a register write.
     pub(super) fn hits_the_stream(self) -> bool {
         matches!(self, Fault::KillStream | Fault::KillExecutor)
     }
 
-    /// Whether a master may end by itself because of it.
+    /// Returns whether a master is allowed to exit because of this fault.
     pub(super) fn may_end_a_master(self) -> bool {
         matches!(self, Fault::FullDisk(_) | Fault::FewFiles(_))
     }
@@ -257,6 +258,6 @@ mod tests {
         assert_ne!(drawn(7, true), drawn(8, true));
         let kinds = |able| drawn(7, able).into_iter().map(Fault::kind).collect::<BTreeSet<&str>>();
         assert_eq!(kinds(true).len(), 34, "{:?}", kinds(true));
-        assert_eq!(kinds(false).len(), 30, "neither full disks nor clocks nor streams");
+        assert_eq!(kinds(false).len(), 30, "disk, clock and stream faults must be left out");
     }
 }

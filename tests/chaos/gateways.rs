@@ -1,7 +1,7 @@
-//! A network that can be interrupted without privileges: whoever is to be reached is known to the others by a gateway in this process,
-//! which carries bytes on as the weather on their way allows.
+//! In-process TCP proxies ("gateways") that inject network faults without root privileges.
 //!
-//! Who opened a connection is found out from the system's tables, so nothing of what is carried needs to be understood.
+//! Each server is advertised under the address of its proxy, which forwards bytes subject to the faults configured for
+//! the link. The origin of a connection is looked up in `/proc`, so the proxy does not need to parse the traffic.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,24 +19,24 @@ use tokio::task::JoinSet;
 
 use super::network::{Site, Trouble, Weather};
 
-/// The work folders of all servers: by them the owner of a connection is found. Whoever is not found is a client.
+/// Work directories of all servers, used to identify the origin of a connection. Any other origin counts as a client.
 type Folders = Arc<Vec<(Site, String)>>;
 
-/// How long a piece is held up when it is to look as if a packet was lost: about what TCP takes to send it again.
+/// Delay of a chunk that emulates a lost packet: roughly TCP's retransmission timeout.
 const RESENT: Duration = Duration::from_millis(200);
-/// One in so many losses ends the connection.
+/// One in this many emulated losses closes the connection.
 const FATAL: u32 = 20;
-/// Bytes in a drop of [`Trouble::Drip`].
+/// Bytes per write under [`Trouble::Drip`].
 const DROP: usize = 16;
 
-/// Where a gateway listens, and whom it leads to.
+/// Listen address and target of a proxy.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Spot {
     pub(crate) front: SocketAddr,
     pub(crate) target: SocketAddr,
 }
 
-/// All gateways of a cluster.
+/// All proxies of a cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Gateways {
     listeners: Vec<TcpListener>,
@@ -46,28 +46,28 @@ pub(crate) struct Gateways {
 }
 
 impl Gateways {
-    /// Takes a port for each master, for the other masters alone: clients and agents do not come through these.
+    /// Binds one proxy port per master, for peer traffic only. Clients and agents do not use these ports.
     ///
     /// # Errors
     /// When there are no free ports.
     pub(crate) async fn listen(masters: usize) -> anyhow::Result<Self> {
         let mut gateways = Gateways::default();
         for _ in 0..masters {
-            let listener = TcpListener::bind("127.0.0.1:0").await.context("listen between the masters")?;
+            let listener = TcpListener::bind("127.0.0.1:0").await.context("bind a peer proxy")?;
             gateways.listeners.push(listener);
         }
         Ok(gateways)
     }
 
-    /// The ports, in the order of the masters.
+    /// Returns the proxy ports, in the order of the masters.
     ///
     /// # Errors
-    /// When the system does not tell.
+    /// When a listener's address cannot be read.
     pub(crate) fn ports(&self) -> anyhow::Result<Vec<u16>> {
         self.listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
     }
 
-    /// Begins to carry connections to these ports; the folders of the masters tell who is who.
+    /// Starts forwarding to the `targets` ports. The masters' work directories identify the origin of each connection.
     pub(crate) fn open(&mut self, targets: &[u16], folders: &[&Path]) {
         let named = folders.iter().enumerate();
         self.known(
@@ -79,15 +79,15 @@ impl Gateways {
         }
     }
 
-    /// Tells which server has which work folder. Goes for gateways that come later.
+    /// Sets the work directory of each server. Applies only to proxies that are added later.
     pub(crate) fn known(&mut self, folders: Vec<(Site, String)>) {
         self.folders = Arc::new(folders);
     }
 
-    /// Adds a gateway in front of a site.
+    /// Adds a proxy in front of a site.
     ///
     /// # Errors
-    /// When its address is taken.
+    /// When its address is in use.
     pub(crate) async fn stand(&mut self, spot: Spot, to: Site) -> anyhow::Result<()> {
         let listener =
             TcpListener::bind(spot.front).await.with_context(|| format!("listen on {}", spot.front))?;
@@ -110,24 +110,24 @@ impl Gateways {
         });
     }
 
-    /// Makes the weather so and not otherwise.
+    /// Replaces all network faults with `weather`.
     pub(crate) fn set(&self, weather: Weather) {
         self.weather.send_replace(weather);
     }
 
-    /// Cuts these ways from master to master and no others.
+    /// Cuts exactly these directed links between masters.
     pub(crate) fn cut(&self, ways: impl IntoIterator<Item = (usize, usize)>) {
         let way = |(from, to)| ((Site::Master(from), Site::Master(to)), Trouble::Cut);
         self.set(ways.into_iter().map(way).collect());
     }
 
-    /// Lets everything through again, first of all what was held up.
+    /// Removes all faults. Data that was held back is delivered first.
     pub(crate) fn heal(&self) {
         self.set(Weather::new());
     }
 }
 
-/// Carries one connection until it ends. Errors end it, as they would end any.
+/// Proxies one connection until it closes. Any error closes it, as it would a direct connection.
 async fn connect(
     stream: TcpStream,
     to: Site,
@@ -143,7 +143,7 @@ async fn connect(
     if is(&weather.borrow(), Trouble::Broken) {
         return;
     }
-    // The connection itself needs both ways.
+    // The TCP handshake needs both directions.
     let mut waiting = weather.clone();
     if waiting.wait_for(|weather| !is(weather, Trouble::Cut)).await.is_err() {
         return;
@@ -152,7 +152,7 @@ async fn connect(
     let _plain = (stream.set_nodelay(true), onward.set_nodelay(true));
     let ((near_in, near_out), (far_in, far_out)) = (stream.into_split(), onward.into_split());
     let both = async {
-        // A connection that is broken ends both ways at once; one that ends by itself ends each way by itself.
+        // A broken connection closes both directions at once; a normal shutdown closes each independently.
         let there = carry(near_in, far_out, there, weather.clone());
         let back = carry(far_in, near_out, back, weather.clone());
         let _broken = tokio::try_join!(there, back);
@@ -168,10 +168,10 @@ async fn connect(
     }
 }
 
-/// The connection is to end in both directions.
+/// Signals that the connection must close in both directions.
 struct Break;
 
-/// Carries bytes one way; what comes while the way is cut is held up, and so is the end.
+/// Forwards one direction. While it is cut, data and EOF are held back.
 async fn carry(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
@@ -186,7 +186,7 @@ async fn carry(
             Err(_over) => return Err(Break),
         };
         if count == 0 {
-            // An end that cannot be told has been noticed already.
+            // If the shutdown fails, the peer has already seen the connection close.
             let _told = to.shutdown().await;
             return Ok(());
         }
@@ -219,7 +219,7 @@ async fn carry(
     }
 }
 
-/// Writes a few bytes at a time, until the weather changes.
+/// Writes a few bytes at a time until the network faults change, then writes the rest at once.
 async fn drip(
     to: &mut OwnedWriteHalf,
     bytes: &[u8],
@@ -241,13 +241,13 @@ async fn drip(
     to.write_all(rest).await
 }
 
-/// Who has the connection from this local port to that remote one.
+/// Returns the site that owns the connection from port `local` to port `remote`.
 fn owner(local: u16, remote: u16, folders: &[(Site, String)]) -> Site {
     find_owner(local, remote, folders).unwrap_or(Site::Clients)
 }
 
-/// Finds a connection in the text of `/proc/net/tcp`. The local port alone does not identify it: connections to other servers, and
-/// closed ones, which have the inode 0, may share that.
+/// Finds a connection's inode in the text of `/proc/net/tcp`. The local port alone does not identify it: connections to
+/// other servers may share it, as may closed ones, whose inode is 0.
 fn socket_inode(table: &str, local: u16, remote: u16) -> Option<String> {
     let port = |address: &str| u16::from_str_radix(address.rsplit_once(':')?.1, 16).ok();
     table.lines().skip(1).find_map(|line| {
@@ -259,7 +259,7 @@ fn socket_inode(table: &str, local: u16, remote: u16) -> Option<String> {
 }
 
 fn find_owner(local: u16, remote: u16, folders: &[(Site, String)]) -> Option<Site> {
-    // The kernel writes the table page by page, and may skip a row when others come and go meanwhile.
+    // The kernel generates the table page by page and may skip a row if other rows change concurrently.
     const SCANS: usize = 3;
     let scan = |_| socket_inode(&std::fs::read_to_string("/proc/net/tcp").ok()?, local, remote);
     let inode = (0..SCANS).find_map(scan)?;
@@ -285,7 +285,7 @@ mod tests {
 
     use super::*;
 
-    /// A connection carried from master 0 to master 1, without looking up who is who.
+    /// Returns both ends of a connection proxied from master 0 to master 1, without the origin lookup.
     async fn carried(weather: &watch::Sender<Weather>) -> (TcpStream, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -314,28 +314,28 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_cut_holds_one_way_up_and_healing_lets_it_through() {
+    async fn a_cut_holds_back_one_direction_until_it_heals() {
         let weather = watch::Sender::default();
         let (mut near, mut far) = carried(&weather).await;
         near.write_all(b"a").await.unwrap();
         assert!(arrives(&mut far).await);
         weather.send_replace(on_the_way_there(Trouble::Cut));
         near.write_all(b"b").await.unwrap();
-        assert!(!arrives(&mut far).await, "the way there is cut");
+        assert!(!arrives(&mut far).await, "the forward direction is cut");
         far.write_all(b"c").await.unwrap();
-        assert!(arrives(&mut near).await, "the way back is not");
+        assert!(arrives(&mut near).await, "the reverse direction is not cut");
         weather.send_replace(Weather::new());
-        assert!(arrives(&mut far).await, "what was held up arrives");
+        assert!(arrives(&mut far).await, "held data must arrive after healing");
     }
 
     #[tokio::test]
-    async fn what_drips_arrives_piece_by_piece_and_the_rest_when_it_is_over() {
+    async fn a_throttled_link_delivers_small_chunks_until_it_heals() {
         let weather = watch::Sender::new(on_the_way_there(Trouble::Drip(1)));
         let (mut near, mut far) = carried(&weather).await;
         near.write_all(&[7; 4 * DROP]).await.unwrap();
         let mut first = [0; DROP];
         far.read_exact(&mut first).await.unwrap();
-        assert!(!arrives(&mut far).await, "the second drop comes after seconds");
+        assert!(!arrives(&mut far).await, "the second chunk must take seconds");
         weather.send_replace(Weather::new());
         let mut rest = [0; 3 * DROP];
         far.read_exact(&mut rest).await.unwrap();
@@ -343,14 +343,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_loss_may_end_a_connection_and_the_other_way_loses_nothing() {
+    async fn packet_loss_affects_one_direction_and_can_close_the_connection() {
         let weather = watch::Sender::new(on_the_way_there(Trouble::Loss(1_000)));
         let (near, mut far) = carried(&weather).await;
         let (mut near_in, mut near_out) = near.into_split();
         far.write_all(b"x").await.unwrap();
         let mut byte = [0];
         near_in.read_exact(&mut byte).await.unwrap();
-        // Each piece is lost, and one in twenty such losses is for good.
+        // Every chunk is lost, and one in twenty losses closes the connection.
         let until = std::time::Instant::now() + Duration::from_secs(60);
         loop {
             let wrote = near_out.write_all(b"y").await.is_ok();
@@ -358,12 +358,12 @@ mod tests {
             if !wrote || !matches!(got, Ok(1)) {
                 break;
             }
-            assert!(std::time::Instant::now() < until, "no connection was ended");
+            assert!(std::time::Instant::now() < until, "the connection was never closed");
         }
     }
 
     #[test]
-    fn whoever_is_not_known_is_a_client() {
+    fn an_unknown_origin_is_a_client() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let server = listener.local_addr().unwrap();
         let client = std::net::TcpStream::connect(server).unwrap();
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_is_told_from_others_with_its_local_port() {
+    fn connections_that_share_a_local_port_are_distinguished() {
         let row = |remote, inode| {
             format!(
                 "0: 0100007F:8000 0100007F:{remote} 01 0:0 00:0 0 0 0 {inode} 1

@@ -1,4 +1,5 @@
-//! When a campaign's cluster is whole: everybody in step, every agent there, the driver at work, and all masters of one mind.
+//! Health checks of the campaign's cluster: all masters are caught up and report the same state, all agents are active,
+//! and the driver is writing.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -11,22 +12,24 @@ use super::run::Campaign;
 use super::writer::open;
 use crate::harness::PATIENCE;
 
-/// How far a follower may be behind and still count as in step.
+/// Maximum lag, in log entries, of a follower that counts as caught up.
 const IN_STEP: u64 = 200;
-/// Within this all masters must once be seen to hold the same. A debug build on a busy machine gets more.
+/// Time within which all masters must be observed with the same state. Debug builds get longer, as they may run on a
+/// busy machine.
 const SAME_WITHIN: Duration = Duration::from_secs(if cfg!(debug_assertions) { 60 } else { 10 });
 
-/// What a master holds: agents, frameworks and tasks, each in a line; and as of when.
+/// A master's local state, with one line per agent, framework and task, plus a description of how current it is.
 struct Picture {
     holds: BTreeSet<String>,
     seen: String,
 }
 
 impl Campaign {
-    /// Waits until all masters are in step, all agents are there and the newest launch of the driver writes: each cycle begins in health.
+    /// Waits until all masters are caught up, all agents are active and the driver's latest launch is writing, so that
+    /// each cycle starts from a healthy cluster.
     ///
     /// # Errors
-    /// When something is missing for too long.
+    /// When the cluster does not become healthy in time.
     pub(super) async fn healthy(&mut self) -> anyhow::Result<()> {
         let since = Instant::now();
         loop {
@@ -35,21 +38,21 @@ impl Campaign {
             let missing = match (writes, self.missing().await) {
                 (true, None) => return Ok(()),
                 (_, Some(missing)) => missing,
-                (false, None) => "a write of the newest launch".to_owned(),
+                (false, None) => "a write by the driver's latest launch".to_owned(),
             };
             anyhow::ensure!(
                 since.elapsed() < PATIENCE,
-                "not healthy after {PATIENCE:?}: {missing} is missing; violations so far: {:?}",
+                "not healthy after {PATIENCE:?}: still waiting for {missing}; violations so far: {:?}",
                 open(&self.book).violations
             );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
-    /// Notices new launches of the driver.
+    /// Detects new launches of the driver.
     ///
     /// # Errors
-    /// When their folder cannot be read.
+    /// When their directory cannot be read.
     pub(super) fn look(&mut self) -> anyhow::Result<()> {
         self.drivers.look()?;
         if let Some(launch) = self.drivers.launches.last() {
@@ -58,33 +61,33 @@ impl Campaign {
         Ok(())
     }
 
-    /// What the cluster lacks, if anything.
+    /// Returns what the cluster still lacks to be healthy, if anything.
     pub(super) async fn missing(&self) -> Option<String> {
         let masters = self.cluster.masters();
         let Some(leader) = self.cluster.leader().await else { return Some("a leader".to_owned()) };
         let Ok(raft) = self.operator.get_raft(&masters[leader]).await else {
-            return Some("the leader's word on replication".to_owned());
+            return Some("the leader's replication status".to_owned());
         };
         let last = raft.last_log_index();
         let in_step = |member: &&RaftMember| member.matched_index.is_some_and(|at| at + IN_STEP >= last);
         if raft.members.iter().filter(in_step).count() < masters.len() {
-            return Some("a master in step".to_owned());
+            return Some("a master to catch up".to_owned());
         }
         if raft.changing() || raft.members.iter().any(|member| !member.voter()) {
-            return Some("a master's vote".to_owned());
+            return Some("a master to become a voter".to_owned());
         }
         let agents = match self.operator.get_agents().await {
             Ok(answer) => answer.agents.iter().filter(|agent| agent.active()).count(),
             Err(_changing) => 0,
         };
-        (agents < self.cluster.agents().len()).then(|| "an agent".to_owned())
+        (agents < self.cluster.agents().len()).then(|| "an agent to become active".to_owned())
     }
 
-    /// Waits until every master, asked for what it holds itself, tells the same. Returns the contradiction if they do not in time.
+    /// Waits until all masters report the same local state. Returns a description of the differences on timeout.
     pub(super) async fn differing(&self) -> Option<String> {
         let until = Instant::now() + SAME_WITHIN;
         loop {
-            // At once: streams begin and end meanwhile, and answers may take long.
+            // Query concurrently: streams start and finish in the meantime, and responses may be slow.
             let masters = self.cluster.masters();
             let pictures = join_all(masters.iter().map(|master| self.picture(master))).await;
             let first = pictures[0].as_ref().map(|picture| &picture.holds);
@@ -93,7 +96,7 @@ impl Campaign {
             }
             if Instant::now() > until {
                 let silent = pictures.iter().filter(|picture| picture.is_none()).count();
-                // Tells a master that stands still from one that answers slowly.
+                // Distinguishes a stalled master from a slow one.
                 let seen: Vec<String> =
                     pictures.iter().flatten().map(|picture| picture.seen.clone()).collect();
                 let all: Vec<BTreeSet<String>> =
@@ -105,14 +108,15 @@ impl Campaign {
                 let own: Vec<_> =
                     all.iter().map(|one| one.difference(&common).take(5).collect::<Vec<_>>()).collect();
                 return Some(format!(
-                    "masters differ {SAME_WITHIN:?} long ({silent} silent); seen {seen:?}; each alone has {own:?}"
+                    "masters still differ after {SAME_WITHIN:?} ({silent} not responding); \
+                     responses: {seen:?}; differing entries: {own:?}"
                 ));
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
-    /// What a master itself holds.
+    /// Reads a master's local state.
     async fn picture(&self, master: &str) -> Option<Picture> {
         let asked = Instant::now();
         let url = format!("http://{master}/state?tepui_read=local");
@@ -135,7 +139,7 @@ impl Campaign {
                 }
             }
         }
-        let seen = format!("entry {index}, {age} ms old, answered in {:?}", asked.elapsed());
+        let seen = format!("entry {index}, {age} ms old, responded in {:?}", asked.elapsed());
         Some(Picture { holds: lines, seen })
     }
 }

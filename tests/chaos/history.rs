@@ -1,65 +1,68 @@
-//! Are the registers linearizable? Looks at each operation as it is invoked and as it returns, keeps every state in which the register
-//! can be by what was seen so far, and says so when there is none left. Pure.
+//! Online linearizability checker for the registers. It performs no I/O.
 //!
-//! This is the search of Wing and Gong with Lowe's order: one register at a time, and an operation takes effect no earlier than somebody
-//! must know of it. An operation whose outcome nobody knows may take effect at any later time, or never.
+//! It processes each invocation and response as it happens, tracks every state that a register can be in given the
+//! history so far, and reports a violation when none is left.
+//!
+//! This is the Wing and Gong search with Lowe's just-in-time linearization: each register is checked separately, and an
+//! operation is linearized only when a response requires it. An operation with an unknown outcome may take effect at
+//! any later time, or never.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 
-/// How many events of a register are told with a contradiction.
+/// Number of a register's recent events that are printed with a violation.
 const TOLD: usize = 24;
-/// So many of the newest places in the log are kept with what was read there.
+/// Number of recent log indexes for which the version that was read is kept.
 const FOLLOWED: usize = 1_000;
-/// More states than this are not followed: the register is given up, and that is told as a contradiction as well.
+/// Maximum number of candidate states. Beyond it, the checker abandons the register and reports a violation.
 const MOST: usize = 20_000;
 
-/// What somebody wants.
+/// An operation on a register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Action {
     Read,
-    /// Writes a value of its own over this version.
+    /// Writes a unique value if the register is at the expected version.
     Cas {
         expected: u64,
         value: u64,
     },
 }
 
-/// What was answered.
+/// The response to an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Answer {
-    /// A read found this version and this value; 0 and 0 if the register does not exist.
+    /// A read returned this version and value. Both are 0 if the register does not exist.
     Found { version: u64, value: u64 },
-    /// A write took effect and gave the register this version.
+    /// A write succeeded and produced this version.
     Written { version: u64 },
-    /// A write found another version than expected: this one.
+    /// A write found this version instead of the expected one.
     Conflict { version: u64 },
 }
 
-/// How an operation ended.
+/// Outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Ok(Answer),
-    /// It certainly has no effect.
+    /// The operation definitely had no effect.
     Failed,
-    /// It may have an effect, now or later.
+    /// The operation may have taken effect, or may do so later.
     Unknown,
 }
 
-/// An operation, within its register.
+/// ID of an operation on a register.
 pub(super) type Id = u64;
 
-/// One way in which the past can have been.
+/// A candidate state: the result of one possible linearization of the history so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct World {
     version: u64,
     value: u64,
-    /// Operations that took effect and have not returned, with what they must return.
+    /// Operations that are linearized but have not returned, with the response that each must return.
     done: BTreeMap<Id, Answer>,
 }
 
 impl World {
-    /// The world after this operation took effect in it.
+    /// Returns the state after linearizing this operation.
     fn after(&self, id: Id, action: Action) -> World {
         let mut next = self.clone();
         let answer = match action {
@@ -76,20 +79,20 @@ impl World {
     }
 }
 
-/// One register.
+/// Checker state of one register.
 #[derive(Debug)]
 struct Register {
     worlds: BTreeSet<World>,
-    /// Invoked and not returned, or of unknown outcome.
+    /// Operations that are pending or have an unknown outcome.
     open: BTreeMap<Id, Action>,
     unknown: BTreeSet<Id>,
     told: VecDeque<String>,
     given_up: bool,
-    /// Versions that reads found, by the place in the log that they showed.
+    /// Versions that reads returned, by the log index of the read.
     indexed: BTreeMap<u64, u64>,
 }
 
-/// All registers.
+/// Checker state of all registers.
 #[derive(Debug, Default)]
 pub(super) struct Histories {
     registers: BTreeMap<String, Register>,
@@ -98,7 +101,7 @@ pub(super) struct Histories {
     pub(super) counts: Counts,
 }
 
-/// How operations ended.
+/// Number of operations by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     pub ok: u64,
@@ -113,17 +116,17 @@ impl fmt::Display for Counts {
 }
 
 impl Histories {
-    /// An operation is about to be sent.
+    /// Records an invocation. Must be called before the request is sent.
     pub(super) fn invoke(&mut self, key: &str, action: Action) -> Id {
         self.next += 1;
         let id = self.next;
         let register = self.registers.entry(key.to_owned()).or_default();
         register.open.insert(id, action);
-        register.tell(format!("{id} begins {action:?}"));
+        register.tell(format!("{id} invoked {action:?}"));
         id
     }
 
-    /// An operation has ended, or whoever sent it has given up waiting.
+    /// Records that an operation returned or that its client timed out.
     pub(super) fn complete(&mut self, key: &str, id: Id, outcome: Outcome) {
         match outcome {
             Outcome::Ok(_) => self.counts.ok += 1,
@@ -133,7 +136,7 @@ impl Histories {
         let Some(register) = self.registers.get_mut(key).filter(|register| !register.given_up) else {
             return;
         };
-        register.tell(format!("{id} ends {outcome:?}"));
+        register.tell(format!("{id} returned {outcome:?}"));
         let possible = match outcome {
             Outcome::Ok(answer) => register.returned(id, answer),
             Outcome::Failed => register.failed(id),
@@ -148,7 +151,8 @@ impl Histories {
 }
 
 impl Histories {
-    /// A read showed this place in the log and found this version there. Whichever masters answer, versions follow the log.
+    /// Records that a read at log index `index` returned `version`. Versions must be monotonic in the log index,
+    /// whichever masters serve the reads.
     pub(super) fn indexed(&mut self, key: &str, index: u64, version: u64) {
         let Some(register) = self.registers.get_mut(key) else { return };
         let before = register.indexed.range(..=index).next_back().map(|(at, version)| (*at, *version));
@@ -203,7 +207,7 @@ impl Register {
     fn failed(&mut self, id: Id) -> Result<(), String> {
         let mut kept = BTreeSet::new();
         for mut world in std::mem::take(&mut self.worlds) {
-            // What would have been a conflict has no effect either.
+            // An operation linearized as a conflict had no effect either, so that state remains valid.
             if !matches!(world.done.remove(&id), Some(Answer::Written { .. })) {
                 kept.insert(world);
             }
@@ -225,13 +229,13 @@ impl Register {
         self.open.remove(&id);
         self.prune();
         if self.worlds.is_empty() {
-            Err("nothing that can have happened explains it".to_owned())
+            Err("no ordering of the operations explains the history".to_owned())
         } else {
             Ok(())
         }
     }
 
-    /// Forgets unknown writes that can have no effect any more.
+    /// Drops writes with an unknown outcome that can no longer take effect.
     fn prune(&mut self) {
         let least = self.worlds.iter().map(|world| world.version).min().unwrap_or_default();
         let over: Vec<Id> = self
@@ -254,20 +258,20 @@ impl Register {
         self.worlds = std::mem::take(&mut self.worlds).into_iter().map(forget).collect();
     }
 
-    /// Lets open operations take effect in every order.
+    /// Expands the candidate states by linearizing the open operations in every order.
     fn spread(&mut self) -> Result<(), String> {
         let mut new: Vec<World> = self.worlds.iter().cloned().collect();
         while let Some(world) = new.pop() {
             for (id, action) in self.open.iter().filter(|(id, _)| !world.done.contains_key(*id)) {
                 let next = world.after(*id, *action);
-                // A conflict of which nobody will ever hear changes nothing.
+                // A conflict whose response is lost changes nothing.
                 let vain = self.unknown.contains(id) && next.version == world.version;
                 if !vain && self.worlds.insert(next.clone()) {
                     new.push(next);
                 }
             }
             if self.worlds.len() > MOST {
-                return Err("too many states to follow".to_owned());
+                return Err("too many candidate states".to_owned());
             }
         }
         Ok(())

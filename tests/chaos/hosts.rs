@@ -1,5 +1,5 @@
-//! What can be wrong with a host besides its network: a disk that is small and gets full, a wall clock that is wrong, files that are
-//! damaged, files that cannot be opened. Decides nothing.
+//! Host faults other than network faults: a full disk, a wall clock offset, corrupt files and file descriptor
+//! exhaustion. This module provides only the mechanisms.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,24 +14,24 @@ use super::namespaces::command;
 
 /// Size of the small disk.
 const SMALL_MIB: u64 = 512;
-/// With less room than this a master should not lead: a campaign of hours uses less than the rest.
+/// Free space below which a master should not lead. A campaign of several hours leaves more than this free.
 const LOW_MIB: u64 = 64;
-/// With less it takes no writes.
+/// Free space below which a master rejects writes.
 const FULL_MIB: u64 = 32;
-/// What fills it.
+/// Name of the file that fills the disk.
 const FILLER: &str = "filler";
 
-/// A disk of fixed size, in memory, over a folder. Taken away again when this is dropped.
+/// A fixed-size tmpfs mounted on a directory. It is unmounted on drop.
 #[derive(Debug)]
 pub(super) struct SmallDisk {
     folder: PathBuf,
 }
 
 impl SmallDisk {
-    /// Puts it there.
+    /// Mounts the tmpfs.
     ///
     /// # Errors
-    /// When the system refuses: this needs root.
+    /// When the mount fails. It requires root.
     pub(super) fn over(folder: &Path) -> anyhow::Result<Self> {
         fs::create_dir_all(folder)?;
         let size = format!("size={SMALL_MIB}m");
@@ -39,17 +39,17 @@ impl SmallDisk {
         Ok(SmallDisk { folder: folder.to_path_buf() })
     }
 
-    /// What masters are told of disks of that size, so that only what fills it makes it scarce.
+    /// Returns master flags with disk thresholds that suit this size, so that only the filler file triggers them.
     pub(super) fn limits() -> impl Iterator<Item = String> {
         [("--disk-low", LOW_MIB), ("--disk-full", FULL_MIB)]
             .into_iter()
             .flat_map(|(flag, mebibytes)| [flag.to_owned(), (mebibytes << 20).to_string()])
     }
 
-    /// Fills it to the last byte.
+    /// Fills the disk to the last byte.
     ///
     /// # Errors
-    /// When something else than fullness is met.
+    /// On any error other than a full disk.
     pub(super) fn fill(&self) -> anyhow::Result<()> {
         let mut file = fs::OpenOptions::new().create(true).append(true).open(self.folder.join(FILLER))?;
         for size in [1 << 20, 4096, 1] {
@@ -65,7 +65,7 @@ impl SmallDisk {
         Ok(())
     }
 
-    /// Takes away what fills it.
+    /// Removes the filler file.
     ///
     /// # Errors
     /// When it cannot be removed.
@@ -76,14 +76,14 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Processes that hold files of it are being killed; with the last of them it is gone.
+        // Processes with open files on it are still being killed. A lazy unmount completes when the last one exits.
         if let Err(error) = command("umount", &["--lazy", &self.folder.display().to_string()]) {
-            tracing::error!(%error, "the small disk stays");
+            tracing::error!(%error, "failed to unmount the small disk");
         }
     }
 }
 
-/// Wall clocks that can be set wrong, one for each host, by a library that is loaded before the system's.
+/// Per-host wall clock offsets, implemented by an `LD_PRELOAD` library.
 #[derive(Debug)]
 pub(super) struct Clocks {
     library: PathBuf,
@@ -110,10 +110,10 @@ impl Clocks {
         Ok(Clocks { library, folder: folder.to_path_buf() })
     }
 
-    /// What the processes of a host have in their environment.
+    /// Returns the environment variables for a host's processes.
     ///
     /// # Errors
-    /// When its file cannot be written.
+    /// When the host's offset file cannot be written.
     pub(super) fn environment(&self, host: usize) -> anyhow::Result<Vec<(String, String)>> {
         self.set(host, Duration::ZERO, true)?;
         Ok(vec![
@@ -122,14 +122,14 @@ impl Clocks {
         ])
     }
 
-    /// Sets a host's clock wrong by so much, ahead or behind.
+    /// Sets a host's clock ahead or behind by `by`.
     ///
     /// # Errors
-    /// When its file cannot be written.
+    /// When the host's offset file cannot be written.
     pub(super) fn set(&self, host: usize, by: Duration, ahead: bool) -> anyhow::Result<()> {
         let seconds = i64::try_from(by.as_secs())?;
         let seconds = if ahead { seconds } else { -seconds };
-        // In place: processes have it mapped.
+        // Write in place, because the processes have the file memory-mapped.
         let mut file =
             fs::OpenOptions::new().create(true).truncate(false).write(true).open(self.file(host))?;
         Ok(file.write_all(&seconds.to_ne_bytes())?)
@@ -140,13 +140,13 @@ impl Clocks {
     }
 }
 
-/// All files below a folder, by their paths, as they are now.
+/// In-memory copy of all files under a directory, by path.
 pub(super) type Copy = BTreeMap<PathBuf, Vec<u8>>;
 
-/// Copies all files of a folder.
+/// Copies all files under a directory.
 ///
 /// # Errors
-/// When one cannot be read.
+/// When a file cannot be read.
 pub(super) fn copy(folder: &Path) -> anyhow::Result<Copy> {
     let (mut files, mut folders) = (Copy::new(), vec![folder.to_path_buf()]);
     while let Some(folder) = folders.pop() {
@@ -164,10 +164,10 @@ pub(super) fn copy(folder: &Path) -> anyhow::Result<Copy> {
     Ok(files)
 }
 
-/// Makes the files be as in the copy, and no others.
+/// Restores the files from the copy and deletes all others.
 ///
 /// # Errors
-/// When one cannot be written.
+/// When a file cannot be written.
 pub(super) fn restore(folder: &Path, files: &Copy) -> anyhow::Result<()> {
     for path in copy(folder)?.keys().filter(|path| !files.contains_key(*path)) {
         fs::remove_file(path)?;
@@ -178,36 +178,38 @@ pub(super) fn restore(folder: &Path, files: &Copy) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Cuts the largest file whose path has this word in half. Returns its name.
+/// Truncates the largest file whose path contains `word` to half its size. Returns the file's name.
 ///
 /// # Errors
-/// When there is none.
+/// When there is no such file.
 pub(super) fn damage(files: &Copy, word: &str) -> anyhow::Result<String> {
     let fits = files.iter().filter(|(path, _)| path.to_string_lossy().contains(word));
-    let (path, bytes) = fits.max_by_key(|(_, bytes)| bytes.len()).context("a file to damage")?;
+    let (path, bytes) = fits.max_by_key(|(_, bytes)| bytes.len()).context("no file to corrupt")?;
     fs::write(path, &bytes[..bytes.len() / 2])?;
     Ok(path.file_name().unwrap_or_default().to_string_lossy().into_owned())
 }
 
-/// Lets a process open no more files than it has open. Returns how many it was allowed.
+/// Lowers a process's file descriptor limit to the number that it has open. Returns the previous limit.
 ///
 /// # Errors
-/// When the system refuses.
+/// When the limit cannot be read or changed.
 pub(super) fn few_files(pid: i32) -> anyhow::Result<u64> {
     let limits = fs::read_to_string(format!("/proc/{pid}/limits"))?;
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"));
-    let before = line.and_then(|line| line.split_whitespace().next()?.parse().ok()).context("a limit")?;
+    let before = line
+        .and_then(|line| line.split_whitespace().next()?.parse().ok())
+        .context("parse the open file limit")?;
     let open = fs::read_dir(format!("/proc/{pid}/fd"))?.count();
     allow_files(pid, u64::try_from(open)?)?;
     Ok(before)
 }
 
-/// Lets a process open so many files.
+/// Sets a process's file descriptor limit.
 ///
 /// # Errors
-/// When the system refuses.
+/// When the limit cannot be changed.
 pub(super) fn allow_files(pid: i32, count: u64) -> anyhow::Result<()> {
-    // The second figure, up to which it may be raised again, stays as it is.
+    // Change only the soft limit, so that it can be raised again.
     command("prlimit", &["--pid", &pid.to_string(), &format!("--nofile={count}:")])
 }
 
@@ -216,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_damaged_is_put_back_and_what_came_later_goes() {
+    fn restore_repairs_corrupt_files_and_deletes_new_ones() {
         let folder = tempfile::tempdir().unwrap();
         fs::create_dir(folder.path().join("log")).unwrap();
         let (small, large) = (folder.path().join("log/a"), folder.path().join("log/b"));
@@ -232,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_clock_is_wrong_for_those_of_its_host_alone() {
+    fn a_clock_offset_affects_only_its_host() {
         let folder = tempfile::tempdir().unwrap();
         let Ok(clocks) = Clocks::build(folder.path()) else {
             println!("skipped: no C compiler");

@@ -1,5 +1,8 @@
-//! Puts the campaign apart from the machine, if the system allows: its own networks, mounts and processes, which the kernel takes away
-//! with the last process, even if the campaign is killed. Says whether it could.
+//! Namespace isolation for a campaign: re-executes it in its own network, mount and PID namespaces, if the system
+//! allows.
+//!
+//! The kernel destroys the namespaces with their last process, so nothing is left behind even if the campaign is
+//! killed.
 
 use std::convert::Infallible;
 use std::os::unix::process::CommandExt;
@@ -11,28 +14,29 @@ use nix::sys::signal::kill;
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{Pid, geteuid};
 
-/// Tells a process that it is apart, and what it is there.
+/// Environment variable that marks a process as inside the namespaces and gives its role there.
 const STAGE: &str = "TEPUI_CHAOS_STAGE";
-/// The number of the first process, outside: names bear it.
+/// Environment variable with the PID of the original process outside the namespaces. Directory and namespace names
+/// include it.
 pub const NUMBER: &str = "TEPUI_CHAOS_NUMBER";
-/// What folders of campaigns are named after.
+/// Name prefix of campaign directories.
 const PREFIX: &str = "tepui-chaos-";
 
-/// The flags of `unshare`: gone with its child, and its child with it.
+/// Flags for `unshare`, which then exits with its child and kills the child if it is killed itself.
 const APART: [&str; 6] = ["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
 
-/// What this process is.
+/// Role of this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// A process of the machine.
+    /// An ordinary process outside the namespaces.
     Outside,
-    /// The first process apart: waits for orphans.
+    /// PID 1 inside the namespaces, which reaps orphans.
     First,
-    /// The campaign, apart.
+    /// The campaign, inside the namespaces.
     Campaign,
 }
 
-/// What this process is.
+/// Returns the role of this process.
 pub fn stage() -> Stage {
     match std::env::var(STAGE).as_deref() {
         Ok("first") => Stage::First,
@@ -41,20 +45,20 @@ pub fn stage() -> Stage {
     }
 }
 
-/// The process number by which things of this campaign are named.
+/// Returns the PID that names this campaign's directories and namespaces.
 pub(super) fn number() -> u32 {
     std::env::var(NUMBER).ok().and_then(|number| number.parse().ok()).unwrap_or_else(std::process::id)
 }
 
-/// The beginning of the campaign's folder's name.
+/// Returns the name prefix of this campaign's directory.
 pub(super) fn folder_prefix() -> String {
     format!("{PREFIX}{}-", number())
 }
 
-/// Why no process can be put apart here, if so.
+/// Checks whether this system supports the namespaces and the network setup.
 ///
 /// # Errors
-/// The reason, for people.
+/// A human-readable reason if it does not.
 pub fn is_possible() -> Result<(), String> {
     if !geteuid().is_root() {
         return Err("not root".to_owned());
@@ -72,10 +76,10 @@ pub fn is_possible() -> Result<(), String> {
     if output.status.success() { Ok(()) } else { Err(said) }
 }
 
-/// Becomes the campaign apart: this executable with the same arguments.
+/// Re-executes this program with the same arguments inside new namespaces.
 ///
 /// # Errors
-/// When that cannot be had; otherwise it does not return.
+/// When `unshare` cannot be executed. On success this does not return.
 pub fn go() -> anyhow::Result<Infallible> {
     let error = Command::new("unshare")
         .args(APART)
@@ -87,14 +91,14 @@ pub fn go() -> anyhow::Result<Infallible> {
     Err(error).context("start unshare")
 }
 
-/// The first process of those apart: starts the campaign and takes the orphans, as the machine's first process would, until it ends.
+/// Acts as PID 1 of the namespaces: starts the campaign and reaps orphans, as init would, until the campaign exits.
 ///
 /// # Errors
 /// When the campaign cannot be started.
 pub fn be_first() -> anyhow::Result<ExitCode> {
     super::namespaces::command("ip", &["link", "set", "lo", "up"])?;
     std::fs::create_dir_all("/run/netns")?;
-    // Seen by nobody outside, and gone with this process.
+    // This mount is invisible outside and disappears with this process.
     super::namespaces::command("mount", &["-t", "tmpfs", "none", "/run/netns"])?;
     let child = Command::new(std::env::current_exe()?)
         .args(std::env::args_os().skip(1))
@@ -114,7 +118,7 @@ pub fn be_first() -> anyhow::Result<ExitCode> {
     }
 }
 
-/// Removes what campaigns that were killed have left: the folders of processes that are no more.
+/// Removes the directories of campaigns whose process no longer exists.
 pub fn sweep() {
     let folders = std::fs::read_dir(std::env::temp_dir()).into_iter().flatten().filter_map(Result::ok);
     for folder in folders {
@@ -123,7 +127,7 @@ pub fn sweep() {
         if let Some(owner) = owner
             && kill(Pid::from_raw(owner), None) == Err(Errno::ESRCH)
         {
-            // Somebody else may be sweeping, too.
+            // Another process may be removing it concurrently.
             let _gone = std::fs::remove_dir_all(folder.path());
         }
     }
@@ -134,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_dead_campaign_left_is_swept_and_nothing_else() {
+    fn sweep_removes_only_the_directories_of_dead_campaigns() {
         let mut dead = Command::new("true").spawn().unwrap();
         let left = tempfile::Builder::new().prefix(&format!("{PREFIX}{}-", dead.id())).tempdir().unwrap();
         let own = tempfile::Builder::new().prefix(&folder_prefix()).tempdir().unwrap();

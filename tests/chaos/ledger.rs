@@ -1,7 +1,9 @@
-//! The book of all register writes: what was tried, what was acknowledged, what was read. Finds every contradiction. Pure.
+//! Ledger of the driver's register writes: records which were attempted, acknowledged and read, and detects
+//! inconsistencies. It performs no I/O.
 //!
-//! Each write carries its position, which must be the register's version, and a hash over all writes before it. So one value that is read
-//! vouches for the whole history: an acknowledged write that was lost, replaced or written twice breaks the chain.
+//! Each write carries its position, which must equal the register's version, and a hash chain over all earlier writes.
+//! A single read therefore verifies the whole history: an acknowledged write that was lost, replaced or applied twice
+//! breaks the chain.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -11,16 +13,16 @@ use sha2::{Digest, Sha256};
 /// One value of the register.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Write {
-    /// Position, and the version that the register gets by it.
+    /// Position of the write, which is also the register's version after it.
     pub(super) version: u64,
     pub(super) generation: u64,
-    /// Chain of the write before.
+    /// Chain hash of the previous write.
     before: String,
     chain: String,
 }
 
 impl Write {
-    /// The write that follows another, or the first.
+    /// Returns the write that follows `last`, or the first write.
     pub(super) fn after(last: Option<&Write>, generation: u64) -> Self {
         let version = last.map_or(1, |last| last.version + 1);
         let before = last.map_or_else(String::new, |last| last.chain.clone());
@@ -29,12 +31,12 @@ impl Write {
         Write { version, generation, before, chain }
     }
 
-    /// The bytes of the register.
+    /// Serializes the write as the register's value.
     pub(super) fn value(&self) -> String {
         format!("{} {} {} {}", self.version, self.generation, self.chain, self.before)
     }
 
-    /// Reads the bytes back.
+    /// Parses a register value.
     fn parse(value: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(value).ok()?;
         let mut words = text.split(' ');
@@ -47,10 +49,10 @@ impl Write {
     }
 }
 
-/// When a write was acknowledged.
+/// Timing of an acknowledged write.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Acknowledged {
-    /// When the request that was answered was sent.
+    /// When the acknowledged request was sent.
     pub(super) sent: Instant,
     pub(super) at: Instant,
     pub(super) generation: u64,
@@ -61,15 +63,15 @@ pub(super) struct Acknowledged {
 pub(super) struct Ledger {
     tried: BTreeMap<u64, Vec<Write>>,
     acknowledged: BTreeMap<u64, Write>,
-    /// Since the last call of [`Ledger::forget_times`].
+    /// Acknowledgements since the last call of [`Ledger::forget_times`].
     times: Vec<Acknowledged>,
-    /// Generations that were told that they are fenced.
+    /// Generations that received a FENCED response.
     pub(super) fenced: Vec<u64>,
     pub(super) violations: Vec<String>,
 }
 
 impl Ledger {
-    /// A write is about to be sent.
+    /// Records a write before it is sent.
     pub(super) fn try_write(&mut self, write: &Write) {
         let tried = self.tried.entry(write.version).or_default();
         if !tried.contains(write) {
@@ -77,7 +79,7 @@ impl Ledger {
         }
     }
 
-    /// A write was answered OK.
+    /// Records that a write returned OK.
     pub(super) fn acknowledge(&mut self, write: &Write, sent: Instant) {
         if let Some(other) = self.acknowledged.get(&write.version).filter(|other| *other != write) {
             self.violations.push(format!(
@@ -93,15 +95,15 @@ impl Ledger {
         self.times.push(Acknowledged { sent, at: Instant::now(), generation: write.generation });
     }
 
-    /// A write was answered CONFLICT although its writer is the newest it knows of.
+    /// Records a violation: a write returned CONFLICT although its writer knows of no newer generation.
     pub(super) fn conflict(&mut self, write: &Write, version: u64) {
         self.violations.push(format!(
-            "generation {} wants to write position {}, but the register is at {version}",
+            "generation {} tried to write position {}, but the register is at {version}",
             write.generation, write.version
         ));
     }
 
-    /// The register was read. `floor` is what was acknowledged before the question.
+    /// Checks the result of a read. `floor` is the highest position that was acknowledged before the read was sent.
     pub(super) fn read(&mut self, floor: u64, version: u64, value: &[u8]) -> Option<Write> {
         if version < floor {
             self.violations
@@ -112,11 +114,11 @@ impl Ledger {
         }
         let Some(found) = Write::parse(value).filter(|found| found.version == version) else {
             let text = String::from_utf8_lossy(value);
-            self.violations.push(format!("version {version} of the register is {text:?}"));
+            self.violations.push(format!("invalid register value at version {version}: {text:?}"));
             return None;
         };
         if !self.tried.get(&version).is_some_and(|tried| tried.contains(&found)) {
-            self.violations.push(format!("nobody ever wrote {found:?}"));
+            self.violations.push(format!("no writer ever sent {found:?}"));
         }
         if let Some(other) = self.acknowledged.get(&version).filter(|other| **other != found) {
             self.violations.push(format!("{other:?} was acknowledged, but the register holds {found:?}"));
@@ -125,7 +127,8 @@ impl Ledger {
         Some(found)
     }
 
-    /// What a write builds upon must be the write that was acknowledged there, or at least one that was tried.
+    /// Checks that a write's predecessor is the write acknowledged at that position or, if there is none, an attempted
+    /// one.
     fn check_predecessor(&mut self, write: &Write) {
         let Some(before) = write.version.checked_sub(1).filter(|before| *before > 0) else { return };
         let known = match self.acknowledged.get(&before) {
@@ -136,7 +139,7 @@ impl Ledger {
             }
         };
         if !known {
-            self.violations.push(format!("{write:?} does not build upon what was acknowledged before it"));
+            self.violations.push(format!("{write:?} does not follow the acknowledged write before it"));
         }
     }
 
@@ -144,23 +147,23 @@ impl Ledger {
         self.acknowledged.values().next_back()
     }
 
-    /// The highest position that was acknowledged.
+    /// Returns the highest acknowledged position.
     pub(super) fn position(&self) -> u64 {
         self.last().map_or(0, |last| last.version)
     }
 
-    /// How many writes were acknowledged.
+    /// Returns the number of acknowledged writes.
     pub(super) fn count(&self) -> usize {
         self.acknowledged.len()
     }
 
-    /// The first acknowledgement of a write that was sent at or after this instant by this generation or a later one.
+    /// Returns the first acknowledgement of a write that was sent at or after `instant` by `generation` or a later one.
     pub(super) fn first_since(&self, instant: Instant, generation: u64) -> Option<Acknowledged> {
         let fits = |one: &&Acknowledged| one.sent >= instant && one.generation >= generation;
         self.times.iter().filter(fits).min_by_key(|one| one.at).copied()
     }
 
-    /// Forgets when writes were acknowledged, but not that they were.
+    /// Clears the timings of the acknowledgements, but keeps the acknowledged writes.
     pub(super) fn forget_times(&mut self) {
         self.times.clear();
     }
@@ -170,7 +173,7 @@ impl Ledger {
 mod tests {
     use super::*;
 
-    /// Writes so many positions as one generation, each acknowledged.
+    /// Records `count` acknowledged writes by one generation.
     fn written(ledger: &mut Ledger, last: Option<Write>, count: usize, generation: u64) -> Option<Write> {
         let mut last = last;
         for _ in 0..count {
@@ -189,11 +192,11 @@ mod tests {
     }
 
     #[test]
-    fn an_honest_history_has_no_contradiction() {
+    fn a_valid_history_has_no_violations() {
         let mut ledger = Ledger::default();
         assert_eq!(ledger.read(0, 0, b""), None);
         let last = written(&mut ledger, None, 5, 1).unwrap();
-        // A write whose outcome nobody knows may have happened, and the next generation builds upon it.
+        // A write with an unknown outcome may have been applied, and the next generation builds on it.
         let unknown = Write::after(Some(&last), 1);
         ledger.try_write(&unknown);
         assert!(read(&mut ledger, &unknown));
@@ -208,7 +211,7 @@ mod tests {
         let mut ledger = Ledger::default();
         let kept = written(&mut ledger, None, 4, 1).unwrap();
         written(&mut ledger, Some(kept.clone()), 1, 1);
-        assert!(!read(&mut ledger, &kept), "the register fell behind");
+        assert!(!read(&mut ledger, &kept), "the register went backward");
     }
 
     #[test]
@@ -220,7 +223,7 @@ mod tests {
         ledger.try_write(&other);
         let later = Write::after(Some(&other), 2);
         ledger.try_write(&later);
-        assert!(!read(&mut ledger, &later), "it builds upon another fifth position");
+        assert!(!read(&mut ledger, &later), "the write follows a different write at position 5");
     }
 
     #[test]
@@ -233,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_wrote_is_found() {
+    fn a_value_that_was_never_written_is_found() {
         let mut ledger = Ledger::default();
         let last = written(&mut ledger, None, 2, 1).unwrap();
         assert!(!read(&mut ledger, &Write::after(Some(&last), 7)));
@@ -243,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_acknowledgement_after_an_instant_counts_from_sending() {
+    fn first_since_ignores_writes_sent_before_the_instant() {
         let mut ledger = Ledger::default();
         let before = Instant::now();
         let last = written(&mut ledger, None, 1, 1);
@@ -252,7 +255,7 @@ mod tests {
         let late = Write::after(last.as_ref(), 1);
         ledger.try_write(&late);
         ledger.acknowledge(&late, before);
-        assert!(ledger.first_since(instant, 1).is_none(), "sent before");
+        assert!(ledger.first_since(instant, 1).is_none(), "the write was sent before the instant");
         written(&mut ledger, Some(late), 1, 2);
         assert_eq!(ledger.first_since(instant, 1).unwrap().generation, 2);
         assert!(ledger.first_since(instant, 3).is_none());

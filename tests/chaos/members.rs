@@ -1,5 +1,7 @@
-//! Changes of the masters while clients write: the leadership moves, a master that lost its disk or leads is removed and comes in anew
-//! under another number at its old address, and the leader dies meanwhile. By the calls that an operator's commands make.
+//! Membership faults under write load, using the same API calls as the operator commands.
+//!
+//! They transfer leadership, and remove a master (the leader, or one that lost its disk) so that it rejoins at its old
+//! address under a new node ID. Optionally the leader is killed during the join.
 
 use std::time::{Duration, Instant};
 
@@ -9,11 +11,11 @@ use tepui_proto::tepui::operator::response::GetRaft;
 use super::run::Campaign;
 use crate::harness::PATIENCE;
 
-/// Between two attempts at a call that was refused for the time being.
+/// Retry delay for a call that was temporarily rejected.
 const PAUSE: Duration = Duration::from_millis(20);
 
 impl Campaign {
-    /// What the leading master says of all, as soon as there is one.
+    /// Waits for a leader and returns its index and Raft status.
     async fn known(&self) -> anyhow::Result<(usize, GetRaft)> {
         let since = Instant::now();
         loop {
@@ -24,23 +26,23 @@ impl Campaign {
             {
                 return Ok((leader, status));
             }
-            anyhow::ensure!(since.elapsed() < PATIENCE, "no master says that it leads");
+            anyhow::ensure!(since.elapsed() < PATIENCE, "no master reports being the leader");
             tokio::time::sleep(PAUSE).await;
         }
     }
 
-    /// The number of a master, as the leading one knows it.
+    /// Returns a master's node ID according to the leader.
     async fn number(&self, master: usize) -> anyhow::Result<u64> {
         let (_, known) = self.known().await?;
         let address = &self.cluster.masters()[master];
         let member = known.members.iter().find(|member| member.api_addr() == address);
-        Ok(member.with_context(|| format!("{address} is no member"))?.node_id())
+        Ok(member.with_context(|| format!("{address} is not a member"))?.node_id())
     }
 
-    /// Has this master lead.
+    /// Transfers leadership to this master.
     ///
     /// # Errors
-    /// When it does not in time.
+    /// When it does not become the leader in time.
     pub(super) async fn move_lead(&self, to: usize) -> anyhow::Result<()> {
         let (number, since) = (self.number(to).await?, Instant::now());
         loop {
@@ -50,12 +52,12 @@ impl Campaign {
             }
             let moved = self.operator.raft_transfer(Some(number)).await;
             let Err(error) = moved else { return Ok(()) };
-            anyhow::ensure!(since.elapsed() < PATIENCE, "master {} does not lead: {error}", to + 1);
+            anyhow::ensure!(since.elapsed() < PATIENCE, "transfer to master {} failed: {error}", to + 1);
             tokio::time::sleep(PAUSE).await;
         }
     }
 
-    /// Takes a master out of the cluster; one that leads hands over first.
+    /// Removes a master from the cluster. If it is the leader, transfers leadership first.
     async fn remove(&self, number: u64) -> anyhow::Result<()> {
         let since = Instant::now();
         loop {
@@ -67,30 +69,32 @@ impl Campaign {
                 true => self.operator.raft_transfer(None).await.map(drop),
                 false => self.operator.raft_remove(number).await,
             };
-            // An unknown outcome shows at the next look, and whatever is refused may be right a moment later.
+            // The next poll resolves an unknown outcome, and a rejected call may succeed a moment later.
             if let Err(error) = outcome {
-                anyhow::ensure!(since.elapsed() < PATIENCE, "number {number} is not removed: {error}");
+                anyhow::ensure!(since.elapsed() < PATIENCE, "failed to remove node {number}: {error}");
                 tokio::time::sleep(PAUSE).await;
             }
         }
     }
 
-    /// Removes a master, which ends by itself if it runs, and starts it anew with an empty folder. It comes in by itself.
+    /// Removes a master, waits for it to exit on its own, and restarts it with an empty directory. It then rejoins
+    /// automatically.
     async fn renew(&mut self, master: usize, number: u64) -> anyhow::Result<()> {
         self.remove(number).await?;
         let since = Instant::now();
         while !self.cluster.master_has_ended(master) {
-            anyhow::ensure!(since.elapsed() < PATIENCE, "master {} was removed and goes on", master + 1);
+            anyhow::ensure!(since.elapsed() < PATIENCE, "master {} still runs after its removal", master + 1);
             tokio::time::sleep(PAUSE).await;
         }
         self.cluster.renew_master(master)?;
         self.cluster.start_master(master)
     }
 
-    /// Replaces a master by a new one at its address. With `crash` its disk is lost first.
+    /// Replaces a master with a new one at the same address. With `crash`, the master is first killed, as if it had
+    /// lost its disk.
     ///
     /// # Errors
-    /// When it is not removed, or does not end, in time.
+    /// When it is not removed, or does not exit, in time.
     pub(super) async fn replace(&mut self, master: usize, crash: bool) -> anyhow::Result<()> {
         let number = self.number(master).await?;
         if crash {
@@ -99,10 +103,11 @@ impl Campaign {
         self.renew(master, number).await
     }
 
-    /// The same, and so long after its start the leader is killed and started again. Returns the instant of the kill.
+    /// Replaces a crashed master, then kills and restarts the leader `after` the replacement has started. Returns the
+    /// time of the kill.
     ///
     /// # Errors
-    /// When something of it cannot be done in time.
+    /// When a step does not complete in time.
     pub(super) async fn replace_in_turmoil(
         &mut self,
         master: usize,

@@ -1,18 +1,19 @@
-//! Fault campaigns on real processes: masters, drivers and agents are killed, paused, cut off and starved under load, and every promise
-//! is checked after each cycle.
+//! Fault campaigns (chaos tests) on real processes: masters, drivers and agents are killed, paused, partitioned and
+//! starved under load, and every guarantee is checked after each cycle.
 //!
 //! ```text
 //!   seed ─► faults ─► run ──► cluster of real processes
-//!                      │  ├─► drivers ─► writer (one a launch) ─► ledger: which writes were acknowledged
-//!                      │  ├─► clients ─► history: are the registers linearizable
-//!                      │  ├─► tasks: a framework whose tasks leave a line each
-//!                      │  ├─► stream: a job whose output is counted again
-//!                      │  ├─► watch: what agents and masters say is in use, epochs
-//!                      │  └─► disturb ─► network: gateways on loopback, or namespaces
+//!                      │  ├─► drivers ─► writer (one per launch) ─► ledger: acknowledged writes
+//!                      │  ├─► clients ─► history: linearizability of the registers
+//!                      │  ├─► tasks: a framework whose tasks each append a line to a file
+//!                      │  ├─► stream: a job whose output is recounted
+//!                      │  ├─► watch: resource usage and epochs, as agents and masters report them
+//!                      │  └─► disturb ─► network: proxies on loopback, or namespaces
 //!                      │            └──► hosts: disks, clocks, files
 //!                      └──► after each cycle: ledger, histories, file, agents and masters must agree
 //! ```
-//! Owns no product code. Judges by what was promised, never by how long it took.
+//!
+//! A campaign passes or fails on correctness only, never on recovery time.
 
 mod brief;
 mod clients;
@@ -47,37 +48,38 @@ pub use history::Counts;
 pub use report::{Cycle, Report, Sum};
 pub use run::run;
 
-/// What is to be done.
+/// Campaign settings.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// The executable that acts as `tepui`.
     pub executable: PathBuf,
-    /// Ends after so many cycles, or after this time, whichever is first.
+    /// The campaign stops after `cycles` cycles or after `within`, whichever comes first.
     pub cycles: u64,
     pub within: Option<Duration>,
     pub seed: u64,
     pub masters: usize,
     pub agents: usize,
-    /// Further arguments of the masters.
+    /// Extra command-line arguments for the masters.
     pub master_args: Vec<String>,
-    /// Faults of the first cycles instead of drawn ones.
+    /// Fixed faults for the first cycles, instead of random ones.
     pub first: Vec<Fault>,
-    /// Draws only faults whose kind has this text in it.
+    /// Restricts the random faults to kinds whose name contains this text.
     pub only: Option<String>,
-    /// Leaves the folder with all logs and data. The next campaign takes it away.
+    /// Keeps the directory with all logs and data. The next campaign removes it.
     pub keep: bool,
-    /// Network namespaces instead of gateways on loopback: only in a process that [`inside::go`] has put apart.
+    /// Uses network namespaces instead of proxies on loopback. Valid only in a process that [`inside::go`] has
+    /// isolated.
     pub full: bool,
-    /// Launches a second, all the time.
+    /// Task launches per second throughout the run.
     pub launches: u32,
-    /// Runs a streaming job beside the rest.
+    /// Also runs a streaming job.
     pub stream: bool,
-    /// Where each operation on a register is written down, one JSON object a line.
+    /// File in which every register operation is recorded, one JSON object per line.
     pub record: Option<PathBuf>,
 }
 
 impl Settings {
-    /// The usual campaign with an executable: three masters, two agents, on loopback.
+    /// Returns the default settings for this executable: three masters and two agents on loopback.
     pub fn new(executable: impl Into<PathBuf>) -> Self {
         Settings {
             executable: executable.into(),

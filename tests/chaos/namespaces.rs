@@ -1,6 +1,8 @@
-//! A network of its own for every master and agent, joined by a bridge that stands in a network of its own, and weather made by the
-//! kernel: real packets that are really lost. For root alone, and only in a process that [`super::inside`] has put apart: nothing here
-//! is seen from outside, and nothing is left when that process ends, however it ends.
+//! Kernel-level network fault injection, which drops real packets. Every master and agent has its own network
+//! namespace, and a bridge in a separate namespace connects them.
+//!
+//! Requires root and a process that [`super::inside`] has isolated, so that nothing is visible from outside and nothing
+//! remains when that process exits, however it exits.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -13,36 +15,36 @@ use tepui::cluster::Place;
 
 use super::network::{Site, Trouble, Weather};
 
-/// Of the addresses of this network only the last part differs.
+/// Prefix of the /24 subnet.
 const NET: [u8; 3] = [10, 213, 0];
-/// What a way that is slow carries at most, kbit/s.
+/// Bandwidth of a slow link, in kbit/s.
 const SLOW_KBIT: u32 = 512;
-/// How much may wait where it is slow, bytes; what comes then is lost.
+/// Burst size of a slow link's token bucket, in bytes. Packets that overflow its queue are dropped.
 const BUFFER: u32 = 16 << 10;
 
 /// All namespaces of one cluster.
 #[derive(Debug)]
 pub(super) struct Namespaces {
-    /// Masters, then agents.
+    /// The masters' network settings, followed by the agents'.
     pub(super) places: Vec<Place>,
     sites: Vec<Site>,
     switch: String,
-    /// Whether the kernel can delay packets by a given time.
+    /// Whether the kernel supports `netem`, which delays packets by a given time.
     delays: bool,
     weather: Weather,
     slowed: BTreeSet<usize>,
 }
 
 impl Namespaces {
-    /// Builds them all.
+    /// Creates the namespaces and the bridge.
     ///
     /// # Errors
-    /// When a command fails; its words are told.
+    /// When a command fails. The error includes its stderr.
     pub(super) fn build(masters: usize, agents: usize) -> anyhow::Result<Self> {
         let prefix = format!("tepui-{}", super::inside::number());
         let switch = format!("{prefix}-switch");
         let mut sites = super::network::sites(masters, agents);
-        // Clients are this process; it has the first address.
+        // The clients run in this process, which gets the first address.
         sites.rotate_right(1);
         ip(&["netns", "add", &switch])?;
         ip(&["-n", &switch, "link", "add", "bridge", "type", "bridge", "forward_delay", "0"])?;
@@ -55,7 +57,7 @@ impl Namespaces {
             tc(&["-n", &switch, "qdisc", "add", "dev", &port, "clsact"])?;
             let own = format!("{}/24", address(number));
             if *site == Site::Clients {
-                // Its own end keeps another name, so that the next ends can have this one.
+                // Rename this end, so that the next veth pairs can reuse the name.
                 ip(&["link", "set", "uplink", "name", "wire"])?;
                 ip(&["addr", "add", &own, "dev", "wire"])?;
                 ip(&["link", "set", "wire", "up"])?;
@@ -84,10 +86,10 @@ impl Namespaces {
         Ok(Namespaces { places, sites, switch, delays, weather, slowed })
     }
 
-    /// Makes the weather so and not otherwise.
+    /// Replaces all network faults with `weather`.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// When `tc` fails.
     pub(super) fn set(&mut self, weather: &Weather) -> anyhow::Result<()> {
         let mut orders = String::new();
         let slow = self.slow(weather);
@@ -131,14 +133,14 @@ impl Namespaces {
             .stderr(Stdio::piped())
             .spawn()
             .context("start tc")?;
-        child.stdin.take().context("tc reads")?.write_all(orders.as_bytes())?;
+        child.stdin.take().context("open tc's stdin")?.write_all(orders.as_bytes())?;
         let output = child.wait_with_output()?;
         let said = String::from_utf8_lossy(&output.stderr);
-        anyhow::ensure!(output.status.success(), "tc: {said}after\n{orders}");
+        anyhow::ensure!(output.status.success(), "tc: {said}while running:\n{orders}");
         Ok(())
     }
 
-    /// Sites to which packets come late, by number.
+    /// Returns the index and delay of each site whose incoming packets are delayed.
     fn slow(&self, weather: &Weather) -> Vec<(usize, Duration)> {
         let numbered = self.sites.iter().enumerate();
         let late = numbered.filter_map(|(number, site)| {
@@ -151,7 +153,7 @@ impl Namespaces {
         late.collect()
     }
 
-    /// The port of the switch that sees what is sent on this way, and the rank of the way's own filter there.
+    /// Returns the bridge port on which this link's packets arrive, and the priority of the link's filter on that port.
     fn filter(&self, way: (Site, Site)) -> Option<(String, usize)> {
         let number = |site| self.sites.iter().position(|found| *found == site);
         Some((port(number(way.0)?), number(way.1)? + 1))
@@ -167,18 +169,18 @@ fn address(number: usize) -> Ipv4Addr {
     Ipv4Addr::new(a, b, c, u8::try_from(number + 1).unwrap_or(u8::MAX))
 }
 
-/// The switch's port to a site.
+/// Returns the name of a site's bridge port.
 fn port(number: usize) -> String {
     format!("port{number}")
 }
 
-/// Whether the trouble is made by a filter.
+/// Returns whether the fault is implemented by a packet filter.
 fn filters(trouble: Trouble) -> bool {
     matches!(trouble, Trouble::Cut | Trouble::Broken | Trouble::Loss(_))
 }
 
-/// A filter in the kernel's packet language that drops what goes to this address: all of it, or so many of a thousand packets by lot.
-/// What is not IPv4 passes.
+/// Returns a classic BPF program that drops packets to this address: all of them, or a random fraction. Non-IPv4
+/// packets pass.
 fn program(to: Ipv4Addr, trouble: Trouble) -> Option<String> {
     let to = u32::from(to);
     match trouble {
@@ -203,10 +205,10 @@ fn tc(arguments: &[&str]) -> anyhow::Result<()> {
     command("tc", arguments)
 }
 
-/// Runs a command and tells its words if it fails.
+/// Runs a command.
 ///
 /// # Errors
-/// When it cannot be started, or fails.
+/// When it cannot be started or fails. The error includes its stderr.
 pub(super) fn command(name: &str, arguments: &[&str]) -> anyhow::Result<()> {
     let output = Command::new(name)
         .args(arguments)

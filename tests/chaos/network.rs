@@ -1,5 +1,5 @@
-//! Who is on the network of a campaign, what can be wrong on the way from one to another, and who makes it so: gateways on loopback, or
-//! the kernel between network namespaces.
+//! Network model of a campaign: the sites, the faults of a directed link, and the two backends that inject them
+//! (proxies on loopback, or the kernel between network namespaces).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -10,13 +10,13 @@ use tepui::cluster::{LocalCluster, Place};
 use super::gateways::{Gateways, Spot};
 use super::namespaces::Namespaces;
 
-/// Somebody on the network.
+/// A network endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Site {
     Master(usize),
-    /// An agent and all that it runs.
+    /// An agent and its tasks.
     Agent(usize),
-    /// Everybody else: frameworks, operators, those who watch.
+    /// All clients: frameworks, operators and monitors.
     Clients,
 }
 
@@ -30,25 +30,26 @@ impl fmt::Display for Site {
     }
 }
 
-/// What is wrong on one way.
+/// A fault on one directed link.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Trouble {
-    /// Nothing gets through. What was sent gets through later, if whoever sent it goes on trying.
+    /// All traffic is dropped. Data arrives after the link heals if the sender keeps retransmitting.
     Cut,
-    /// Connections end at once and cannot be made. The kernel's network knows only [`Trouble::Cut`].
+    /// Connections are closed at once and new ones fail. The namespace backend treats this as [`Trouble::Cut`].
     Broken,
-    /// Everything comes so much later, and not much at a time.
+    /// Traffic is delayed by this much, and bandwidth is limited.
     Slow(Duration),
-    /// A few bytes at a time: so many a second.
+    /// Traffic is throttled to this many bytes per second, a few bytes at a time.
     Drip(u32),
-    /// Out of a thousand packets so many are lost; a gateway holds up pieces and now and then ends a connection instead.
+    /// This many packets per thousand are lost. A proxy emulates it by delaying chunks and occasionally closing a
+    /// connection.
     Loss(u32),
 }
 
-/// What is wrong, by way: from whom to whom. Ways that are not in here are fine.
+/// Network faults by directed link `(from, to)`. Links without an entry are healthy.
 pub(crate) type Weather = BTreeMap<(Site, Site), Trouble>;
 
-/// The same trouble on all ways between these sites, in both directions.
+/// Applies one fault to all links between the two sets of sites, in both directions.
 pub(crate) fn between(ones: &[Site], others: &[Site], trouble: Trouble) -> Weather {
     let pairs = ones.iter().flat_map(|one| others.iter().map(move |other| (*one, *other)));
     pairs
@@ -57,20 +58,20 @@ pub(crate) fn between(ones: &[Site], others: &[Site], trouble: Trouble) -> Weath
         .collect()
 }
 
-/// Who makes the weather.
+/// The backend that injects network faults.
 #[derive(Debug)]
 pub(super) enum Network {
-    /// Loopback: a gateway in front of everything that a master listens on.
+    /// Loopback, with a proxy in front of every port that a master listens on.
     Gateways { gateways: Gateways, places: Vec<Place> },
     /// A network namespace for each server, joined by a bridge.
     Namespaces(Namespaces),
 }
 
 impl Network {
-    /// Makes places for so many masters and agents.
+    /// Prepares the network for this many masters and agents.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// When the namespaces cannot be created.
     pub(super) fn prepare(full: bool, masters: usize, agents: usize) -> anyhow::Result<Self> {
         if full {
             return Ok(Network::Namespaces(Namespaces::build(masters, agents)?));
@@ -82,7 +83,7 @@ impl Network {
         Ok(Network::Gateways { gateways: Gateways::default(), places: places.collect() })
     }
 
-    /// The masters' places and, after them, the agents'.
+    /// Returns the masters' network settings, followed by the agents'.
     pub(super) fn places(&self) -> &[Place] {
         match self {
             Network::Gateways { places, .. } => places,
@@ -90,10 +91,10 @@ impl Network {
         }
     }
 
-    /// Begins to carry, once it is known who listens where.
+    /// Starts the proxies, once the servers' ports are known.
     ///
     /// # Errors
-    /// When a port is taken.
+    /// When a port is in use.
     pub(super) async fn open(&mut self, cluster: &LocalCluster) -> anyhow::Result<()> {
         let Network::Gateways { gateways, places } = self else { return Ok(()) };
         let masters =
@@ -111,10 +112,10 @@ impl Network {
         Ok(())
     }
 
-    /// Makes the weather so and not otherwise.
+    /// Replaces all network faults with `weather`.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// When the kernel rejects the change.
     pub(super) fn set(&mut self, weather: Weather) -> anyhow::Result<()> {
         match self {
             Network::Gateways { gateways, .. } => {
@@ -130,13 +131,13 @@ fn port_of(address: &str) -> u16 {
     address.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or_default()
 }
 
-/// All sites of a cluster of this size.
+/// Returns all sites of a cluster of this size.
 pub(crate) fn sites(masters: usize, agents: usize) -> Vec<Site> {
     let servers = (0..masters).map(Site::Master).chain((0..agents).map(Site::Agent));
     servers.chain([Site::Clients]).collect()
 }
 
-/// All ways of a cluster of this size: each has a master at one of its ends.
+/// Returns all undirected links of a cluster of this size. Each has a master at one end.
 pub(crate) fn links(masters: usize, agents: usize) -> Vec<(Site, Site)> {
     let all = sites(masters, agents);
     let ends: BTreeSet<(Site, Site)> = (0..masters)
@@ -152,11 +153,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_link_has_a_master_and_is_there_once() {
+    fn every_link_has_a_master_and_is_listed_once() {
         let found = links(3, 2);
         assert_eq!(found.len(), 3 + 3 * 2 + 3);
         assert!(found.iter().all(|(one, other)| matches!(one, Site::Master(_)) && one < other));
         let weather = between(&[Site::Master(0)], &sites(2, 1), Trouble::Cut);
-        assert_eq!(weather.len(), 6, "both directions, and nobody to itself");
+        assert_eq!(weather.len(), 6, "both directions, and no link from a site to itself");
     }
 }

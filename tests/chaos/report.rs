@@ -1,4 +1,4 @@
-//! What came of a campaign, and the sum of several: figures, counts, losses. Prints nothing.
+//! Results of a campaign and totals over several runs: figures, counts and losses. The `chaos` command prints them.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -12,44 +12,44 @@ use super::history::Counts;
 use super::{Fault, Settings};
 use crate::benches::Figure;
 
-/// One cycle.
+/// Result of one cycle.
 #[derive(Clone, Debug)]
 pub struct Cycle {
     pub number: u64,
     pub fault: Fault,
-    /// From the fault to the first write that was acknowledged after it.
+    /// Time from the fault to the first acknowledged write after it.
     pub recovery: Duration,
     pub tasks: usize,
     pub dropped: usize,
 }
 
-/// What came of it.
+/// Results of one campaign.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     pub cycles: Vec<Cycle>,
-    /// Register writes of the drivers that were acknowledged.
+    /// Number of acknowledged register writes by the drivers.
     pub writes: usize,
     pub generations: usize,
     pub zombies_fenced: usize,
     pub tasks: usize,
-    /// Tasks that were reported as not run; they are not lost, since their framework knows.
+    /// Tasks that were reported as not run. They do not count as lost, because their framework was notified.
     pub dropped: usize,
-    /// Operations of the clients that were judged for linearizability.
+    /// Client operations that were checked for linearizability.
     pub operations: Counts,
-    /// How often agents and masters were asked what is in use.
+    /// Number of resource usage and epoch checks on agents and masters.
     pub looks: u64,
-    /// Checkpoints of the log at which all masters found the same state.
+    /// Number of consistency checks at which all masters had the same state.
     pub checkpoints: u64,
-    /// Streams that ended and were counted again, and how often the position of one went forward.
+    /// Number of streams that finished and were recounted, and of the times that a stream's position advanced.
     pub streams: u64,
     pub batches: u64,
-    /// What was left out, and why.
+    /// Notes on the faults that were unavailable, with the reason, and on tolerated master exits.
     pub without: Vec<String>,
-    /// Promises that were broken. Empty is what is wanted.
+    /// Violated guarantees. Empty if the campaign passed.
     pub losses: Vec<String>,
 }
 
-/// One cycle of a sum, as it is kept in a file.
+/// One cycle as stored in the `--sum` file.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Entry {
     seed: u64,
@@ -69,7 +69,7 @@ pub struct Sum {
 }
 
 impl Sum {
-    /// The sum in a file, which need not be there yet; without a file, that of one run.
+    /// Loads the totals from a file, which need not exist yet. Without a file, the totals cover only this run.
     ///
     /// # Errors
     /// When the file cannot be read.
@@ -84,7 +84,7 @@ impl Sum {
         Ok(sum)
     }
 
-    /// Adds a cycle, which stays in the file whatever happens next.
+    /// Adds a cycle and appends it to the file at once, so that it survives an aborted run.
     ///
     /// # Errors
     /// When the file cannot be written.
@@ -106,12 +106,12 @@ impl Sum {
         Ok(())
     }
 
-    /// How many cycles there are.
+    /// Returns the number of cycles.
     pub fn cycles(&self) -> u64 {
         self.entries.len() as u64
     }
 
-    /// The seeds, in the order of their runs, each with its count of cycles.
+    /// Returns the seeds in run order, each with its number of cycles.
     pub fn seeds(&self) -> Vec<(u64, usize)> {
         let mut seeds: Vec<(u64, usize)> = Vec::new();
         for entry in &self.entries {
@@ -123,7 +123,7 @@ impl Sum {
         seeds
     }
 
-    /// Cycles without loss, and recovery times: over all and by kind of fault.
+    /// Returns the number of cycles without loss, then the recovery times overall and by fault kind.
     pub fn figures(&self) -> Vec<Figure> {
         let mut kinds: BTreeMap<&str, Vec<f64>> = BTreeMap::new();
         for entry in &self.entries {
@@ -143,7 +143,7 @@ impl Sum {
         [survived, recovery("any fault", all)].into_iter().chain(by_kind).collect()
     }
 
-    /// How many recoveries took how long: upper bounds in milliseconds, each twice the one before.
+    /// Returns a histogram of recovery times as `(upper bound in milliseconds, count)`. The bounds are powers of two.
     pub fn histogram(&self) -> Vec<(u64, usize)> {
         let mut bounds: BTreeMap<u64, usize> = BTreeMap::new();
         for entry in &self.entries {
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sum_goes_on_where_it_was_left() {
+    fn totals_accumulate_across_runs() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("sum");
         let mut settings = Settings::new("x");

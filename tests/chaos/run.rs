@@ -1,4 +1,5 @@
-//! The cycles: disturb, wait for recovery, mend, compare. Owns the cluster.
+//! Main loop of a fault campaign. Starts the cluster and the workloads, then runs the cycles: inject a fault, wait for
+//! recovery, heal, verify.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -25,7 +26,7 @@ use super::writer::{Book, Registers, open, zombie_is_fenced};
 use super::{Cycle, Fault, Report, Settings};
 use crate::harness::{MachineLock, PATIENCE, eventually};
 
-/// Everything that runs during a campaign. The order is that in which it ends.
+/// Everything that runs during a campaign. The field order is the drop order.
 pub(super) struct Campaign {
     pub(super) tasks: Tasks,
     pub(super) clients: Clients,
@@ -43,15 +44,15 @@ pub(super) struct Campaign {
     mind: Mind,
     pub(super) random: StdRng,
     pub(super) reach: Reach,
-    /// Masters that ended by themselves where they may.
+    /// Notes on masters that exited during a fault that permits it.
     pub(super) ended: Vec<String>,
     without: Vec<String>,
 }
 
-/// Carries out the cycles, telling each as it ends, and what was lost in it. Stops at the first broken promise.
+/// Runs the campaign and calls `tell` with each completed cycle and its losses. Stops at the first violation.
 ///
 /// # Errors
-/// When the cluster does not come up, or does not come back: that is a loss, too, and the message says what was being done.
+/// When the cluster does not start or does not recover. That also counts as a loss, and the error names the step.
 pub async fn run(
     settings: &Settings,
     mut tell: impl FnMut(&Cycle, &[String]) -> anyhow::Result<()>,
@@ -113,7 +114,7 @@ impl Campaign {
         let clocks = match Clocks::build(&folder.join("clocks")) {
             Ok(clocks) => Some(clocks),
             Err(error) => {
-                without.push(format!("no wrong clocks: {error:#}"));
+                without.push(format!("no clock faults: {error:#}"));
                 None
             }
         };
@@ -126,7 +127,7 @@ impl Campaign {
         let disk = if settings.full {
             Some(SmallDisk::over(cluster.master_dir(settings.masters - 1))?)
         } else {
-            without.push("no full disk: that needs root".to_owned());
+            without.push("no full-disk faults: they require root".to_owned());
             None
         };
         network.open(&cluster).await?;
@@ -186,7 +187,7 @@ impl Campaign {
         let mut drawn = (0..10_000).map(|_| Fault::draw(&mut self.random, self.reach));
         drawn
             .find(|fault| only.is_none_or(|only| fault.kind().contains(only)))
-            .with_context(|| format!("no kind of fault has {:?} in it here", only.unwrap_or_default()))
+            .with_context(|| format!("no available fault kind contains {:?}", only.unwrap_or_default()))
     }
 
     async fn cycle(&mut self, number: u64, fault: Fault, report: &mut Report) -> anyhow::Result<Cycle> {
@@ -197,7 +198,7 @@ impl Campaign {
         for index in 0..before {
             self.tasks.launch(&format!("c{number}a{index}"));
         }
-        // Sometimes in the middle of the launches, sometimes when they are over.
+        // The fault sometimes hits during the launches and sometimes after them.
         tokio::time::sleep(Duration::from_millis(self.random.random_range(0..150))).await;
         let generation = self.drivers.newest();
         let launches: Vec<String> = (0..after).map(|index| format!("c{number}b{index}")).collect();
@@ -214,7 +215,7 @@ impl Campaign {
         if self.drivers.newest() > generation {
             self.zombie(generation, report).await?;
         } else if fault == Fault::KillDriver {
-            report.losses.push("a killed driver was not launched again".to_owned());
+            report.losses.push("a killed driver was not relaunched".to_owned());
         }
         report.losses.append(&mut self.broken_promises());
         report.tasks += tally.finished;
@@ -222,7 +223,8 @@ impl Campaign {
         Ok(Cycle { number, fault, recovery, tasks: tally.finished, dropped: tally.dropped })
     }
 
-    /// Everything that the ledger, the histories and the watch have found since the last call.
+    /// Returns the violations that the ledger, the histories, the monitor and the stream have found since the last
+    /// call.
     pub(super) fn broken_promises(&self) -> Vec<String> {
         let mut found = std::mem::take(&mut open(&self.book).violations);
         found.append(&mut self.clients.shared.histories().violations);
@@ -233,18 +235,18 @@ impl Campaign {
         found
     }
 
-    /// The launch before this one is over: whatever it still writes must be refused.
+    /// Checks that a write by the superseded launch `generation` is fenced.
     async fn zombie(&mut self, generation: u64, report: &mut Report) -> anyhow::Result<()> {
         let old = self.drivers.launches.iter().find(|launch| launch.generation == generation);
-        let token = old.context("the launch before")?.token.clone();
+        let token = old.context("the previous launch is unknown")?.token.clone();
         let registers = self.registers.clone();
         if zombie_is_fenced(registers, &self.book, generation, &token).await {
             report.zombies_fenced += 1;
         } else {
             report.losses.push(format!("a write of generation {generation} was not fenced"));
         }
-        // Its own writer finds out by itself.
-        eventually("the end of the older writer", || async {
+        // That launch's own writer must get fenced too.
+        eventually("fencing of the previous writer", || async {
             open(&self.book).fenced.contains(&generation).then_some(())
         })
         .await

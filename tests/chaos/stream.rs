@@ -1,5 +1,7 @@
-//! A stream beside everything else: month after month of departures is read by a supervised job, its position must never go back, and what
-//! it has published is counted again by a program of its own: each departure exactly once.
+//! Stream workload of the campaign: supervised jobs that read the demo's month of departures, one job after another.
+//!
+//! A job's position must never go backward, and an independent recount of its output must find each departure exactly
+//! once.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,31 +19,31 @@ use tokio::task::JoinSet;
 
 use crate::harness::stream_processes;
 
-/// Between two looks at the position.
+/// Interval at which the position is polled.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What was seen of all streams so far.
+/// Observations of all streams so far.
 #[derive(Debug, Default)]
 pub(super) struct Seen {
-    /// Name of the one that runs.
+    /// Name of the running stream.
     name: String,
     batch: u64,
     records: u64,
-    /// How often the position went forward.
+    /// Number of times that the position advanced.
     pub(super) progress: u64,
-    /// Streams that ended and were counted again.
+    /// Number of streams that finished and were recounted.
     pub(super) counted: u64,
     pub(super) violations: Vec<String>,
 }
 
 impl Seen {
-    /// The next stream begins.
+    /// Starts tracking the next stream.
     fn begin(&mut self, name: &str) {
         name.clone_into(&mut self.name);
         (self.batch, self.records) = (0, 0);
     }
 
-    /// The stream's register was read.
+    /// Checks a position read from the stream's register.
     fn position(&mut self, batch: u64, records: u64) {
         if batch < self.batch || records < self.records {
             self.violations.push(format!(
@@ -58,19 +60,19 @@ impl Seen {
         (self.batch, self.records) = (batch, records);
     }
 
-    /// The stream ended, and this was found in its files.
+    /// Checks the recount of a finished stream.
     fn ended(&mut self, count: &demo::Recount) {
         self.counted += 1;
         if !count.agrees() || count.records_in != demo::RECORDS {
             self.violations.push(format!(
-                "{}: {} departures lost, {} twice, {:?}",
+                "{}: {} departures lost, {} duplicated, {:?}",
                 self.name, count.lost, count.duplicated, count.differences
             ));
         }
     }
 }
 
-/// Streams until it is dropped.
+/// The stream workload, which runs until it is dropped.
 pub(super) struct Stream {
     seen: Arc<Mutex<Seen>>,
     cluster: PathBuf,
@@ -78,10 +80,10 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    /// Begins with the first month.
+    /// Starts the first job.
     ///
     /// # Errors
-    /// When no client can be made.
+    /// When the client cannot be created.
     pub(super) fn start(masters: Vec<String>, cluster: &Path, folder: PathBuf) -> anyhow::Result<Self> {
         let seen = Arc::<Mutex<Seen>>::default();
         let operator = Client::new(masters.clone())?;
@@ -99,12 +101,13 @@ impl Stream {
         Ok(Stream { seen, cluster: cluster.to_path_buf(), _work: work })
     }
 
-    /// What was seen so far.
+    /// Locks and returns the observations so far.
     pub(super) fn seen(&self) -> MutexGuard<'_, Seen> {
         lock(&self.seen)
     }
 
-    /// `kill -9` for every process of this kind, `stream-driver` or `stream-executor`; for one of them if `one`.
+    /// Sends SIGKILL to the processes of this kind (`stream-driver` or `stream-executor`): to one if `one` is set,
+    /// otherwise to all.
     pub(super) fn kill(&self, kind: &str, one: bool) {
         let pids = stream_processes(&self.cluster, kind);
         for pid in pids.into_iter().take(if one { 1 } else { usize::MAX }) {
@@ -117,7 +120,7 @@ fn lock(seen: &Mutex<Seen>) -> MutexGuard<'_, Seen> {
     seen.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// One stream from its submission to the recount.
+/// Runs one job, from submission to recount.
 async fn month(
     number: u64,
     masters: &[String],
@@ -132,7 +135,7 @@ async fn month(
         std::fs::read_to_string(&files.job)?.replacen("name = \"flights\"", &format!("name = \"{name}\""), 1);
     let job = tepui_streaming::Job::from_toml_str(&text)?;
     lock(book).begin(&name);
-    // Whether it was submitted is known by asking: an answer may be lost.
+    // The response to a submission may be lost, so query whether the driver exists.
     while !matches!(operator.get_drivers(Some(&name)).await, Ok(drivers) if !drivers.is_empty()) {
         if submit_job(masters, &job).await.is_err() {
             tokio::time::sleep(PAUSE).await;
@@ -143,7 +146,7 @@ async fn month(
         if let Ok(register) = operator.state_get(&name, "stream").await
             && register.version() > 0
         {
-            let value: Value = serde_json::from_slice(register.value()).context("the stream's register")?;
+            let value: Value = serde_json::from_slice(register.value()).context("parse the register")?;
             let number = |path| value.pointer(path).and_then(Value::as_u64).unwrap_or_default();
             lock(book).position(number("/committed/batch"), number("/totals/records"));
         }

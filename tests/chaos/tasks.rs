@@ -1,4 +1,5 @@
-//! A framework of short tasks that each leave one line in a file, and the book of what became of them.
+//! Task workload of the campaign: a framework whose short tasks each append one line to a marker file, and the check of
+//! their reported states against that file.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
@@ -13,37 +14,37 @@ use tokio::task::JoinSet;
 
 use crate::harness::{PATIENCE, task};
 
-/// What the framework was told of one task.
+/// What the framework learned about one task.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Told {
     pub(super) ran: bool,
     pub(super) end: Option<TaskState>,
-    /// The launch certainly had no effect.
+    /// The launch definitely had no effect.
     pub(super) never: bool,
 }
 
-/// All tasks by their ids.
+/// All tasks by ID.
 pub(super) type Book = BTreeMap<String, Told>;
 
-/// The framework.
+/// Handle to the workload's framework.
 pub(super) struct Tasks {
     book: Arc<Mutex<Book>>,
     orders: mpsc::UnboundedSender<String>,
     work: JoinSet<()>,
     marks: PathBuf,
-    /// Whether tasks are launched steadily now.
+    /// Whether steady launches are enabled.
     steady: Arc<AtomicBool>,
     ids: Ids,
 }
 
-/// Under which ids the framework was subscribed: one, if nobody ever gave it up.
+/// The IDs under which the framework has subscribed. There is only one unless the framework was removed.
 type Ids = Arc<Mutex<BTreeSet<String>>>;
 
 impl Tasks {
-    /// Subscribes.
+    /// Starts and subscribes the framework.
     ///
     /// # Errors
-    /// When the framework cannot be made.
+    /// When the scheduler driver cannot be created.
     pub(super) fn start(masters: Vec<String>, marks: &Path) -> anyhow::Result<Self> {
         let info = v1::FrameworkInfo {
             user: Some("root".to_owned()),
@@ -69,7 +70,7 @@ impl Tasks {
         let mut work = JoinSet::new();
         work.spawn(async move {
             if let Err(error) = driver.run().await {
-                tracing::error!(%error, "the framework's driver ended");
+                tracing::error!(%error, "the scheduler driver failed");
             }
         });
         work.spawn(actor.run());
@@ -77,7 +78,7 @@ impl Tasks {
         Ok(Tasks { book, orders, work, marks: marks.to_path_buf(), steady, ids })
     }
 
-    /// From now on a task is wanted again and again, with this pause, whenever [`Tasks::go_on`] says so.
+    /// Requests a new task after every `pause`, while enabled by [`Tasks::go_on`].
     pub(super) fn launch_steadily(&mut self, pause: Duration) {
         let (book, orders, steady) = (self.book.clone(), self.orders.clone(), self.steady.clone());
         self.work.spawn(async move {
@@ -92,27 +93,27 @@ impl Tasks {
         });
     }
 
-    /// Begins or ends steady launches.
+    /// Enables or disables steady launches.
     pub(super) fn go_on(&self, steady: bool) {
         self.steady.store(steady, Ordering::Relaxed);
     }
 
-    /// Wants a task run.
+    /// Requests the launch of a task.
     pub(super) fn launch(&self, id: &str) {
         lock(&self.book).insert(id.to_owned(), Told::default());
-        // Refused only if the framework has ended, which the next settlement finds.
+        // Fails only if the framework has stopped, which the next `settle` detects.
         let _ended = self.orders.send(id.to_owned());
     }
 
-    /// Under which ids the framework was subscribed so far.
+    /// Returns the IDs under which the framework has subscribed so far.
     pub(super) fn ids(&self) -> BTreeSet<String> {
         self.ids.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Waits until something final is known of every task.
+    /// Waits until every task has a final outcome.
     ///
     /// # Errors
-    /// Names the tasks of which nothing is known.
+    /// On timeout. The error lists the tasks without an outcome.
     pub(super) async fn settle(&self) -> anyhow::Result<()> {
         let until = Instant::now() + PATIENCE;
         loop {
@@ -124,15 +125,15 @@ impl Tasks {
             if open.is_empty() {
                 return Ok(());
             }
-            anyhow::ensure!(Instant::now() < until, "nothing is known of {open:?} after {PATIENCE:?}");
+            anyhow::ensure!(Instant::now() < until, "no outcome for tasks {open:?} after {PATIENCE:?}");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
-    /// Holds the book against the file and empties both. Returns what became of the tasks, and every contradiction.
+    /// Compares the reported states with the marker file and clears both. Returns the tally and all inconsistencies.
     ///
     /// # Errors
-    /// When the file cannot be read or emptied.
+    /// When the file cannot be read or cleared.
     pub(super) fn check(&self, agent_died: bool) -> anyhow::Result<(Tally, Vec<String>)> {
         let text = std::fs::read_to_string(&self.marks).unwrap_or_default();
         let book = std::mem::take(&mut *lock(&self.book));
@@ -140,13 +141,13 @@ impl Tasks {
         Ok(judge(&book, &text, agent_died))
     }
 
-    /// Ends the framework's part in this process.
+    /// Stops the framework's scheduler in this process.
     pub(super) async fn stop(mut self) {
         self.work.shutdown().await;
     }
 }
 
-/// What became of tasks.
+/// Number of tasks by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tally {
     pub(super) finished: usize,
@@ -154,7 +155,7 @@ pub(super) struct Tally {
     pub(super) dropped: usize,
 }
 
-/// Compares what was told with what was run.
+/// Compares the reported states with the tasks that actually ran.
 fn judge(book: &Book, marks: &str, agent_died: bool) -> (Tally, Vec<String>) {
     let mut runs: BTreeMap<&str, usize> = BTreeMap::new();
     for line in marks.lines() {
@@ -171,7 +172,7 @@ fn judge(book: &Book, marks: &str, agent_died: bool) -> (Tally, Vec<String>) {
                 wrong.push(format!("task {id} finished without having run"))
             }
             Some(TaskState::TaskFinished) => tally.finished += 1,
-            // A command that its supervising process did not outlive is reported as failed, and may have run.
+            // A command whose shim did not outlive it is reported as failed, although it may have run.
             Some(TaskState::TaskFailed) if agent_died => tally.dropped += 1,
             Some(state) if times > 0 => wrong.push(format!("task {id} ran, but is {}", state.as_str_name())),
             Some(state) if told.ran => {
@@ -181,7 +182,7 @@ fn judge(book: &Book, marks: &str, agent_died: bool) -> (Tally, Vec<String>) {
             Some(_) | None => tally.dropped += 1,
         }
     }
-    wrong.extend(runs.keys().map(|id| format!("task {id} ran, but nobody wanted it")));
+    wrong.extend(runs.keys().map(|id| format!("task {id} ran, but was never requested")));
     (tally, wrong)
 }
 
@@ -206,7 +207,7 @@ impl Actor {
             let gone = tokio::select! {
                 Some(id) = self.queue.recv() => {
                     self.waiting.push_back(id);
-                    // Refused offers come back for this.
+                    // Revive, because unused offers were declined with a long filter.
                     self.handle.revive(Vec::new()).await.is_err()
                 }
                 event = self.events.next() => match event {
@@ -250,7 +251,8 @@ impl Actor {
         Ok(())
     }
 
-    /// Uses offers for what waits, and gives back those that nobody needs: the driver must find room, too.
+    /// Launches waiting tasks on the held offers and declines the rest, so that the supervised driver can get resources
+    /// too.
     async fn spend(&mut self) -> Result<(), tepui_sdk::scheduler::DriverGone> {
         while let Some(offer) = self.offers.pop_front() {
             let offers = offer.id.clone().into_iter().collect();
@@ -281,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn every_contradiction_between_word_and_deed_is_found() {
+    fn every_mismatch_between_reported_state_and_actual_runs_is_found() {
         let finished = Some(TaskState::TaskFinished);
         let lost = Some(TaskState::TaskLost);
         let failed = Some(TaskState::TaskFailed);

@@ -1,5 +1,7 @@
-//! Looks at agents and masters all the time: no agent has more in use than it has, neither by its own word nor by the masters', and no
-//! agent forgets an epoch that it has seen. Asks; changes nothing.
+//! Read-only invariant monitor that polls the agents and masters throughout a campaign.
+//!
+//! No agent may use more resources than it has, according to either itself or the masters, and no agent's epoch may
+//! decrease.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,12 +12,12 @@ use tepui_proto::v1;
 use tepui_sdk::operator::Client;
 use tokio::task::JoinSet;
 
-/// Between two looks.
+/// Polling interval.
 const PAUSE: Duration = Duration::from_millis(250);
-/// Amounts are compared in thousandths, as they are counted.
+/// Comparison tolerance. Resource amounts have a resolution of one thousandth.
 const LEAST: f64 = 0.000_5;
 
-/// What was seen.
+/// Observations so far.
 #[derive(Debug, Default)]
 pub(super) struct Seen {
     epochs: BTreeMap<String, u64>,
@@ -24,17 +26,17 @@ pub(super) struct Seen {
 }
 
 impl Seen {
-    /// An agent says which epoch it knows.
+    /// Checks the epoch that an agent reports.
     fn epoch(&mut self, agent: &str, epoch: u64) {
         let newest = self.epochs.entry(agent.to_owned()).or_default();
         if epoch < *newest {
-            self.violations.push(format!("{agent} knew epoch {newest} and now knows only {epoch}"));
+            self.violations.push(format!("{agent} regressed from epoch {newest} to {epoch}"));
         }
         *newest = epoch;
         self.looks += 1;
     }
 
-    /// Somebody says what an agent has and what of it is in use.
+    /// Checks an agent's used resources against its total, as reported by `who`.
     fn amounts(&mut self, who: &str, total: &BTreeMap<String, f64>, used: &BTreeMap<String, f64>) {
         for (name, used) in used {
             let total = total.get(name).copied().unwrap_or_default();
@@ -46,17 +48,17 @@ impl Seen {
     }
 }
 
-/// Watches until it is dropped.
+/// The monitor, which runs until it is dropped.
 pub(super) struct Watch {
     seen: Arc<Mutex<Seen>>,
     _work: JoinSet<()>,
 }
 
 impl Watch {
-    /// Begins.
+    /// Starts the monitor.
     ///
     /// # Errors
-    /// When no HTTP client can be made.
+    /// When the HTTP client cannot be created.
     pub(super) fn start(masters: Vec<String>, agents: Vec<String>) -> anyhow::Result<Self> {
         let seen = Arc::<Mutex<Seen>>::default();
         let http = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(1)).build()?;
@@ -77,7 +79,7 @@ impl Watch {
                             .as_ref()
                             .and_then(|info| info.id.as_ref())
                             .map_or("", |id| id.value());
-                        let who = format!("the leading master about agent {id}");
+                        let who = format!("agent {id} according to the leader");
                         let (total, used) = (sums(&agent.total_resources), sums(&agent.allocated_resources));
                         seen.amounts(&who, &total, &used);
                     }
@@ -87,14 +89,14 @@ impl Watch {
         Ok(Watch { seen, _work: work })
     }
 
-    /// Contradictions since the last call, and how many looks there were since the beginning.
+    /// Returns the violations since the last call and the total number of checks.
     pub(super) fn take(&self) -> (Vec<String>, u64) {
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         (std::mem::take(&mut seen.violations), seen.looks)
     }
 }
 
-/// Asks one agent, which need not answer.
+/// Polls one agent. Skips it if it does not respond.
 async fn look_at(http: &reqwest::Client, agent: &str, book: &Mutex<Seen>) {
     let get =
         async |path: &str| http.get(format!("http://{agent}{path}")).send().await.ok()?.text().await.ok();
@@ -119,7 +121,7 @@ async fn look_at(http: &reqwest::Client, agent: &str, book: &Mutex<Seen>) {
     seen.amounts(&format!("agent at {agent}"), &total, &used);
 }
 
-/// Scalars by name.
+/// Sums scalar resources by name.
 fn sums(resources: &[v1::Resource]) -> BTreeMap<String, f64> {
     let mut sums = BTreeMap::new();
     for resource in resources {
@@ -139,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn too_much_in_use_and_a_forgotten_epoch_are_found() {
+    fn overcommitment_and_a_decreasing_epoch_are_found() {
         let mut seen = Seen::default();
         seen.amounts("a", &amounts(2.0), &amounts(2.0));
         seen.epoch("a", 3);

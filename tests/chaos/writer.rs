@@ -1,5 +1,7 @@
-//! The register's writers: one for each launch of the driver, each with the token of its launch, each going on until it is told that it
-//! is fenced. They talk to the masters directly, so that what is measured is the cluster and not a client's back-off.
+//! Register writers of the campaign: one per launch of the driver, using that launch's token and writing until it is
+//! fenced.
+//!
+//! They call the masters directly, so that recovery times measure the cluster rather than a client's backoff.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -12,33 +14,34 @@ use tokio_util::sync::CancellationToken;
 
 use super::ledger::{Ledger, Write};
 
-/// The driver's name and so the scope of its register.
+/// The driver's name, which is also the scope of its register.
 pub(super) const NAME: &str = "chaos";
-/// The register.
+/// Key of the register.
 const KEY: &str = "position";
-/// Between two writes.
+/// Pause between two writes.
 const PAUSE: Duration = Duration::from_millis(5);
-/// A master that does not answer within this is asked again later: it may be paused, and others may know better.
+/// Initial request timeout. It is short because the master may be paused while another one can serve.
 const PATIENCE: Duration = Duration::from_millis(300);
-/// After long without any answer it gets up to this: on a busy machine all may be slower than that.
+/// Limit to which the timeout grows while no master responds. On a busy machine all of them may exceed the initial
+/// timeout.
 const PATIENCE_MAX: Duration = Duration::from_secs(5);
-/// Before the next master is tried.
+/// Delay before trying the next master.
 const NEXT: Duration = Duration::from_millis(2);
 
-/// The book, shared by all writers.
+/// The ledger, shared by all writers.
 pub(super) type Book = Arc<Mutex<Ledger>>;
 
-/// Opens the book. A panic of another holder leaves it readable: it only ever grows.
+/// Locks the ledger. Ignores poisoning, which is safe because the ledger is append-only.
 pub(super) fn open(book: &Book) -> MutexGuard<'_, Ledger> {
     book.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
-/// Asks the masters, one after the other.
+/// Register client that tries the masters in turn.
 #[derive(Clone, Debug)]
 pub(super) struct Registers {
     http: reqwest::Client,
     masters: Vec<String>,
-    /// The one that answered last.
+    /// Index of the master that responded last.
     at: usize,
 }
 
@@ -53,7 +56,8 @@ impl Registers {
         Ok(Registers { http, masters, at: 0 })
     }
 
-    /// Asks until some master answers, or forever. Returns when the answered request was sent.
+    /// Retries a call until a master responds, with no deadline. Returns the response and the time at which its request
+    /// was sent.
     async fn ask(&mut self, call: &Call, token: &str) -> (Instant, Response) {
         let body = wire::encode(MediaType::Protobuf, call);
         let began = Instant::now();
@@ -81,7 +85,7 @@ impl Registers {
         wire::decode(MediaType::Protobuf, &answer.bytes().await.ok()?).ok()
     }
 
-    /// Reads the register and holds it against the book.
+    /// Reads the register and checks the value against the ledger.
     pub(super) async fn read(&mut self, book: &Book) -> Option<Write> {
         let floor = open(book).position();
         let state_get = call::StateGet { scope: Some(NAME.to_owned()), key: Some(KEY.to_owned()) };
@@ -92,7 +96,7 @@ impl Registers {
         open(book).read(floor, found.version(), found.value())
     }
 
-    /// Writes once, repeating the same write until its outcome is known.
+    /// Performs one write, retrying it unchanged until its outcome is known.
     async fn write(&mut self, write: &Write, token: &str) -> (Instant, Outcome) {
         let state_cas = call::StateCas {
             scope: Some(NAME.to_owned()),
@@ -123,7 +127,7 @@ enum Outcome {
     Conflict(u64),
 }
 
-/// One launch of the driver, as far as its register goes.
+/// The register writer of one launch of the driver.
 pub(super) struct Writer {
     pub(super) registers: Registers,
     pub(super) book: Book,
@@ -132,7 +136,7 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// Writes one position after the other until it is fenced or stopped.
+    /// Writes consecutive positions until it is fenced or stopped.
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let work = async {
             let mut last = self.registers.read(&self.book).await;
@@ -145,7 +149,7 @@ impl Writer {
                         last = Some(write);
                     }
                     (_, Outcome::Fenced(generation)) => return self.is_fenced(generation),
-                    // Whoever is not the newest must be told so, whatever its version; this writer knows of no newer one.
+                    // A superseded writer must get FENCED whatever version it expects, so CONFLICT is a violation.
                     (_, Outcome::Conflict(version)) => return open(&self.book).conflict(&write, version),
                 }
                 tokio::time::sleep(PAUSE).await;
@@ -166,7 +170,7 @@ impl Writer {
     }
 }
 
-/// Writes once with the token of a launch that is over; true if that is refused as it must be.
+/// Writes once with the token of a superseded launch. Returns true if the write is fenced, as it must be.
 pub(super) async fn zombie_is_fenced(
     mut registers: Registers,
     book: &Book,
@@ -174,7 +178,7 @@ pub(super) async fn zombie_is_fenced(
     token: &str,
 ) -> bool {
     let last = registers.read(book).await;
-    // What would have been right to write, had this launch still been the newest.
+    // This write would be valid if the launch were still the latest.
     let write = Write::after(last.as_ref(), generation);
     matches!(registers.write(&write, token).await, (_, Outcome::Fenced(by)) if by > generation)
 }
@@ -186,7 +190,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_master_that_is_always_slow_is_heard_in_the_end() -> anyhow::Result<()> {
+    async fn the_timeout_grows_until_a_slow_master_responds() -> anyhow::Result<()> {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
         let mut registers = Registers::new(vec![listener.local_addr()?.to_string()])?;
         let slow = axum::Router::new().fallback(async || {
@@ -198,7 +202,7 @@ mod tests {
         });
         let call = Call::default();
         tokio::select! {
-            _ended = axum::serve(listener, slow).into_future() => anyhow::bail!("the master ended"),
+            _ended = axum::serve(listener, slow).into_future() => anyhow::bail!("the mock master exited"),
             asked = tokio::time::timeout(crate::harness::PATIENCE, registers.ask(&call, "")) => Ok(asked.map(drop)?),
         }
     }

@@ -1,4 +1,5 @@
-//! One simulated agent: a real core, whose tasks run at once and whose disk is always done. Owns to which master it goes, and when.
+//! A simulated agent: a real agent core whose tasks start instantly and whose disk writes complete instantly. This
+//! module also decides which master the agent registers with, and when.
 
 use std::cmp::Reverse;
 use std::rc::Rc;
@@ -17,31 +18,31 @@ use tokio::time::Instant;
 use crate::Fleet;
 use crate::talk::Talk;
 
-/// What each of them has: more than the benchmark uses.
+/// Resources of each agent, more than the benchmark uses.
 const RESOURCES: &str = "cpus:64;mem:65536";
 const RETRY: Duration = Duration::from_millis(200);
 
-/// What it has of one master while it is connected.
+/// Connection state for one master.
 #[derive(Default)]
 struct Master {
     sender: Option<SendRequest<Bytes>>,
-    /// Its epoch and over how long to spread, if it says that it leads.
+    /// The master's epoch and re-registration spread in milliseconds, if it claims to be the leader.
     leads: Option<(u64, u32)>,
 }
 
-/// See the module.
+/// An agent core together with its connections and timers.
 pub(crate) struct Simulated {
     fleet: Rc<Fleet>,
     place: usize,
     core: Agent,
     masters: Vec<Master>,
-    /// Where it is registered, or tries to be.
+    /// The master with which the agent is registered or registering.
     link: Option<usize>,
     talk: Option<Talk>,
     begun: Instant,
     wake_at: Option<Instant>,
     seek_at: Option<Instant>,
-    /// The one of its alarms that counts.
+    /// The current timer. All its other timers in the queue are stale.
     alarm: Option<Instant>,
 }
 
@@ -68,7 +69,8 @@ impl Simulated {
         self.masters[master].sender = Some(sender);
     }
 
-    /// The connection to a master is lost. Returns what is to be buried with it.
+    /// Handles the loss of the connection to a master. Returns the objects that must be dropped together with the
+    /// connection.
     pub(crate) fn lost(&mut self, master: usize) -> (Option<SendRequest<Bytes>>, Option<Talk>) {
         let sender = std::mem::take(&mut self.masters[master]).sender;
         if self.link != Some(master) {
@@ -88,7 +90,7 @@ impl Simulated {
         }
     }
 
-    /// Something may have come from this master.
+    /// Processes any data received from this master.
     pub(crate) fn hear(&mut self, master: usize) {
         while let Some(talk) = self.talk.as_mut().filter(|_| self.link == Some(master)) {
             match talk.heard() {
@@ -100,7 +102,7 @@ impl Simulated {
         self.settle();
     }
 
-    /// Does what is due.
+    /// Handles an expired timer.
     pub(crate) fn ring(&mut self, alarm: Instant) {
         if self.alarm.take_if(|counts| *counts == alarm).is_none() {
             return;
@@ -118,7 +120,7 @@ impl Simulated {
         self.settle();
     }
 
-    /// Ends a turn: what was to be said leaves, and the alarm is set.
+    /// Ends a turn: sends the pending calls and sets the timer.
     fn settle(&mut self) {
         if self.link.is_some() && self.talk.as_mut().is_none_or(|talk| talk.go_on(&self.fleet).is_err()) {
             self.break_off();
@@ -130,7 +132,8 @@ impl Simulated {
         }
     }
 
-    /// The master that says that it leads, in the highest epoch, and over how long to spread; unless this agent is there.
+    /// Returns the master that claims leadership in the highest epoch, and its spread, unless the agent is already
+    /// linked to it.
     fn other_leader(&self) -> Option<(usize, u32)> {
         let said = self.masters.iter().enumerate().filter_map(|(master, one)| Some((one.leads?, master)));
         let ((_, spread_ms), master) = said.max()?;
@@ -144,7 +147,7 @@ impl Simulated {
 
     fn leave(&mut self) {
         (self.link, self.talk) = (None, None);
-        // Else it waits for the word of the next one.
+        // Otherwise wait until the next leader announces itself.
         if self.other_leader().is_some() {
             self.seek_after(RETRY);
         }
@@ -163,7 +166,7 @@ impl Simulated {
             let before = inputs.len();
             for effect in effects.drain(..) {
                 match effect {
-                    // There is no disk: what is written is durable.
+                    // There is no disk: every checkpoint is durable at once.
                     Effect::Checkpoint { id, .. } => inputs.push(Input::Checkpointed { id }),
                     Effect::Send(call) => self.send(call),
                     Effect::Reconnect { .. } => self.leave(),
@@ -179,7 +182,7 @@ impl Simulated {
                     _nothing_to_do => {}
                 }
             }
-            // In their order.
+            // `inputs` is a stack, so reverse the new ones to handle them in order.
             inputs[before..].reverse();
             next = inputs.pop();
         }

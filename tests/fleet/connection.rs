@@ -1,8 +1,9 @@
-//! The connection of one simulated agent to one master. Owns making it, again and again, and tells its end apart from its burial.
+//! The HTTP/2 connection from one simulated agent to one master, with reconnection and deferred cleanup.
 //!
-//! When a master dies, each host clears away its one connection on its own processors, unseen by any master. Ten thousand in two processes
-//! would do it on those of the masters, at the moment that is measured: closing streams, and giving buffers back to one allocator, took a
-//! large part of the time until all were back. So the end is told at once, and what is left goes when that master is there again.
+//! When a real master dies, each host tears down its one connection on its own CPUs, at no cost to the masters. Ten
+//! thousand agents in two processes would do so on the masters' CPUs, during the measured interval: closing streams and
+//! returning buffers to one allocator takes a large part of the re-registration time. The agent is therefore notified
+//! of the loss at once, but the connection is dropped only when that master is back.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -24,12 +25,12 @@ use crate::agent::Simulated;
 use crate::talk::Records;
 use crate::{Address, Fleet};
 
-/// Between two attempts to reach a master that is not there.
+/// Retry delay for connecting to a master that is down.
 const KNOCK: Duration = Duration::from_millis(50);
-/// As real agents have it.
+/// HTTP/2 window size, the same as a real agent's.
 const WINDOW_BYTES: u32 = 4 << 20;
 
-/// Keeps one connection to one master, and listens there.
+/// Maintains the connection to one master and processes its data.
 pub(crate) async fn keep(fleet: Rc<Fleet>, agent: Rc<RefCell<Simulated>>, master: usize) {
     let address = &fleet.masters[master];
     let mut left = None;
@@ -42,13 +43,13 @@ pub(crate) async fn keep(fleet: Rc<Fleet>, agent: Rc<RefCell<Simulated>>, master
             left = Some((link, agent.borrow_mut().lost(master)));
         }
         stream = reach(address).await;
-        // It may be there and refuse to be listened to.
+        // The master may accept connections but reject the subscription.
         tokio::time::sleep(KNOCK.mul_f64(rand::rng().random())).await;
     }
 }
 
-/// Connects as soon as the master is there. Until then one agent tries for all of this process: each would have a host of its own, and
-/// thousands that knock at a dead master take the processors from what is measured.
+/// Connects as soon as the master is up. Until then, only one agent per process retries: real agents have their own
+/// hosts, and thousands retrying here would take CPU time from the system under test.
 async fn reach(address: &Address) -> TcpStream {
     let _turn = address.door.lock().await;
     loop {
@@ -59,7 +60,7 @@ async fn reach(address: &Address) -> TcpStream {
     }
 }
 
-/// A connection, with what the master says on it about who leads.
+/// A connection and the master's stream of leader updates on it.
 struct Link {
     connection: Connection<Wire>,
     news: Records,
@@ -79,7 +80,7 @@ impl Link {
         Ok((Self { connection, news, lost }, sender))
     }
 
-    /// Lets the agent hear what has come; ready at the end.
+    /// Passes received data to the agent. Returns `Ready` when the connection is lost.
     fn poll(&mut self, context: &mut Context<'_>, agent: &RefCell<Simulated>, master: usize) -> Poll<()> {
         if Pin::new(&mut self.connection).poll(context).is_ready() || self.lost.get() {
             return Poll::Ready(());
@@ -97,7 +98,7 @@ impl Link {
     }
 }
 
-/// A socket that keeps its end to itself.
+/// A socket that hides EOF and read errors from the HTTP/2 layer and sets `lost` instead.
 struct Wire {
     stream: TcpStream,
     lost: Rc<Cell<bool>>,

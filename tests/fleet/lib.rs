@@ -1,13 +1,14 @@
-//! Simulated agents in a process of their own: real agent cores and real connections, one to each master, without processes, files or a
-//! disk. `bench simulated-agents <first> <count> <secret file> <masters>` prints when all of them are registered in an epoch.
+//! Simulated agent fleet for benchmarks, run in a separate process. The agents have real cores and a real connection to
+//! each master, but no task processes, files or disk. `bench simulated-agents <first> <count> <secret file> <masters>`
+//! prints a line when 10, 50, 99 and 100 percent of them have registered in an epoch.
 //!
-//! Owns that they are as cheap as thousands in one process can be, as long as no master could tell the difference: what a host would do for
-//! itself alone, beside its way back to a leader, is done later or once for all. Hardly anything of one agent is still in the processor's
-//! caches at its next turn, so it has no queues and few turns: whoever hears something acts on it.
+//! The agents are as cheap as possible, provided that no master can observe the difference. Host-local work that is not
+//! part of re-registration is deferred or shared. An agent's state is rarely still in the CPU caches at its next turn,
+//! so there are no queues and few turns: the task that receives an input also handles it.
 //!
 //! ```text
-//! a task for each connection (connection.rs) ─┬─► Simulated (agent.rs) ─► Talk (talk.rs) ─► requests on that connection
-//! one alarm clock for all ────────────────────┘
+//! one task per connection (connection.rs) ─┬─► Simulated (agent.rs) ─► Talk (talk.rs) ─► requests on that connection
+//! one shared timer queue ──────────────────┘
 //! ```
 
 mod agent;
@@ -30,34 +31,34 @@ use tokio::time::Instant;
 
 use self::agent::Simulated;
 
-/// Calls that the masters of this build take in one request.
+/// Maximum number of calls that this build's masters accept in one request.
 pub const TOGETHER: usize = 64;
-/// Alarms ring up to this much late.
+/// Timer resolution: a timer fires up to this much late.
 const TICK: Duration = Duration::from_millis(2);
-/// So many ring before their agents' connections have a turn.
+/// Number of timers to fire before yielding to the connections.
 const ALARMS_AT_ONCE: usize = 16;
 
-/// What all agents of a process share.
+/// State shared by all agents of a process.
 struct Fleet {
     masters: Vec<Address>,
     secret: HeaderValue,
     total: usize,
-    /// How many are registered, by epoch.
+    /// Number of registered agents, by epoch.
     registered: RefCell<BTreeMap<u64, usize>>,
-    /// With the places of their agents in this process.
+    /// Timer queue. Each entry has its agent's index in this process.
     alarms: RefCell<BinaryHeap<Reverse<(Instant, usize)>>>,
 }
 
-/// Where one master is.
+/// Address of one master.
 struct Address {
     host: String,
     link: Uri,
-    /// Whoever holds it tries to reach that master.
+    /// Held by the one agent that is trying to connect to this master.
     door: Mutex<()>,
 }
 
 impl Fleet {
-    #[expect(clippy::print_stdout, reason = "what this process is for")]
+    #[expect(clippy::print_stdout, reason = "the parent process reads the progress from stdout")]
     fn one_registered(&self, epoch: u64) {
         let mut registered = self.registered.borrow_mut();
         let count = registered.entry(epoch).or_default();
@@ -69,18 +70,18 @@ impl Fleet {
         }
     }
 
-    /// Takes an alarm that is due.
+    /// Pops an expired timer.
     fn due(&self) -> Option<(Instant, usize)> {
         let mut alarms = self.alarms.borrow_mut();
         alarms.peek().filter(|first| first.0.0 <= Instant::now())?;
         alarms.pop().map(|first| first.0)
     }
 
-    /// Starts all agents, and rings their alarms for ever.
+    /// Starts all agents and fires their timers forever.
     async fn live(self: Rc<Self>, first: usize) {
         let (mut agents, mut connections) = (Vec::new(), JoinSet::new());
         loop {
-            // The beginning is no storm: that is another benchmark.
+            // Start the agents gradually: a storm of initial registrations is not what this benchmark measures.
             for place in (agents.len()..self.total).take(4) {
                 let agent = Rc::new(RefCell::new(Simulated::new(self.clone(), first + place, place)));
                 for master in 0..self.masters.len() {
@@ -104,10 +105,10 @@ impl Fleet {
     }
 }
 
-/// One process of simulated agents.
+/// Entry point of a process of simulated agents.
 pub fn simulated_agents(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let mut run = move || -> anyhow::Result<()> {
-        let mut next = |what: &str| arguments.next().with_context(|| format!("an argument: {what}"));
+        let mut next = |what: &str| arguments.next().with_context(|| format!("missing argument: {what}"));
         let (first, total): (usize, usize) = (next("first")?.parse()?, next("count")?.parse()?);
         let secret = std::fs::read_to_string(next("secret file")?)?.trim().parse()?;
         let address = |host: &str| {

@@ -1,6 +1,7 @@
-//! One conversation of a simulated agent with one master: its stream of events, and its calls, one request after the other.
+//! A simulated agent's session with one master: the event stream, and the agent's calls, sent one request at a time.
 //!
-//! Nothing here wakes anybody: whoever has read from the connection looks at its streams next.
+//! Everything here is polled with a no-op waker. The task that reads from the connection polls the streams right
+//! afterward.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -23,7 +24,7 @@ const STREAM_ID: HeaderName = HeaderName::from_static("tepui-agent-stream-id");
 const SECRET: HeaderName = HeaderName::from_static("tepui-cluster-secret");
 const RECORD_BYTES_MAX: usize = 16 << 20;
 
-/// Returns the answer if it has come.
+/// Returns the response if it has arrived.
 fn answer(awaited: &mut ResponseFuture) -> anyhow::Result<Option<Response<RecvStream>>> {
     let Poll::Ready(answer) = Pin::new(awaited).poll(&mut Context::from_waker(Waker::noop())) else {
         return Ok(None);
@@ -33,7 +34,7 @@ fn answer(awaited: &mut ResponseFuture) -> anyhow::Result<Option<Response<RecvSt
     Ok(Some(answer))
 }
 
-/// An answer that is a stream of records.
+/// A streaming RecordIO response.
 pub(crate) enum Records {
     Awaited(ResponseFuture),
     Open { id: Option<HeaderValue>, body: RecvStream, decoder: Decoder },
@@ -44,7 +45,7 @@ impl Records {
         Self::Awaited(awaited)
     }
 
-    /// Returns the next one if it has come. The end is an error.
+    /// Returns the next record if it has arrived. The end of the stream is an error.
     pub(crate) fn next<M: wire::WireMessage>(&mut self) -> anyhow::Result<Option<M>> {
         loop {
             match self {
@@ -61,7 +62,7 @@ impl Records {
                     let Poll::Ready(data) = body.poll_data(&mut Context::from_waker(Waker::noop())) else {
                         return Ok(None);
                     };
-                    let data = data.context("the end")??;
+                    let data = data.context("the stream ended")??;
                     body.flow_control().release_capacity(data.len())?;
                     decoder.push(&data);
                 }
@@ -70,7 +71,7 @@ impl Records {
     }
 }
 
-/// See the module.
+/// One session: the event stream, the queued calls and the request in flight.
 pub(crate) struct Talk {
     master: usize,
     sender: SendRequest<Bytes>,
@@ -100,7 +101,7 @@ fn post(
 }
 
 impl Talk {
-    /// Begins with REGISTER or ATTACH.
+    /// Opens the session with a REGISTER or ATTACH call.
     pub(crate) fn open(
         fleet: &Fleet,
         master: usize,
@@ -111,12 +112,12 @@ impl Talk {
         Ok(Self { master, sender, events, waiting: VecDeque::new(), posted: None })
     }
 
-    /// Lets a call wait for [`Self::go_on`].
+    /// Queues a call for [`Self::go_on`].
     pub(crate) fn add(&mut self, call: Box<Call>) {
         self.waiting.push_back(call);
     }
 
-    /// Returns what the core is to hear next, if anything has come.
+    /// Returns the next input for the agent core, if one has arrived.
     pub(crate) fn heard(&mut self) -> anyhow::Result<Option<Input>> {
         if let Some((_, awaited)) = &mut self.posted
             && answer(awaited)?.is_some()
@@ -126,11 +127,11 @@ impl Talk {
         Ok(self.events.next()?.map(|event| Input::MasterEvent(Box::new(event))))
     }
 
-    /// Posts what waits, unless a request is on its way.
+    /// Sends the queued calls, unless a request is in flight.
     pub(crate) fn go_on(&mut self, fleet: &Fleet) -> anyhow::Result<()> {
         let (None, Records::Open { id, .. }) = (&self.posted, &self.events) else { return Ok(()) };
         let Some(mut call) = self.waiting.pop_front() else { return Ok(()) };
-        // What waits travels together, as a real agent's calls do.
+        // Batch the pending calls, as a real agent does.
         while call.more.len() + 1 < TOGETHER
             && call.r#type() != Type::Tell
             && let Some(next) = self.waiting.pop_front()

@@ -1,13 +1,13 @@
-//! Inputs worth damaging: one for each kind of answer and order of size. Owns what is kept, and how much.
+//! Bounded fuzzing corpus: keeps one input to mutate for each combination of result and size class.
 
 use std::collections::BTreeMap;
 
 use super::random::Chance;
 
-/// Inputs that are kept, and bytes of all together.
+/// Limits on the number of inputs and on their total size.
 const MAX_INPUTS: usize = 4096;
 const MAX_BYTES: usize = 64 << 20;
-/// Characters of an answer that count.
+/// Number of characters of a result that are compared.
 const MAX_ANSWER: usize = 60;
 
 #[derive(Debug, Default)]
@@ -26,9 +26,9 @@ impl Corpus {
         (!self.inputs.is_empty()).then(|| chance.pick(&self.inputs).as_slice())
     }
 
-    /// Keeps an input whose answer was new, and now and then one that was answered alike.
+    /// Adds an input with a new result. Occasionally replaces the stored input that has the same result.
     pub(super) fn offer(&mut self, input: &[u8], answer: &str, chance: &mut Chance) {
-        // Numbers and places differ from input to input and say nothing new.
+        // Ignore digits: numbers and positions vary between inputs without indicating new behavior.
         let words = answer.chars().filter(|one| !one.is_ascii_digit());
         let shape = (input.len().next_power_of_two().trailing_zeros(), words.take(MAX_ANSWER).collect());
         if let Some(place) = self.by_shape.get(&shape) {

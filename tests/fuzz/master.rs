@@ -1,5 +1,7 @@
-//! Calls that can be decoded, made of a leading master: it may refuse them, but answers each exactly once, and its books stay right. What it
-//! checks after every input, the harness and the core's own invariants say.
+//! Fuzz target for the leading master's core, driven with well-formed random calls.
+//!
+//! The master may reject a call, but must respond to each exactly once and keep its accounting consistent. The test
+//! harness and the core's own invariants are checked after every input.
 
 use std::sync::Arc;
 
@@ -15,7 +17,7 @@ use super::schema::Schema;
 use super::tree::grow;
 use super::{Target, render};
 
-/// Inputs to one master before the next begins.
+/// Number of inputs after which the master is replaced by a fresh one.
 const LIFE: u32 = 300;
 
 pub(super) struct Calls {
@@ -53,7 +55,7 @@ impl Target for Calls {
 
     fn feed(&mut self, input: &[u8]) -> Result<String, String> {
         let mut chance = Chance::from_bytes(input);
-        // A world that panicked is not used again.
+        // Take the world out, so that it is discarded after a panic.
         let mut world = self.world.take().filter(|world| world.age < LIFE).unwrap_or_else(World::new);
         world.age += 1;
         let answer = match chance.below(10) {
@@ -80,7 +82,7 @@ impl World {
         World { harness, agents, peer, offers: Vec::new(), tasks: Vec::new(), age: 0 }
     }
 
-    /// Takes what the framework was told, and subscribes again if it was sent away.
+    /// Collects the framework's offers and the agents' launches, and reconnects any peer that the master disconnected.
     fn look(&mut self) {
         for event in self.harness.events(&self.peer) {
             self.offers.extend(event.offers.into_iter().flat_map(|offers| offers.offers));
@@ -141,7 +143,7 @@ impl World {
         }
     }
 
-    /// Names things that exist, so that more is reached than the first check.
+    /// Substitutes existing IDs, so that the call gets past the first validation.
     fn make_sense(&mut self, call: &mut scheduler::Call, chance: &mut Chance) {
         if chance.percent(20) {
             return;

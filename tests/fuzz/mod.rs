@@ -1,13 +1,14 @@
-//! Every decoder under fire: well-formed messages made from the wire contract, then damaged, by the million and from one seed.
+//! Seeded fuzzer for all decoders. It generates well-formed messages from the protocol schema and mutates them,
+//! millions from a single seed.
 //!
 //! ```text
-//!   schema ─▶ tree ─▶ render (JSON, protobuf) ─▶ mutate ─▶ target: decode, and check what must hold
-//!                         ▲                        ▲              │ shape of the answer
+//!   schema ─▶ tree ─▶ render (JSON, protobuf) ─▶ mutate ─▶ target: decode and check properties
+//!                         ▲                        ▲              │ shape of the result
 //!                         └──── both must agree    └── corpus ◀───┘
 //! ```
 //!
-//! Needs no instrumented build: instead of coverage, what a decoder answers tells whether an input is worth keeping. Owns the
-//! generators, the corpus and the properties. Refuses clocks in its verdicts, except for inputs that take many seconds.
+//! It needs no instrumented build: the decoder's result, instead of coverage, determines whether an input joins the
+//! corpus. Verdicts do not depend on timing, except that an input fails if it takes many seconds.
 
 mod corpus;
 mod master;
@@ -25,31 +26,31 @@ use std::sync::Arc;
 
 pub use run::{Failure, Report, replay, run};
 
-/// Something that reads bytes which others wrote.
+/// A fuzz target: code that decodes untrusted bytes.
 pub trait Target {
     fn name(&self) -> &str;
 
-    /// Makes an input that is right, or nearly.
+    /// Generates a valid or nearly valid input.
     fn fresh(&mut self, seed: u64) -> Vec<u8>;
 
-    /// Words that mean something to this decoder.
+    /// Returns the dictionary of tokens that are meaningful to this decoder.
     fn words(&self) -> &[&'static str] {
         &[]
     }
 
-    /// Whether inputs are bytes that can be damaged, or seeds of something larger.
+    /// Returns true if the inputs are bytes to mutate, and false if they are seeds for a generator.
     fn takes_damage(&self) -> bool {
         true
     }
 
-    /// Feeds one input; returns a text that is the same for inputs that were answered alike.
+    /// Runs one input and returns a result text, which is equal for inputs that the target handled alike.
     ///
     /// # Errors
-    /// What should have held and did not.
+    /// A description of the violated property.
     fn feed(&mut self, input: &[u8]) -> Result<String, String>;
 }
 
-/// All targets, in the order of their names.
+/// Returns all targets, sorted by name.
 pub fn targets() -> Vec<Box<dyn Target>> {
     let schema = schema::Schema::new();
     let mut all = wire::targets(&schema);
@@ -60,7 +61,7 @@ pub fn targets() -> Vec<Box<dyn Target>> {
     all
 }
 
-/// Says what should have held.
+/// Returns `what` as an error unless the property holds.
 fn ensure(holds: bool, what: &str) -> Result<(), String> {
     if holds { Ok(()) } else { Err(what.to_owned()) }
 }

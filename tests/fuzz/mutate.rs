@@ -1,8 +1,8 @@
-//! Damage: what becomes of bytes on their way through broken, hostile or merely different peers.
+//! Byte-level mutations that model input from buggy, hostile or merely different peers.
 
 use super::random::Chance;
 
-/// Longest input after damage, bytes; deep nesting may reach it.
+/// Maximum size of a mutated input, in bytes. Deep nesting can reach it.
 const MAX_BYTES: usize = 256 << 10;
 
 const NUMBERS: &[&str] = &[
@@ -21,7 +21,7 @@ const NUMBERS: &[&str] = &[
     "1.7976931348623157e308",
 ];
 
-/// Opening pieces that nest when they are repeated.
+/// Opening fragments that produce deep nesting when repeated.
 const NESTS: &[&[u8]] = &[
     b"[",
     b"{\"a\":",
@@ -38,7 +38,7 @@ const NESTS: &[&[u8]] = &[
     b"{\"parent\":",
 ];
 
-/// Damages `input` in one to eight places.
+/// Applies one to eight mutations to `input`.
 pub(super) fn damage(input: &mut Vec<u8>, other: &[u8], words: &[&str], chance: &mut Chance) {
     for _ in 0..=chance.below(8) {
         once(input, other, words, chance);
@@ -118,7 +118,7 @@ fn insert(input: &mut Vec<u8>, at: usize, piece: &[u8]) {
     input.splice(at..at, piece.iter().copied());
 }
 
-/// Replaces the next number in the text.
+/// Replaces the next number in the text with an edge case.
 fn number(input: &mut Vec<u8>, at: usize, chance: &mut Chance) {
     let Some(start) = input.iter().skip(at).position(u8::is_ascii_digit).map(|offset| at + offset) else {
         return;
@@ -128,7 +128,7 @@ fn number(input: &mut Vec<u8>, at: usize, chance: &mut Chance) {
     input.splice(start..start + length, new);
 }
 
-/// Puts the whole into messages within messages.
+/// Wraps the whole input in nested protobuf messages.
 fn wrap(input: &mut Vec<u8>, chance: &mut Chance) {
     let tag = *chance.pick(&[0x0a_u8, 0x12, 0x1a, 0x22, 0x2a]);
     for _ in 0..*chance.pick(&[1, 10, 99, 100, 101, 500]) {

@@ -1,13 +1,13 @@
-//! Seeded chance, and the values that decoders most often get wrong.
+//! Seeded random value generator, biased toward the edge cases that decoders most often get wrong.
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-/// A stream of choices; the same seed gives the same choices.
+/// Random number generator. The same seed gives the same sequence.
 #[derive(Clone, Debug)]
 pub(super) struct Chance(SmallRng);
 
-/// Texts that mean something somewhere: ids, roles, resources, and what is nearly one of these.
+/// Strings with a special meaning (IDs, roles, resource names), and near misses.
 const TEXTS: &[&str] = &[
     "",
     "f",
@@ -128,7 +128,7 @@ impl Chance {
         Chance(SmallRng::seed_from_u64(seed))
     }
 
-    /// Reads a seed out of bytes, however many there are.
+    /// Derives the seed from a byte string of any length.
     pub(super) fn from_bytes(bytes: &[u8]) -> Chance {
         // FNV-1a.
         let hash = bytes.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
@@ -176,7 +176,7 @@ impl Chance {
             2 => self.0.random::<f64>() * 100.0,
             _ => *self.pick(DOUBLES),
         };
-        // There are many, which only protobuf tells apart.
+        // Normalize NaN: it has many bit patterns, which only protobuf preserves.
         if value.is_nan() { f64::NAN } else { value }
     }
 

@@ -1,5 +1,6 @@
-//! What masters read back from their own disks and from each other: log entries and snapshots. A damaged entry that can still be read must
-//! be applied without a panic, and leave the tables consistent.
+//! Fuzz targets for log entries and snapshots, which masters read from their disks and from each other.
+//!
+//! A corrupt entry that still decodes must apply without a panic and leave the registry consistent.
 
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
@@ -36,7 +37,7 @@ pub(super) fn targets() -> Vec<Box<dyn Target>> {
     ]
 }
 
-/// Entries of the log.
+/// Fuzz target for log entries.
 struct Entries {
     entries: Vec<Bytes>,
     registry: Registry,
@@ -61,16 +62,16 @@ impl Target for Entries {
             Err(error) => return Ok(error.to_string()),
         };
         let bytes = encode_envelope(&envelope);
-        let again = decode_envelope(bytes.clone()).map_err(|error| format!("our own entry: {error}"))?;
-        ensure(encode_envelope(&again) == bytes, "an entry is not the same after a turn")?;
+        let again = decode_envelope(bytes.clone()).map_err(|error| format!("re-encoded entry: {error}"))?;
+        ensure(encode_envelope(&again) == bytes, "an entry changed in a round trip")?;
         let mut answers = Vec::new();
-        // As it is, and as if the leader of now had proposed it.
+        // Apply it unchanged, and again as if the current leader had proposed it.
         for epoch in [envelope.epoch, self.registry.epoch] {
             let envelope = Envelope { epoch, ..envelope.clone() };
             let (mut one, mut other) = (self.registry.clone(), self.registry.clone());
             let (outcome, changes) = one.apply(&envelope);
             one.check_invariants();
-            ensure(other.apply(&envelope).1 == changes, "two replicas differ in what changed")?;
+            ensure(other.apply(&envelope).1 == changes, "two replicas reported different changes")?;
             ensure(snapshot(&one) == snapshot(&other), "two replicas differ")?;
             answers.push(format!("{outcome:?}"));
         }
@@ -78,7 +79,7 @@ impl Target for Entries {
     }
 }
 
-/// Snapshots, with a checksum that fits.
+/// Fuzz target for snapshots. It also fixes up the checksum, so that mutations reach the parser.
 struct Snapshots {
     whole: Vec<u8>,
     registry: Registry,
@@ -105,9 +106,9 @@ impl Target for Snapshots {
         match Registry::read_snapshot(&mut &*fitting) {
             Ok(registry) => {
                 let bytes = snapshot(&registry);
-                let again =
-                    Registry::read_snapshot(&mut &*bytes).map_err(|error| format!("our own: {error}"))?;
-                ensure(snapshot(&again) == bytes, "a snapshot is not the same after a turn")?;
+                let again = Registry::read_snapshot(&mut &*bytes)
+                    .map_err(|error| format!("rewritten snapshot: {error}"))?;
+                ensure(snapshot(&again) == bytes, "a snapshot changed in a round trip")?;
                 Ok(format!("read {}", registry == self.registry))
             }
             Err(error) => Ok(error.to_string()),
@@ -117,6 +118,6 @@ impl Target for Snapshots {
 
 fn snapshot(registry: &Registry) -> Vec<u8> {
     let mut bytes = Vec::new();
-    registry.write_snapshot(&mut bytes).expect("writing to memory works");
+    registry.write_snapshot(&mut bytes).expect("writing to memory cannot fail");
     bytes
 }

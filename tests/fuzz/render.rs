@@ -1,5 +1,7 @@
-//! Trees as bytes: both encodings, written here once more so that they do not share a mistake with the decoders. Each has the liberties
-//! that a peer may take.
+//! JSON and protobuf encoders for generated message trees.
+//!
+//! They are written independently of the product, so that they cannot share a bug with its decoders. Each randomly uses
+//! the variations that a peer may send.
 
 use std::fmt::Write as _;
 
@@ -7,7 +9,7 @@ use super::random::Chance;
 use super::schema::{Kind, Schema};
 use super::tree::{Content, Tree, Value};
 
-/// Mesos' JSON of a tree.
+/// Encodes a tree as Mesos JSON.
 pub(super) fn json(schema: &Schema, tree: &Tree, chance: &mut Chance) -> Vec<u8> {
     let mut out = String::new();
     object(schema, tree, chance, &mut out);
@@ -134,7 +136,7 @@ fn base64(bytes: &[u8]) -> String {
     text
 }
 
-/// Protobuf of a tree.
+/// Encodes a tree as protobuf.
 pub(super) fn protobuf(schema: &Schema, tree: &Tree, chance: &mut Chance) -> Vec<u8> {
     let mut out = Vec::new();
     let mut fields: Vec<_> = tree.fields.iter().collect();
@@ -142,7 +144,7 @@ pub(super) fn protobuf(schema: &Schema, tree: &Tree, chance: &mut Chance) -> Vec
         fields.reverse();
     }
     if chance.percent(3) {
-        // Something from a later version.
+        // Unknown fields, as a later version would send.
         key(15_000, 0, &mut out);
         varint(u64::MAX, &mut out);
         key(15_001, 2, &mut out);

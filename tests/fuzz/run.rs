@@ -1,4 +1,5 @@
-//! Feeds a target until it fails or has had enough. Owns the order of inputs, which follows from the seed alone.
+//! Fuzzing loop: runs a target until it fails or has seen the requested number of inputs. The seed alone determines the
+//! inputs.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -9,29 +10,29 @@ use super::corpus::Corpus;
 use super::random::Chance;
 use super::{Target, mutate};
 
-/// No input takes nearly as long, even on a slow machine: beyond this something is not bounded.
+/// Time limit per input. No input comes close even on a slow machine, so exceeding it indicates unbounded work.
 const LONGEST: Duration = Duration::from_secs(20);
-/// The process may grow by this much over a run.
+/// Maximum growth of the process's peak RSS during a run.
 const MAX_GROWTH_KB: u64 = 1 << 20;
-/// Inputs between two looks at the size of the process.
+/// Number of inputs between two memory checks.
 const LOOK_EVERY: u64 = 4096;
 
-/// A run without a failure.
+/// Statistics of a successful run.
 #[derive(Clone, Debug)]
 pub struct Report {
     pub inputs: u64,
-    /// Different kinds of answers.
+    /// Number of distinct result shapes.
     pub shapes: usize,
     pub elapsed: Duration,
     pub slowest: Duration,
 }
 
-/// A property that did not hold.
+/// A violated property.
 #[derive(Clone, Debug)]
 pub struct Failure {
     pub target: String,
     pub seed: u64,
-    /// Number of the input in its run.
+    /// Index of the input in its run.
     pub number: u64,
     pub input: Vec<u8>,
     pub what: String,
@@ -42,16 +43,16 @@ impl fmt::Display for Failure {
         let command = "cargo run --release -p tepui-tests --bin fuzz --";
         let (target, count) = (&self.target, self.number + 1);
         writeln!(f, "{target}: {}", self.what)?;
-        writeln!(f, "repeat the run: {command} --target {target} --seed {} --inputs {count}", self.seed)?;
-        write!(f, "repeat the input: {command} --target {target} --input ")?;
+        writeln!(f, "replay the run: {command} --target {target} --seed {} --inputs {count}", self.seed)?;
+        write!(f, "replay the input: {command} --target {target} --input ")?;
         self.input.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
 }
 
-/// Feeds so many inputs to a target. Each is also written to `trace`, for failures that end the process.
+/// Runs a target on `inputs` inputs. Each is first written to `trace`, to capture an input that crashes the process.
 ///
 /// # Errors
-/// The first property that does not hold.
+/// The first violated property.
 pub fn run(target: &mut dyn Target, seed: u64, inputs: u64, trace: Option<&Path>) -> Result<Report, Failure> {
     let name = target.name().to_owned();
     let mut chance = Chance::new(seed);
@@ -95,10 +96,10 @@ pub fn run(target: &mut dyn Target, seed: u64, inputs: u64, trace: Option<&Path>
     Ok(Report { inputs, shapes: corpus.len(), elapsed: began.elapsed(), slowest })
 }
 
-/// Feeds one input.
+/// Runs a target on one input.
 ///
 /// # Errors
-/// What does not hold.
+/// The violated property.
 pub fn replay(target: &mut dyn Target, input: &[u8]) -> Result<String, String> {
     feed(target, input)
 }
@@ -120,13 +121,13 @@ fn feed(target: &mut dyn Target, input: &[u8]) -> Result<String, String> {
         Ok(answer) => answer,
         Err(panic) => {
             let text = panic.downcast_ref::<String>().map(String::as_str);
-            let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("of something else");
+            let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("non-string payload");
             Err(format!("panic: {text}"))
         }
     }
 }
 
-/// The most that this process ever held, where the system tells.
+/// Returns the peak RSS of this process, if the system reports it.
 fn peak_kb() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     status

@@ -1,4 +1,4 @@
-//! What messages look like, from the descriptors that the wire contract was compiled from. Owns no rule of its own.
+//! Message schema for the generators, derived entirely from the protocol's compiled protobuf descriptors.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub(super) struct Field {
     pub(super) number: u32,
     pub(super) kind: Kind,
     pub(super) shape: Shape,
-    /// Fields of one message with the same number here exclude each other.
+    /// Index of the field's `oneof`. Fields of a message with the same index are mutually exclusive.
     pub(super) oneof: Option<i32>,
 }
 
@@ -37,7 +37,7 @@ pub(super) enum Shape {
     Optional,
     Required,
     Repeated,
-    /// From text to the kind of the field.
+    /// A map from strings to the field's kind.
     Map,
 }
 
@@ -56,9 +56,9 @@ pub(super) enum Kind {
 }
 
 impl Schema {
-    /// Reads the descriptors of the wire contract.
+    /// Builds the schema from the protocol's descriptors.
     pub(super) fn new() -> Arc<Schema> {
-        let files = FileDescriptorSet::decode(tepui_proto::DESCRIPTORS).expect("our own descriptors");
+        let files = FileDescriptorSet::decode(tepui_proto::DESCRIPTORS).expect("the descriptors are valid");
         let mut schema = Schema::default();
         for file in &files.file {
             file.enum_type.iter().for_each(|item| schema.add_enum(file.package(), item));
@@ -127,7 +127,7 @@ impl Field {
             Label::Required => Shape::Required,
             Label::Repeated => Shape::Repeated,
         };
-        let number = u32::try_from(field.number()).expect("numbers of fields are positive");
+        let number = u32::try_from(field.number()).expect("field numbers are positive");
         Field { name: field.name().to_owned(), number, kind, shape, oneof: field.oneof_index }
     }
 }

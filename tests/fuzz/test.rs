@@ -1,8 +1,9 @@
-//! The fuzz targets as a test: a short run of each, always the same inputs. The long runs are a command, see `docs/testing.md`.
+//! Runs every fuzz target briefly, with a fixed seed, as part of `cargo test`. For long runs, use the `fuzz` command;
+//! see `docs/internals/testing.md`.
 
 use tepui_tests::fuzz;
 
-/// Inputs for each target.
+/// Number of inputs per target.
 const INPUTS: u64 = 20_000;
 
 fn check(part: usize, of: usize) {
@@ -15,16 +16,16 @@ fn check(part: usize, of: usize) {
             }
         }
     });
-    assert!(worker.expect("a thread").join().is_ok(), "see above");
+    assert!(worker.expect("spawn the fuzzing thread").join().is_ok(), "a fuzz target failed; see above");
 }
 
-// In two halves, so that both processors of a small machine are used.
+// Split into two tests to use both CPUs of a small machine.
 #[test]
-fn no_decoder_can_be_broken_one_half() {
+fn even_numbered_fuzz_targets_pass() {
     check(0, 2);
 }
 
 #[test]
-fn no_decoder_can_be_broken_other_half() {
+fn odd_numbered_fuzz_targets_pass() {
     check(1, 2);
 }

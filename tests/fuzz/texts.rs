@@ -1,4 +1,5 @@
-//! Everything else that is read from text or frames: resources, attributes, constraints, roles, ids, durations, headers, forms, RecordIO.
+//! Fuzz targets for the text parsers and framing: resources, attributes, constraints, roles, IDs, durations, headers,
+//! forms and RecordIO.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ use super::random::Chance;
 use super::schema::Schema;
 use super::{Target, ensure, wire};
 
-/// A decoder of text.
+/// Fuzz target for a text parser.
 struct Text {
     name: &'static str,
     samples: &'static [&'static str],
@@ -50,7 +51,7 @@ impl Target for Text {
     fn feed(&mut self, input: &[u8]) -> Result<String, String> {
         match std::str::from_utf8(input) {
             Ok(text) => (self.feed)(text),
-            // Every one of these is read from what is known to be text.
+            // In production, these parsers only ever receive valid UTF-8.
             Err(_) => (self.feed)(&String::from_utf8_lossy(input)),
         }
     }
@@ -224,19 +225,19 @@ fn same(one: &Resources, other: &Resources, what: &str) -> Result<(), String> {
     if one == other { Ok(()) } else { Err(format!("{what}: {one} and {other}")) }
 }
 
-/// What holds for all resources, wherever they came from.
+/// Checks the arithmetic properties that hold for all resources.
 fn arithmetic(resources: &Resources) -> Result<(), String> {
     let again = Resources::from_proto(&resources.to_proto_in(ReservationFormat::Stack));
     same(
         &again.map_err(|error| error.to_string())?,
         resources,
-        "not the same after a turn through messages",
+        "resources changed in a protobuf round trip",
     )?;
-    ensure(resources.contains(resources), "do not contain themselves")?;
-    let nothing = resources.checked_sub(resources).ok_or("cannot be taken from themselves")?;
-    ensure(nothing.is_empty(), "something is left of nothing")?;
+    ensure(resources.contains(resources), "resources do not contain themselves")?;
+    let nothing = resources.checked_sub(resources).ok_or("failed to subtract resources from themselves")?;
+    ensure(nothing.is_empty(), "resources minus themselves are not empty")?;
     let twice: Resources = [resources, resources].into_iter().sum();
-    ensure(twice.contains(resources), "twice as much does not contain once")?;
+    ensure(twice.contains(resources), "doubled resources do not contain the original")?;
     same(&resources.allocate("r").unallocated().allocate("r"), &resources.allocate("r"), "allocation")?;
     let _ = (
         resources.to_proto_in(ReservationFormat::Single),
@@ -273,7 +274,7 @@ fn attributes_text(text: &str) -> Result<String, String> {
             for attribute in &attributes {
                 let bytes = encode(Json, attribute);
                 let again: Attribute =
-                    decode(Json, &bytes).map_err(|error| format!("our own attribute: {error}"))?;
+                    decode(Json, &bytes).map_err(|error| format!("re-encoded attribute: {error}"))?;
                 ensure(encode(Protobuf, attribute) == encode(Protobuf, &again), "an attribute changed")?;
             }
             Ok(format!("{:?}", attributes.iter().map(|one| one.r#type()).collect::<Vec<_>>()))
@@ -287,7 +288,7 @@ fn role_name(text: &str) -> Result<String, String> {
     let component = |part: &str| !matches!(part, "" | "." | ".." | "*") && !part.starts_with('-');
     let clean = text.chars().all(|one| !one.is_whitespace() && !one.is_control());
     let right = text == "*" || (clean && text.split('/').all(component));
-    ensure(verdict.is_ok() == right, "the rules for roles say otherwise")?;
+    ensure(verdict.is_ok() == right, "role validation disagrees with the reference rules")?;
     Ok(verdict.map_or_else(|error| error.to_string(), |()| format!("{} levels", text.split('/').count())))
 }
 
@@ -297,7 +298,7 @@ fn id(text: &str) -> Result<String, String> {
         && text != "."
         && text != ".."
         && text.chars().all(|one| one != '/' && one != '\\' && !one.is_control());
-    ensure(verdict.is_ok() == right, "the rules for ids say otherwise")?;
+    ensure(verdict.is_ok() == right, "ID validation disagrees with the reference rules")?;
     Ok(verdict.map_or_else(|error| error.to_string(), |()| "an id".to_owned()))
 }
 
@@ -306,10 +307,10 @@ fn duration_text(text: &str) -> Result<String, String> {
     match duration::parse(text) {
         Ok(parsed) => {
             let shown = duration::format(parsed);
-            let again = duration::parse(&shown).map_err(|error| format!("our own {shown:?}: {error}"))?;
+            let again = duration::parse(&shown).map_err(|error| format!("reparse {shown:?}: {error}"))?;
             let differs = parsed.abs_diff(again);
-            // A fraction of a long unit has as many digits as a double.
-            ensure(differs.as_nanos() <= parsed.as_nanos() >> 50, "a duration is not the same after a turn")?;
+            // A fractional value in a large unit has only the precision of an `f64`.
+            ensure(differs.as_nanos() <= parsed.as_nanos() >> 50, "a duration changed in a round trip")?;
             Ok(shown)
         }
         Err(error) => Ok(error.to_string()),
@@ -320,7 +321,7 @@ fn form(text: &str) -> Result<String, String> {
     let pairs = plain::pairs(text).count();
     let callback = plain::callback(Some(text));
     if let Some(callback) = &callback {
-        ensure(plain::wrapped(callback, b"{}").ends_with(b");"), "a callback is not a call")?;
+        ensure(plain::wrapped(callback, b"{}").ends_with(b");"), "JSONP output is not a function call")?;
     }
     let _ = (plain::parameter(Some(text), "limit"), plain::decoded(text), plain::accepts_gzip(Some(text)));
     let form = plain::Form::parse(text.as_bytes()).map(|_| "a form").map_err(|error| error.to_string());
@@ -330,7 +331,7 @@ fn form(text: &str) -> Result<String, String> {
 fn basic_auth(text: &str) -> Result<String, String> {
     let known = basic::Credentials::parse("alice secret\nb\u{e9}b p:q").map_err(|error| error.to_string())?;
     let shown = known.principal(Some(text));
-    ensure(shown.is_none() || text.len() >= "Basic ".len(), "nothing proves a principal")?;
+    ensure(shown.is_none() || text.len() >= "Basic ".len(), "a too short header was authenticated")?;
     match basic::Credentials::parse(text) {
         Ok(credentials) => {
             let proven =
@@ -360,10 +361,10 @@ fn constraints(constraints: &OfferConstraints) -> String {
     }
 }
 
-/// RecordIO: any cutting gives the same records, and the same end.
+/// Fuzz target for RecordIO: any chunking of the input must give the same records and the same final result.
 struct Frames;
 
-/// Longest record in these inputs.
+/// Maximum record size for this target.
 const LIMIT: usize = 4096;
 
 impl Target for Frames {
@@ -409,11 +410,11 @@ impl Target for Frames {
                 pieces.push(piece);
                 rest = after;
             }
-            ensure(read(&pieces) == whole, "another cutting gives other records")?;
+            ensure(read(&pieces) == whole, "different chunking gives different records")?;
         }
         let (records, end) = whole;
         let again: Vec<u8> = records.iter().flat_map(|record| frame(record)).collect();
-        ensure(read(&[&again]) == (records.clone(), Ok(())), "framed again they are not the same")?;
+        ensure(read(&[&again]) == (records.clone(), Ok(())), "records changed in a round trip")?;
         Ok(format!("{} {end:?}", records.len().min(9)))
     }
 }

@@ -1,16 +1,16 @@
-//! Messages as trees of values: made by chance from a schema, independent of both encodings.
+//! Random message generator: builds trees of values from the schema, independent of either encoding.
 
 use std::sync::Arc;
 
 use super::random::Chance;
 use super::schema::{Field, Kind, Message, Schema, Shape};
 
-/// Levels of messages within messages.
+/// Nesting depth at which optional message fields are no longer generated.
 const MAX_DEPTH: usize = 8;
-/// Values in one tree.
+/// Number of values in a tree after which optional message fields are no longer generated.
 const MAX_VALUES: usize = 300;
 
-/// One message: its fields in order, without those that are absent.
+/// One message, with its present fields in order.
 #[derive(Clone, Debug)]
 pub(super) struct Tree {
     /// Full name of the message.
@@ -33,12 +33,12 @@ pub(super) enum Value {
     Double(f64),
     Text(String),
     Bytes(Vec<u8>),
-    /// Nothing stands for a value that nobody knows.
+    /// `None` stands for an unknown enum value.
     Enum(Option<(String, i32)>),
     Message(Tree),
 }
 
-/// Makes one tree.
+/// Generates a random tree for the message `root`.
 pub(super) fn grow(schema: &Schema, root: &str, chance: &mut Chance) -> Tree {
     Gardener { schema, chance, left: MAX_VALUES }.message(root, 0)
 }
@@ -90,12 +90,12 @@ impl Gardener<'_> {
         Tree { message: message.name.clone(), fields }
     }
 
-    /// The one message that can contain itself, around the depths at which decoders give up.
+    /// Generates a `ContainerID`, the only recursive message, nested to around the decoders' depth limits.
     fn deep(&mut self, name: &str) -> Tree {
         let message = self.schema.message(name);
         let field = |name: &str| message.fields.iter().find(|field| field.name == name).cloned();
         let (Some(value), Some(parent)) = (field("value"), field("parent")) else {
-            panic!("no container id")
+            panic!("ContainerID lacks its value or parent field")
         };
         let text = Content::One(Value::Text("c".to_owned()));
         let tree = |fields| Tree { message: name.to_owned(), fields };
@@ -105,7 +105,7 @@ impl Gardener<'_> {
         })
     }
 
-    /// Which call or event the whole is to be.
+    /// Picks the `type` of the top-level call or event.
     fn kind_of_call(&mut self, message: &Message) -> Option<(String, i32)> {
         let field = message.fields.iter().find(|field| field.name == "type")?;
         let Kind::Enum(name) = &field.kind else { return None };

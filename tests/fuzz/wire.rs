@@ -1,4 +1,7 @@
-//! Calls and events in both encodings: what is decoded is whole, survives both encodings, and leads to the same decision in each.
+//! Fuzz targets for API calls and events in JSON and protobuf.
+//!
+//! A decoded message must have all required fields, survive a round trip through both encodings, and get the same
+//! validation result in each.
 
 use std::fmt::Debug;
 use std::marker::PhantomData;
@@ -39,10 +42,11 @@ const WORDS: &[&str] = &[
     "\u{0}",
 ];
 
-/// What is done with a decoded message.
+/// Validates a decoded message and returns the result as text.
 pub(super) type Decide<M> = fn(&M) -> String;
 
-/// Targets for one message: its two encodings apart, and both of the same tree together.
+/// Returns the three targets for a message type: one per encoding, and a differential one that encodes the same tree in
+/// both.
 pub(super) fn of<M: WireMessage + Debug + 'static>(
     name: &str,
     root: &'static str,
@@ -117,28 +121,28 @@ impl<M: WireMessage + Debug> Target for Encoding<M> {
 }
 
 impl<M: WireMessage + Debug> Encoding<M> {
-    /// Sends what was decoded once through each encoding.
+    /// Checks a round trip of the decoded message through each encoding.
     fn turn(&self, message: &M) -> Result<String, String> {
         ensure(message.missing().is_none(), "a decoded message lacks a required field")?;
         let bytes = encode(Protobuf, message);
-        let again: M = decode(Protobuf, &bytes).map_err(|error| format!("our own protobuf: {error}"))?;
-        ensure(encode(Protobuf, &again) == bytes, "protobuf is not the same after a turn")?;
+        let again: M = decode(Protobuf, &bytes).map_err(|error| format!("re-encoded protobuf: {error}"))?;
+        ensure(encode(Protobuf, &again) == bytes, "protobuf changed in a round trip")?;
         let text = encode(Json, message);
         ensure(text.is_ascii() && !text.contains(&b'\n'), "JSON is not one line of ASCII")?;
-        let third: M = decode(Json, &text).map_err(|error| format!("our own JSON: {error}"))?;
-        // Declared defaults are written, so only the second text can be compared.
-        ensure(encode(Json, &third) == text, "JSON is not the same after a turn")?;
+        let third: M = decode(Json, &text).map_err(|error| format!("re-encoded JSON: {error}"))?;
+        // The JSON encoder writes declared defaults, so compare the re-encoded text rather than the messages.
+        ensure(encode(Json, &third) == text, "JSON changed in a round trip")?;
         let decision = (self.decide)(message);
         for other in [(self.decide)(&again), (self.decide)(&third)] {
             if other != decision {
-                return Err(format!("decided {decision:?}, and after a turn {other:?}"));
+                return Err(format!("validation gave {decision:?}, but {other:?} after a round trip"));
             }
         }
         Ok(decision)
     }
 }
 
-/// One tree in both encodings; inputs are its seed.
+/// Differential target that encodes one tree in both encodings. Its input is the tree's seed.
 struct Both<M>(Encoding<M>);
 
 impl<M: WireMessage + Debug> Target for Both<M> {
@@ -173,8 +177,12 @@ impl<M: WireMessage + Debug> Target for Both<M> {
                 self.0.turn(&one)
             }
             (Err(one), Err(_)) => Ok(one.to_string()),
-            (Ok(_), Err(error)) => Err(format!("JSON was taken but {error}: {}", context())),
-            (Err(error), Ok(_)) => Err(format!("protobuf was taken but {error}: {}", context())),
+            (Ok(_), Err(error)) => {
+                Err(format!("only JSON was accepted; protobuf failed with {error}: {}", context()))
+            }
+            (Err(error), Ok(_)) => {
+                Err(format!("only protobuf was accepted; JSON failed with {error}: {}", context()))
+            }
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::{reserve_port, tied};
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// One node of Apache Kafka, which is broker and controller.
+/// One Apache Kafka node that acts as both broker and controller.
 pub struct KafkaServer {
     dir: TempDir,
     libraries: PathBuf,
@@ -23,7 +23,7 @@ pub struct KafkaServer {
 }
 
 impl KafkaServer {
-    /// Returns a server that answers; `None` if it is not installed.
+    /// Starts a server and waits until it is ready. Returns `None` if Kafka is not installed.
     pub fn start() -> Option<Self> {
         let Some(libraries) = libraries() else {
             let required = std::env::var("TEPUI_KAFKA_REQUIRED").is_ok_and(|value| value == "1");
@@ -55,7 +55,7 @@ impl KafkaServer {
         Some(server)
     }
 
-    /// Starts the process, and waits until it takes connections.
+    /// Starts the process and waits until it accepts connections.
     pub fn restart(&mut self) {
         let log = File::create(self.dir.path().join("log")).unwrap();
         let mut command = self.java("kafka.Kafka");
@@ -64,12 +64,12 @@ impl KafkaServer {
         let began = Instant::now();
         while TcpStream::connect(("127.0.0.1", self.port)).is_err() {
             let log = std::fs::read_to_string(self.dir.path().join("log")).unwrap();
-            assert!(began.elapsed() < START_TIMEOUT, "Kafka does not start: {log}");
+            assert!(began.elapsed() < START_TIMEOUT, "Kafka failed to start: {log}");
             std::thread::sleep(Duration::from_millis(100));
         }
     }
 
-    /// Ends the process at once, as a crash would.
+    /// Kills the process, simulating a crash.
     pub fn stop(&mut self) {
         if let Some(mut process) = self.process.take() {
             process.kill().unwrap();
@@ -77,12 +77,12 @@ impl KafkaServer {
         }
     }
 
-    /// The `host:port` for clients.
+    /// Returns the `host:port` for clients.
     pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// A command that runs a class of the Kafka distribution.
+    /// Returns a command that runs a class of the Kafka distribution.
     pub fn java(&self, class: &str) -> Command {
         let mut command = tied::command("java");
         command
@@ -101,7 +101,7 @@ impl Drop for KafkaServer {
     }
 }
 
-/// The jars that `.ci/kafka` installs in the target directory, one or two levels above the running executable.
+/// Finds the jars that `.ci/kafka` installs in the target directory, one or two levels above the running executable.
 fn libraries() -> Option<PathBuf> {
     let named = std::env::var_os("TEPUI_KAFKA_DIR").map(PathBuf::from);
     let program = std::env::current_exe().unwrap_or_default();

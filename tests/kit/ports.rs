@@ -6,8 +6,9 @@ use tokio::net::TcpSocket;
 
 /// Reserves a TCP port until this process exits.
 ///
-/// The port is held by a socket that is bound but does not listen. Linux then gives it to no other `bind` to port 0 and to no outgoing
-/// connection, and refuses connections to it. A server that sets `SO_REUSEADDR`, as Rust, Java, Go and PostgreSQL do, can still listen on it.
+/// The port is held by a socket that is bound but does not listen. Linux then gives it to no other `bind` to port 0 and
+/// to no outgoing connection, and refuses connections to it. A server that sets `SO_REUSEADDR`, as Rust, Java, Go and
+/// PostgreSQL do, can still listen on it.
 pub fn reserve_port() -> u16 {
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_reuseaddr(true).unwrap();

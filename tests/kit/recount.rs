@@ -1,20 +1,21 @@
-//! Asks `recount.py`, which shares nothing with the framework, what is wrong with an output of numbered records.
+//! Wrapper for `recount.py`, which verifies a stream's output of numbered records and shares no code with the streaming
+//! framework.
 
 use std::path::Path;
 use std::process::Command;
 
 const PROGRAM: &str = include_str!("recount.py");
 
-/// What it says if nothing is wrong.
+/// The script's verdict for correct output.
 pub const EACH_ONCE: &str = "each once";
 
-/// Returns what it says of the `records` or `sums` in a sink's folder; nothing without a `python3`.
+/// Verifies the `records` or `sums` in a sink's directory and returns the verdict. Returns `None` without `python3`.
 pub fn recount(what: &str, folder: &Path, partitions: u64, last: u64) -> Option<String> {
     let mut command = Command::new("python3");
     command.args(["-c", PROGRAM, what]).arg(folder).args([partitions, last].map(|number| number.to_string()));
     let output = match command.output() {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            println!("skipped: there is no python3 to count again");
+            println!("skipped: the recount needs python3");
             return None;
         }
         output => output.unwrap(),
@@ -24,7 +25,8 @@ pub fn recount(what: &str, folder: &Path, partitions: u64, last: u64) -> Option<
     Some(said)
 }
 
-/// The same for one partition whose rows were read from a table or a topic: lines of `partition,seq` or of `window_start,key,n,sum`.
+/// Verifies the rows of one partition that were read from a table or a topic, given as `partition,seq` or
+/// `window_start,key,n,sum` lines.
 pub fn recount_lines(what: &str, lines: &[String], last: u64) -> Option<String> {
     let header = if what == "sums" { "window_start,key,n,sum" } else { "partition,seq" };
     let folder = tempfile::tempdir().unwrap();

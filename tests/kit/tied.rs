@@ -1,18 +1,18 @@
-//! Processes that do not outlive a test that is killed.
+//! Child processes that die with the test process, even if it is killed.
 
 use std::ffi::OsStr;
 use std::process::{Child, Command};
 use std::sync::mpsc;
 use std::thread;
 
-/// Returns a command that the kernel kills when the *thread* ends that has started it.
+/// Returns a command whose process the kernel kills when the *thread* that spawned it exits.
 pub fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("setpriv");
     command.arg("--pdeathsig=KILL").arg(program);
     command
 }
 
-/// Starts it from a thread that stays: those of a pool end when they are idle.
+/// Spawns the command from a thread that never exits. Pool threads exit when idle, which would kill the child.
 pub fn start(mut command: Command) -> Child {
     let (started, child) = mpsc::channel();
     thread::spawn(move || {
@@ -32,12 +32,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_outlives_the_thread_that_asked_for_it() {
+    fn a_child_outlives_the_thread_that_called_start() {
         let asking = thread::spawn(|| {
             let mut cat = command("cat");
             cat.stdin(Stdio::piped()).stdout(Stdio::piped());
             let mut cat = start(cat);
-            // Once it answers, it is tied.
+            // Once `cat` echoes, the parent-death signal is set.
             cat.stdin.as_mut().unwrap().write_all(b"x").unwrap();
             cat.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
             (cat, std::fs::canonicalize("/proc/thread-self").unwrap())

@@ -1,5 +1,7 @@
-//! Which known bug is switched on in this thread. Only builds with the feature `mutants` depend on this; they exist to see that the suite
-//! notices each of them. Owns one name, and refuses to know what it means.
+//! Thread-local switch for mutation testing: holds the name of the known bug that is enabled.
+//!
+//! Only builds with the `mutants` feature depend on this crate. They verify that the test suite detects each bug. The
+//! names are opaque here.
 
 use std::cell::Cell;
 
@@ -7,12 +9,12 @@ thread_local! {
     static ON: Cell<Option<&'static str>> = const { Cell::new(None) };
 }
 
-/// Whether this bug is on.
+/// Returns whether this bug is enabled.
 pub fn active(name: &str) -> bool {
     ON.get() == Some(name)
 }
 
-/// Switches one bug on, or none, for everything that this thread does from here on.
+/// Enables one bug, or none, for the current thread.
 pub fn switch(name: Option<&'static str>) {
     ON.set(name);
 }

@@ -1,4 +1,4 @@
-//! What was launched, and what its framework heard of it.
+//! Task ledger of the fail point campaign: records the launched tasks and their status updates, and verifies them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,20 +11,20 @@ use tepui_proto::v1::task_status::Reason;
 
 use crate::harness::task;
 
-/// What a command does.
+/// Behavior of a task's command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Ends,
     Fails,
-    /// Until it is killed.
+    /// Runs until it is killed.
     Stays,
 }
 
 struct Entry {
     kind: Kind,
-    /// It has an executor.
+    /// The task is in a task group, so it has an executor.
     in_group: bool,
-    /// Each update once, in the order in which they came first.
+    /// Deduplicated status updates, in order of first arrival.
     heard: Vec<v1::TaskStatus>,
 }
 
@@ -38,8 +38,8 @@ impl Entry {
         self.heard.last().is_some_and(|status| status.state().is_terminal())
     }
 
-    /// It did not run, and its framework was told so: the offer was void, or its agent away when the launch came to the master; or, as in
-    /// Mesos, the agent died before its executor had it.
+    /// Returns whether the task was reported as never run: its offer was invalid, its agent was disconnected when the
+    /// master received the launch, or, as in Mesos, the agent died before delivering it to its executor.
     fn was_dropped(&self) -> bool {
         let [status] = &self.heard[..] else { return false };
         let reasons = [Reason::InvalidOffers, Reason::AgentDisconnected, Reason::AgentRemoved];
@@ -56,11 +56,11 @@ impl Entry {
             Kind::Stays => TaskKilled,
         };
         if starts != 1 || states != [TaskStarting, TaskRunning, end] {
-            return Some(format!("started {starts} times, heard {states:?}, last {:?}", self.heard.last()));
+            return Some(format!("started {starts} times, got {states:?}, last {:?}", self.heard.last()));
         }
         let message = self.heard.last().map_or("", v1::TaskStatus::message);
         (self.kind == Kind::Fails && !message.contains("status 3"))
-            .then(|| format!("ended with 3, and its framework heard '{message}'"))
+            .then(|| format!("exited with status 3, but the update's message is '{message}'"))
     }
 }
 
@@ -69,7 +69,7 @@ impl Book {
         Book { marks: folder.join("marks"), entries: BTreeMap::new() }
     }
 
-    /// Thinks of a new task.
+    /// Generates and records a random task.
     pub(super) fn write(&mut self, in_group: bool, random: &mut StdRng) -> v1::TaskInfo {
         let id = format!("t{}", self.entries.len());
         let (kind, rest) = match random.random_range(0..5) {
@@ -87,7 +87,7 @@ impl Book {
     pub(super) fn hear(&mut self, status: &v1::TaskStatus) {
         let id = status.task_id.as_ref().map_or("", v1::TaskId::value);
         let Some(entry) = self.entries.get_mut(id) else { return };
-        // An update is repeated until the agent has the word that it was heard.
+        // The agent resends an update until it receives the acknowledgement.
         let known = entry.heard.iter().any(|known| known.uuid.is_some() && known.uuid == status.uuid);
         if !known {
             entry.heard.push(status.clone());
@@ -98,7 +98,7 @@ impl Book {
         self.entries.values().filter(|entry| !entry.has_ended()).count()
     }
 
-    /// Tasks that run until they are killed, with their agents.
+    /// Returns the running tasks that must be killed to terminate, with their agents.
     pub(super) fn to_be_killed(&self) -> Vec<(v1::TaskId, Option<v1::AgentId>)> {
         let stay = self.entries.iter().filter(|(_, entry)| entry.kind == Kind::Stays);
         let running = stay.filter_map(|(id, entry)| {
@@ -108,7 +108,7 @@ impl Book {
         running.collect()
     }
 
-    /// How many ran, how many were told not to have run, and everything that is not as it should be.
+    /// Returns the number of tasks that ran, the number reported as not run, and all violations.
     pub(super) fn judge(&self) -> (usize, usize, Vec<String>) {
         let text = std::fs::read_to_string(&self.marks).unwrap_or_default();
         let mut starts: BTreeMap<&str, usize> = BTreeMap::new();
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_story_has_to_be_whole_in_order_and_of_one_start() {
+    fn a_task_must_start_once_and_report_all_updates_in_order() {
         let judge = |starts: usize, told: &[(v1::TaskState, u8)]| {
             let folder = tempfile::tempdir().unwrap();
             let mut book = Book::new(folder.path());
@@ -162,10 +162,10 @@ mod tests {
         };
         let whole = [(TaskStarting, 1), (TaskRunning, 2), (TaskRunning, 2), (TaskFailed, 3)];
         assert_eq!(judge(1, &whole), 0);
-        assert_eq!(judge(2, &whole), 1, "it was started twice");
-        assert_eq!(judge(0, &whole), 1, "it was not started");
-        assert_eq!(judge(1, &whole[..3]), 1, "its end is missing");
+        assert_eq!(judge(2, &whole), 1, "the task was started twice");
+        assert_eq!(judge(0, &whole), 1, "the task was not started");
+        assert_eq!(judge(1, &whole[..3]), 1, "the terminal update is missing");
         assert_eq!(judge(1, &[whole[1], whole[0], whole[3]]), 1, "out of order");
-        assert_eq!(judge(1, &[whole[0], whole[1], (TaskFinished, 3)]), 1, "another end");
+        assert_eq!(judge(1, &[whole[0], whole[1], (TaskFinished, 3)]), 1, "wrong terminal state");
     }
 }

@@ -1,5 +1,8 @@
-//! One agent that is killed at named points, again and again, while a framework launches and kills commands and groups on it. Owns what must be
-//! true in the end: each task was started once, and its framework heard the whole of its story, in order.
+//! Agent fail point campaign: repeatedly crashes one agent at named fail points while a framework launches and kills
+//! command tasks and task groups on it.
+//!
+//! At the end, each task must have started exactly once, and its framework must have received all its status updates in
+//! order.
 
 mod book;
 
@@ -19,32 +22,32 @@ use crate::harness::{self, PATIENCE, TestCluster, TestFramework};
 use book::Book;
 
 const VARIABLE: &str = "TEPUI_FAIL_POINT";
-/// Tasks that are under way at once.
+/// Number of tasks in flight.
 const TOGETHER: usize = 6;
-/// Likewise for points that only a busy agent comes by.
+/// Number of tasks in flight for the fail points that only a busy agent reaches.
 const TOGETHER_BUSY: usize = 24;
-/// At most so many passes are let by before the agent is killed.
+/// The agent crashes after hitting the fail point at most this many times.
 const PASSES_MAX: u32 = 5;
-/// A framework repeats its kills: an agent that is away does not hear them.
+/// Interval at which the framework resends its kills, because an agent that is down misses them.
 const KILL_AGAIN: Duration = Duration::from_millis(500);
 
-/// What a campaign does.
+/// Settings of a fail point campaign.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// The executable that acts as `tepui`.
     pub executable: PathBuf,
-    /// How often the agent is killed.
+    /// Number of times to crash the agent.
     pub cycles: u64,
-    /// The same seed gives the same points and the same commands.
+    /// The same seed gives the same fail points and the same commands.
     pub seed: u64,
 }
 
-/// What came of it.
+/// Results of a fail point campaign.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// How often the agent was killed at each point.
+    /// Number of crashes at each fail point.
     pub killed: BTreeMap<&'static str, u64>,
-    /// Commands that ran, and those whose framework was told that they did not.
+    /// Number of tasks that ran, and of tasks that were reported as not run.
     pub ran: usize,
     pub dropped: usize,
     pub losses: Vec<String>,
@@ -59,16 +62,16 @@ struct Campaign {
     kill_again_at: Instant,
 }
 
-/// Kills an agent as often as is wanted; the points take turns, in the order of the seed.
+/// Crashes an agent `cycles` times, going through all fail points in an order drawn from the seed.
 ///
 /// # Errors
-/// When the campaign could not be carried out, or the agent did not come by a point.
+/// When the campaign cannot be run, or the agent does not reach a fail point.
 pub async fn run(settings: &Settings) -> anyhow::Result<Report> {
     let folder = tempfile::Builder::new().prefix("tepui-points-").tempdir()?;
-    let executable = settings.executable.to_str().context("the executable's path is text")?;
+    let executable = settings.executable.to_str().context("the executable's path is not UTF-8")?;
     let mut options = harness::options(executable, 1, 1);
     options.resources = "cpus:64;mem:65536;disk:65536".to_owned();
-    // The agent is away most of the time, and no executor is to be given up for that.
+    // The agent is down most of the time, which must not cause executors to be terminated.
     options.agent_args.push("--executor-reregistration-timeout=15secs".to_owned());
     let test = harness::start(options).await?;
     let framework = TestFramework::subscribe(test.cluster.masters(), "fail points").await?;
@@ -96,7 +99,7 @@ pub async fn run(settings: &Settings) -> anyhow::Result<Report> {
     Ok(report)
 }
 
-/// The others are of what a task has just given back.
+/// Returns whether an offer is large. The small ones hold only what a task has just freed.
 fn is_large(offer: &v1::Offer) -> bool {
     offer
         .resources
@@ -105,9 +108,9 @@ fn is_large(offer: &v1::Offer) -> bool {
 }
 
 impl Campaign {
-    /// Starts the agent and works until it has ended itself at this point.
+    /// Starts the agent and runs the workload until the agent crashes at this fail point.
     async fn kill_at(&mut self, point: &'static str) -> anyhow::Result<()> {
-        // What happens once in the life of an agent is passed once.
+        // These fail points are hit only once per agent process.
         let once = ["containers-recovered", "recovery-handled", "master-reached"].contains(&point);
         let passes = if once { 1 } else { self.random.random_range(1..=PASSES_MAX) };
         *self.test.cluster.agent_environment(0) = vec![(VARIABLE.to_owned(), format!("{point}:{passes}"))];
@@ -116,7 +119,7 @@ impl Campaign {
         while !self.test.cluster.agent_has_ended(0) {
             anyhow::ensure!(
                 Instant::now() < deadline,
-                "the agent did not come by {point} {passes} times\n{}",
+                "the agent did not hit fail point {point} {passes} times\n{}",
                 self.test.cluster.tails()
             );
             self.work(if point.starts_with("spare-") { TOGETHER_BUSY } else { TOGETHER }).await?;
@@ -124,14 +127,14 @@ impl Campaign {
         Ok(())
     }
 
-    /// Lets everything come to its end under an agent that lives.
+    /// Restarts the agent without a fail point and waits for all tasks to terminate.
     async fn settle(&mut self) -> anyhow::Result<()> {
         self.test.cluster.agent_environment(0).clear();
         self.test.cluster.start_agent(0)?;
         let deadline = Instant::now() + PATIENCE;
         while self.book.under_way() > 0 {
             if Instant::now() > deadline {
-                // The book tells which.
+                // `Book::judge` reports the unfinished tasks.
                 return Ok(());
             }
             self.work(0).await?;
@@ -139,7 +142,7 @@ impl Campaign {
         Ok(())
     }
 
-    /// Hears one thing, if there is any, and does what a framework would that wants so many tasks.
+    /// Handles one event, if any, launches tasks to keep `together` in flight, and resends kills.
     async fn work(&mut self, together: usize) -> anyhow::Result<()> {
         if let Ok(event) = tokio::time::timeout(Duration::from_millis(10), self.framework.next()).await {
             match event? {
@@ -160,7 +163,7 @@ impl Campaign {
             let count = self.random.random_range(1..=3);
             let mut operations = vec![launch((0..count).map(|_| write(false, &mut self.random)).collect())];
             if self.random.random_bool(0.5) {
-                // Alone in its group: the end of one task would be that of the others.
+                // One task per group, because a task's failure would terminate the others.
                 let task = write(true, &mut self.random);
                 let executor = v1::ExecutorInfo {
                     r#type: Some(v1::executor_info::Type::Default as i32),

@@ -1,9 +1,9 @@
-//! What will happen, in order of time; at equal times in order of arrival.
+//! Event queue of the simulation, ordered by time and, for equal times, by insertion order.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// Simulated time, microseconds since the run began.
+/// Simulated time, in microseconds since the start of the run.
 pub(crate) type Micros = u64;
 
 pub(crate) const MS: Micros = 1_000;

@@ -1,4 +1,5 @@
-//! The agents: real cores, a modelled disk that may lose its last writes, modelled processes that outlive their agent.
+//! Simulated agents: the real agent core, a modeled disk that can lose its latest writes, and modeled task processes
+//! that outlive the agent.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,7 @@ use super::tasks::{self, Behaviour, Process};
 use super::volumes::Contents;
 use super::world::World;
 
-/// Whether this call opens a stream.
+/// Returns whether this call opens a stream.
 pub(crate) fn opens(call: &agent_link::Call) -> bool {
     matches!(call.r#type(), agent_link::call::Type::Register | agent_link::call::Type::Attach)
 }
@@ -25,7 +26,7 @@ pub(crate) fn opens(call: &agent_link::Call) -> bool {
 /// SIGKILL and SIGTERM as raw wait statuses.
 pub(crate) const KILLED: i32 = 9;
 pub(crate) const TERMINATED: i32 = 15;
-/// What each agent has.
+/// CPUs of each agent.
 const AGENT_CPUS: u64 = 4;
 
 /// One agent and its host.
@@ -33,25 +34,25 @@ pub(crate) struct SimAgent {
     pub(crate) up: bool,
     pub(crate) life: u64,
     core: Option<Agent>,
-    /// Its core has started, or was given something, since it was checked.
+    /// The core has started or received input since its invariants were last checked.
     pub(crate) touched: bool,
-    /// What is on the disk, as whoever starts from it would read it.
+    /// The durable state, as a restarted agent would read it.
     disk: State,
     stream: Option<u64>,
     target: Option<usize>,
     pub(crate) processes: BTreeMap<TaskKey, Process>,
-    /// The volumes of the host.
+    /// Persistent volumes on the host.
     pub(crate) volumes: BTreeMap<VolumeName, Contents>,
     wish: u64,
     pub(crate) slow_until: Micros,
-    /// It will be killed before its next write is on the disk.
+    /// The agent will be killed before its next write is durable.
     pub(crate) doomed: bool,
-    /// The next order that it hears is of an earlier leadership.
+    /// The next event that the agent receives will carry an older epoch.
     pub(crate) meets_old_master: bool,
-    /// How far its calendar is off, milliseconds, and its clock ahead.
+    /// Offset of the wall clock in milliseconds, and forward offset of the monotonic clock.
     pub(crate) calendar_off: i64,
     pub(crate) clock_ahead: Micros,
-    /// A new agent on this host, because the last one was told to leave.
+    /// Incremented when a new agent replaces one that the master shut down on this host.
     generation: u64,
 }
 
@@ -77,7 +78,7 @@ impl SimAgent {
         }
     }
 
-    /// The id that its disk knows.
+    /// Returns the agent ID stored on disk.
     pub(crate) fn agent_id(&self) -> &str {
         &self.disk.agent_id
     }
@@ -104,7 +105,7 @@ fn scalar(name: &str, value: f64) -> v1::Resource {
     }
 }
 
-/// Resources of a task or an agent.
+/// Returns resources for a task or an agent.
 pub(crate) fn resources(cpus: f64, mem: f64) -> Vec<v1::Resource> {
     vec![scalar("cpus", cpus), scalar("mem", mem)]
 }
@@ -126,7 +127,7 @@ impl World {
         let mut config = agent_core::Config::new(info, format!("10.0.1.{}", agent + 1), seed);
         config.boot_id = boot_id;
         let state = found.disk.clone();
-        // As the agent's shell does when it starts.
+        // Remove empty, unrecorded volumes, as the real agent does at startup.
         let recorded = state.volumes();
         found.volumes.retain(|name, contents| recorded.contains(name) || !contents.is_empty());
         let has_tasks = !state.tasks.is_empty() || !state.executors.is_empty();
@@ -135,7 +136,7 @@ impl World {
         let commands = state.tasks.iter().filter(|(_, task)| task.info.executor.is_none());
         let processes: Vec<(TaskKey, Found)> =
             commands.map(|(key, _)| (key.clone(), found_process(found.processes.get(key)))).collect();
-        // A task whose process was never started must stay so: nothing of the earlier life may start it now.
+        // A task whose process never started must stay that way: no event from before the restart may start it now.
         found.core = Some(Agent::new(config, state));
         found.touched = true;
         found.up = true;
@@ -153,7 +154,7 @@ impl World {
         Ok(())
     }
 
-    /// Kills the agent's process; with `host`, everything on its host too.
+    /// Kills the agent's process and, with `host`, all other processes on its host.
     pub(crate) fn crash_agent(&mut self, agent: usize, host: bool) -> bool {
         if !self.agents[agent].up {
             return false;
@@ -188,7 +189,7 @@ impl World {
         Ok(())
     }
 
-    /// What an agent says of a task is on its disk: a crash would not take it back.
+    /// Checks that a status update is durable before the agent sends it, so that a crash cannot undo it.
     fn check_told(&self, agent: usize, call: &agent_link::Call) -> Result<(), String> {
         let Some(update) = &call.update else { return Ok(()) };
         let Some(status) = &update.status else { return Ok(()) };
@@ -196,7 +197,7 @@ impl World {
         let Some(task) = key.as_ref().and_then(|key| self.agents[agent].disk.tasks.get(key)) else {
             return Ok(());
         };
-        // An answer about a task that it does not have any more is on no disk.
+        // A reconciliation response for a task that the agent no longer has is never stored.
         if status.reason() == v1::task_status::Reason::Reconciliation {
             return Ok(());
         }
@@ -204,7 +205,7 @@ impl World {
             return Ok(());
         }
         Err(format!(
-            "agent {agent} tells that {key:?} is {}, which a crash may take back",
+            "agent {agent} reported {key:?} as {} before the update was durable",
             status.state().as_str_name()
         ))
     }
@@ -218,7 +219,7 @@ impl World {
             let (one, other) = (Place::Agent(agent), Place::Master(*node));
             self.network.reaches(one, other) && self.network.reaches(other, one)
         });
-        // Sometimes an old leader is believed for a while.
+        // Sometimes the agent connects to a stale leader.
         let serving = |node: &usize| self.nodes[*node].up && self.nodes[*node].serves();
         let oldest = (0..self.nodes.len()).filter(serving).min_by_key(|node| self.nodes[*node].leading);
         let believes = self.faulty && self.chance.percent(20);
@@ -281,7 +282,7 @@ impl World {
         let life = self.agents[agent].life;
         match effect {
             Effect::Checkpoint { id, record } => {
-                // Behind all earlier ones: the disk is a queue.
+                // Writes become durable in FIFO order.
                 let slow = self.agents[agent].slow_until > self.now;
                 let at = self.now + self.chance.between(0, if slow { 500 * MS } else { 1_500 });
                 let event = Event::Durable { agent, life, id, record: Box::new(record) };
@@ -309,9 +310,9 @@ impl World {
                 let delay = self.chance.between(500, 20 * MS);
                 self.after(delay, Event::Start { agent, life, launch });
             }
-            // A start takes no time that could be saved here, and what a task uses is not measured.
+            // Not modeled: a start takes no time that could be saved, and resource use is not measured.
             Effect::GiveUp { .. } | Effect::Resize { .. } => {}
-            Effect::Probe(probe) => return Err(format!("no task has checks, and still: {probe:?}")),
+            Effect::Probe(probe) => return Err(format!("probe although no task has checks: {probe:?}")),
             Effect::Kill { task, grace_ms } => self.kill_process(agent, &task, grace_ms),
             Effect::Forgotten { task, .. } => {
                 self.agents[agent].processes.remove(&task);
@@ -323,7 +324,7 @@ impl World {
                 self.agenda.push(at, Event::AgentTick { agent, life, wish });
             }
             Effect::Shutdown { message } => {
-                self.note(|| format!("agent {agent} leaves: {message}"));
+                self.note(|| format!("agent {agent} shuts down: {message}"));
                 self.end_streams_of_client(Place::Agent(agent), life);
                 let found = &mut self.agents[agent];
                 found.up = false;
@@ -338,7 +339,7 @@ impl World {
                 self.after(SECOND, Event::RestartAgent { agent, life });
             }
             Effect::Volumes { destroy, create } => {
-                self.note(|| format!("agent {agent}: volumes {destroy:?} go, {create:?} come"));
+                self.note(|| format!("agent {agent}: volumes: destroy {destroy:?}, create {create:?}"));
                 self.change_volumes(agent, destroy, create)?;
             }
             Effect::LaunchExecutor(launch) => {
@@ -379,7 +380,8 @@ impl World {
         }
         match message {
             ToClient::Agent(mut event) => {
-                // By itself an agent meets an older master after a newer one in one seed of hundreds.
+                // Inject a stale epoch. Without this, only one seed in hundreds has an agent see an older leader after
+                // a newer one.
                 let obeyed = self.agents[agent].disk.epoch;
                 if obeyed > 1 && std::mem::take(&mut self.agents[agent].meets_old_master) && self.faulty {
                     event.epoch = Some(obeyed - 1);
@@ -387,9 +389,9 @@ impl World {
                 let stale = self.checks.epoch_at_agent(agent, life, &event)?;
                 self.agent_handle(agent, Input::MasterEvent(event))?;
                 if stale {
-                    self.report.count("order of an old master");
+                    self.report.count("order with a stale epoch");
                     if self.agents[agent].stream == Some(stream) {
-                        return Err(format!("agent {agent} obeys a master older than one it has obeyed"));
+                        return Err(format!("agent {agent} accepted an order with a stale epoch"));
                     }
                 }
                 Ok(())
@@ -425,7 +427,7 @@ impl World {
         let name = (key.framework_id.clone(), key.task_id.clone());
         let driver = tasks::behaviour(&launch.info) == Behaviour::Driver;
         if !driver && self.chance.percent(3) {
-            self.report.count("launch refused");
+            self.report.count("launch failed");
             let message = "no luck".to_owned();
             return self.agent_input(agent, life, Input::LaunchFailed { task: key, message });
         }
@@ -448,7 +450,7 @@ impl World {
         self.agent_input(agent, life, Input::Launched { task: key, pid })
     }
 
-    /// A task begins; no task ever does twice.
+    /// Records a task start and checks that no task starts twice.
     pub(crate) fn started(&mut self, name: &(String, String)) -> Result<(), String> {
         let starts = self.ledger.starts.entry(name.clone()).or_default();
         *starts += 1;
@@ -459,12 +461,12 @@ impl World {
         Ok(())
     }
 
-    /// What runs on a host has room there, whatever anybody believes.
+    /// Checks that the host has enough CPUs for its actual processes, regardless of the masters' accounting.
     pub(crate) fn check_room(&self, agent: usize, more: u64) -> Result<(), String> {
         let running = self.agents[agent].processes.values().filter(|process| process.ended.is_none());
         let used = running.map(|process| process.cpus).sum::<u64>() + self.executors_use(agent);
         if used + more > AGENT_CPUS * 1000 {
-            return Err(format!("agent {agent} starts {more} thousandths of a CPU beside {used}"));
+            return Err(format!("agent {agent} is overcommitted: {used} + {more} milli-CPUs"));
         }
         Ok(())
     }
@@ -501,19 +503,19 @@ impl World {
         self.agent_input(agent, life, Input::Exited { task: key, exit })
     }
 
-    /// The agents' own time of the next thing, for tests of liveness.
+    /// Returns whether the agent is up and has an intact stream to a master. Used by the liveness check.
     pub(crate) fn agent_registered(&self, agent: usize) -> bool {
         let stream = self.agents[agent].stream.and_then(|stream| self.network.streams.get(&stream));
         self.agents[agent].up && stream.is_some_and(|stream| !stream.broken)
     }
 
-    /// Stops a process of a host at once, as `kill -9` from outside.
+    /// Kills a process on the host after `delay`, like an external `kill -9`.
     pub(crate) fn kill_outside(&mut self, agent: usize, number: usize, delay: Micros) {
         self.after(delay, Event::ProcessEnd { agent, number, status: KILLED });
     }
 }
 
-/// CPUs among these, in thousandths.
+/// Returns the total CPUs in these resources, in thousandths.
 pub(crate) fn thousandths(resources: &[v1::Resource]) -> u64 {
     let cpus = resources.iter().filter(|one| one.name() == "cpus").map(super::keepers::amount).sum::<f64>();
     (cpus * 1000.0).round() as u64

@@ -11,33 +11,33 @@ use super::trace::{Lines, Trace};
 use super::world::World;
 use super::{Report, Settings};
 
-/// Which seeds, and how many.
+/// The seeds to run, and how to run them.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The first seed; the others follow.
+    /// First of the consecutive seeds.
     pub first: u64,
     /// Number of seeds; fewer run if one fails and `stop_at_failure` is set.
     pub count: u64,
     pub threads: usize,
     pub stop_at_failure: bool,
-    /// A known bug that is switched on; needs the feature `mutants`.
+    /// A known bug to enable. Requires the `mutants` feature.
     pub mutant: Option<&'static str>,
 }
 
 impl Plan {
-    /// Exactly these seeds.
+    /// Returns a plan that runs exactly these seeds, on all cores.
     pub fn exactly(first: u64, count: u64) -> Self {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
         Plan { first, count, threads, stop_at_failure: false, mutant: None }
     }
 }
 
-/// What came of a campaign, in the order of seeds.
+/// Results of a campaign, ordered by seed.
 #[derive(Debug, Default)]
 pub struct Outcome {
     pub reports: Vec<Report>,
     pub violations: Vec<Violation>,
-    /// Processor time of all threads.
+    /// Total CPU time of all threads.
     pub cpu: Duration,
 }
 
@@ -92,7 +92,7 @@ pub fn campaign(
 /// Runs one seed.
 ///
 /// # Errors
-/// The first violation of an invariant, with the time and what led to it; a panic is one.
+/// The first invariant violation, with its time and the events that led to it. A panic counts as a violation.
 pub fn run(seed: u64, settings: &Settings) -> Result<Report, Violation> {
     if std::env::var_os("TEPUI_SIM_TRACE").is_some() {
         return attempt(seed, settings, Trace::telling(Lines::default()));
@@ -101,14 +101,15 @@ pub fn run(seed: u64, settings: &Settings) -> Result<Report, Violation> {
         Ok(report) => return Ok(report),
         Err(first) => first,
     };
-    // Words cost time, so they are written only when somebody wants to read them: in a second run, which must be the same.
+    // Formatting the trace is expensive, so it is done only after a failure, in a second run that must behave
+    // identically.
     let lines = Lines::default();
     let again = attempt(seed, settings, Trace::telling(lines.clone()));
     let history = lines.borrow().iter().cloned().collect();
     match again {
         Err(second) if second.what == first.what => Err(Violation { history, ..second }),
         _other => {
-            Err(Violation { what: format!("{}; a second run was another one", first.what), history, ..first })
+            Err(Violation { what: format!("{}; a rerun did not reproduce it", first.what), history, ..first })
         }
     }
 }
@@ -126,7 +127,7 @@ fn nanos(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Processor time of this thread.
+/// Returns the CPU time of this thread.
 fn thread_time() -> Duration {
     clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from).unwrap_or_default()
 }

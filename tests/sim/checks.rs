@@ -1,4 +1,5 @@
-//! What must always hold, and what must hold once faults have stopped. Knows the whole cluster; decides nothing in it.
+//! Invariant checks of the simulation: safety properties that must always hold, and liveness properties that must hold
+//! once faults have stopped. They see the whole cluster but never influence it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,21 +18,21 @@ use super::log::Entry;
 use super::quotas::Quotas;
 use super::world::World;
 
-/// Entries between comparisons of whole registries.
+/// Number of log entries between comparisons of whole registries.
 const COMPARE_ENTRIES: usize = 200;
-/// Inputs between full checks of everything.
+/// Number of inputs between full invariant checks.
 pub(crate) const FULL_CHECK: u64 = 100;
-/// What replicas that are late are compared with is kept this long, in entries.
+/// Number of entries for which reference results are kept, for comparison with lagging replicas.
 const KEPT_ENTRIES: usize = 4_000;
 
-/// A broken invariant.
+/// An invariant violation.
 #[derive(Clone, Debug)]
 pub struct Violation {
     pub seed: u64,
     /// Simulated time.
     pub at_ms: u64,
     pub what: String,
-    /// What happened before, oldest first.
+    /// The preceding events, oldest first.
     pub history: Vec<String>,
 }
 
@@ -44,33 +45,33 @@ impl fmt::Display for Violation {
     }
 }
 
-/// What was seen so far.
+/// Observations that the checks accumulate.
 #[derive(Debug, Default)]
 pub(crate) struct Checks {
     pub(crate) submitted: bool,
     /// Highest generation of the driver in any registry.
     pub(crate) generation: u64,
-    /// The disks' queues.
+    /// Completion time of the last queued disk write, by agent.
     pub(crate) disk_at: Vec<Micros>,
-    /// Whoever was elected for each term.
+    /// The leader elected in each term.
     pub(crate) leaders: BTreeMap<u64, usize>,
     /// Every entry that was committed anywhere, in order.
     pub(crate) committed: Vec<Rc<Entry>>,
     quotas: Quotas,
     graces: Graces,
-    /// What the replica that was first made of each entry.
+    /// The result of each entry on the first replica that applied it.
     outcomes: BTreeMap<usize, (core::Outcome, Vec<Change>)>,
-    /// Its Registry after so many entries, with a hash that was counted from nothing.
+    /// The first replica's registry after this many entries, with a hash computed from scratch.
     registries: BTreeMap<usize, StateHash>,
-    /// Value of the driver's register after this many entries, at the replica that was first.
+    /// Number of applied entries and value of the driver's register, on the most advanced replica.
     position: (usize, u64),
-    /// Values that a driver was told are written, with the generation that wrote them.
+    /// Values whose write was acknowledged to a driver, with the generation that wrote them.
     acknowledged: BTreeMap<u64, u64>,
     epochs: BTreeMap<(usize, u64), u64>,
 }
 
 impl Checks {
-    /// A compare-and-set was answered OK: nobody else may ever be told so about the same value.
+    /// Records that a compare-and-set returned OK. No other generation may get OK for the same value.
     pub(crate) fn acknowledged_write(&mut self, generation: u64, value: u64) -> Result<(), String> {
         match self.acknowledged.insert(value, generation) {
             Some(other) if other != generation => {
@@ -80,7 +81,7 @@ impl Checks {
         }
     }
 
-    /// Offers name agents and a framework that fits.
+    /// Checks that an offer has an ID and an agent, and no more CPUs than an agent has.
     pub(crate) fn offered(&mut self, framework: usize, offer: &v1::Offer) -> Result<(), String> {
         let cpus = thousandths(&offer.resources);
         if cpus > 4_000 || offer.agent_id.is_none() || offer.id.is_none() {
@@ -89,7 +90,8 @@ impl Checks {
         Ok(())
     }
 
-    /// Tells whether the agent has obeyed a newer master in this life; orders of an older one must end the link.
+    /// Returns whether the event's epoch is older than one that the agent has seen since it started. The agent must
+    /// then disconnect.
     pub(crate) fn epoch_at_agent(
         &mut self,
         agent: usize,
@@ -108,7 +110,7 @@ impl Checks {
 }
 
 impl World {
-    /// A replica has applied `entries` entries.
+    /// Checks the invariants after a replica has applied `entries` entries.
     pub(crate) fn check_applied(
         &mut self,
         node: usize,
@@ -124,7 +126,7 @@ impl World {
             self.checks.graces.take(registry, envelope, outcome)?;
             if registry.epoch == envelope.epoch && registry.cluster_ms < envelope.cluster_ms {
                 let (now, then) = (registry.cluster_ms, envelope.cluster_ms);
-                return Err(format!("it is {now} ms after an entry of {then} ms"));
+                return Err(format!("cluster time is {now} ms after applying an entry from {then} ms"));
             }
             let value = registry.register(NAME, "position").map_or(0, |register| number_in(&register.value));
             let before = self.checks.position.1;
@@ -152,13 +154,14 @@ impl World {
             && (known != outcome || touched != changes)
         {
             return Err(format!(
-                "master {node} made {outcome:?} {changes:?} of entry {entries}, another one {known:?} {touched:?}"
+                "entry {entries} gave {outcome:?} {changes:?} on master {node}, \
+                 but {known:?} {touched:?} on another"
             ));
         }
         Ok(())
     }
 
-    /// What is committed at one replica is committed at all.
+    /// Checks that all replicas commit the same entry at each index.
     pub(crate) fn check_committed(
         &mut self,
         node: usize,
@@ -169,37 +172,38 @@ impl World {
         match known.get(index) {
             Some(one) if Rc::ptr_eq(one, entry) => Ok(()),
             Some(one) => Err(format!(
-                "entry {index} is of term {} at master {node}, one of term {} was committed there",
+                "entry {index} has term {} on master {node}, but the committed entry has term {}",
                 entry.term, one.term
             )),
             None if index == known.len() => {
                 known.push(Rc::clone(entry));
                 Ok(())
             }
-            None => Err(format!("master {node} commits entry {index} behind {}", known.len())),
+            None => Err(format!("master {node} commits entry {index} after only {} entries", known.len())),
         }
     }
 
-    /// Replicas are equal, and so are the hashes of their states, however they came about.
+    /// Checks that replicas have equal registries and state hashes, whether they got there by log or by snapshot.
     pub(crate) fn compare(&mut self, node: usize, entries: usize) -> Result<(), String> {
         if !entries.is_multiple_of(COMPARE_ENTRIES) {
             return Ok(());
         }
         let found = &mut self.nodes[node];
         found.hash.advance(&found.registry);
-        // Equal states have equal hashes: it is enough to count one of them from nothing.
+        // Equal states have equal hashes, so computing one from scratch is enough.
         let known = self.checks.registries.entry(entries).or_insert_with(|| StateHash::of(&found.registry));
         if *known.registry() != found.registry {
             return Err(format!("master {node} differs from another one after {entries} entries"));
         }
         if known.digest() != found.hash.digest() {
-            return Err(format!("master {node} keeps a wrong hash of its state after {entries} entries"));
+            return Err(format!("master {node} has a wrong state hash after {entries} entries"));
         }
         self.checks.registries.remove(&entries.saturating_sub(KEPT_ENTRIES));
         Ok(())
     }
 
-    /// Panics if something is wrong that can be told at any time. Whatever has not changed since the last time is not looked at again.
+    /// Checks the cores' invariants incrementally, skipping what has not changed since the last check. Panics on a
+    /// violation.
     pub(crate) fn check_all(&mut self) {
         for node in &mut self.nodes {
             if node.up && std::mem::take(&mut node.touched) {
@@ -210,7 +214,7 @@ impl World {
         self.agents.iter_mut().for_each(super::agents::SimAgent::check_invariants);
     }
 
-    /// The same from nothing, and for all that masters have applied.
+    /// Checks the cores' invariants from scratch, including everything that the masters have applied.
     pub(crate) fn check_all_anew(&mut self) {
         for node in self.nodes.iter_mut().filter(|node| node.up) {
             node.core.check_invariants();
@@ -224,7 +228,7 @@ impl World {
         }
     }
 
-    /// Everything is back and every framework knows the end of each of its tasks.
+    /// Returns whether the cluster has fully recovered and every framework knows the terminal state of all its tasks.
     pub(crate) fn settled(&self) -> bool {
         self.checks.submitted
             && self.serving_node().is_some()
@@ -237,36 +241,37 @@ impl World {
             && self.resources_settled().is_ok()
     }
 
-    /// All that vote are there and have everything.
+    /// Returns whether all voters are up and have applied the whole log.
     fn masters_settled(&self) -> bool {
         let length = self.checks.committed.len();
         self.voters().into_iter().all(|node| self.nodes[node].up && self.nodes[node].applied == length)
     }
 
-    /// Nobody waits for an operation, and agents hold what the Registry says.
+    /// Checks that no operation is pending and that the agents' resources match the registry.
     fn resources_settled(&self) -> Result<(), String> {
         let registry = self.registry();
         if let Some((key, _)) = registry.operations.iter().next() {
             return Err(format!("operation {key:?} is not acknowledged"));
         }
-        // Every update was acknowledged: of tasks that have ended nothing is left but history.
+        // Once every update is acknowledged, terminal tasks remain only in the history.
         let ended =
             |task: &core::registry::TaskRow| task.state().is_terminal() && task.unreachable_wall_ms.is_none();
         if let Some((key, _)) = registry.tasks.iter().find(|(_, task)| ended(task)) {
-            return Err(format!("the end of task {key} is not acknowledged"));
+            return Err(format!("the terminal update of task {key} is not acknowledged"));
         }
         (0..self.agents.len()).try_for_each(|agent| self.agent_agrees(agent))?;
         let reserved =
             |record: &core::registry::AgentRecord| core::conversion::made(&unallocated(record.total()));
-        // One that left while it was leaving anyway comes back under another id; nobody can empty what it had.
+        // An agent that dropped out while it was already leaving returns under a new ID, so its old reservations cannot
+        // be released.
         let mut here = registry.agents.iter().filter(|(_, record)| record.unreachable_ms.is_none());
         match here.find(|(_, record)| self.tidy && !reserved(record).is_empty()) {
-            Some((id, record)) => Err(format!("{} is reserved on agent {id} still", reserved(record))),
+            Some((id, record)) => Err(format!("{} is still reserved on agent {id}", reserved(record))),
             None => Ok(()),
         }
     }
 
-    /// The newest generation is alive and may write.
+    /// Returns whether the driver's latest generation is alive and not paused.
     fn driver_runs(&self) -> bool {
         let newest = self.checks.generation;
         self.drivers
@@ -274,7 +279,7 @@ impl World {
             .any(|driver| driver.alive && driver.generation == newest && driver.paused_until <= self.now)
     }
 
-    /// What is missing, in words.
+    /// Describes what has not settled yet.
     pub(crate) fn unsettled(&self) -> String {
         let mut missing = Vec::new();
         if self.serving_node().is_none() {
@@ -282,7 +287,7 @@ impl World {
         }
         if !self.masters_settled() {
             let masters: Vec<_> = self.nodes.iter().map(|node| (node.up, node.applied)).collect();
-            missing.push(format!("{:?} vote, masters are at {masters:?}", self.voters()));
+            missing.push(format!("voters are {:?}, masters are at {masters:?}", self.voters()));
         }
         if let Some(replacement) = &self.replacement {
             missing.push(format!("{replacement:?} is not finished"));
@@ -316,15 +321,15 @@ impl World {
             missing.push(what);
         }
         if !self.driver_runs() {
-            missing.push(format!("no driver of generation {} runs", self.checks.generation));
+            missing.push(format!("no driver of generation {} is running", self.checks.generation));
         }
         missing.join("; ")
     }
 
-    /// What must hold at the end of a run.
+    /// Checks the invariants that must hold at the end of a run.
     pub(crate) fn check_end(&mut self) -> Result<(), String> {
         if !self.settled() {
-            return Err(format!("the agenda is empty: {}", self.unsettled()));
+            return Err(format!("no events left, but not settled: {}", self.unsettled()));
         }
         let position = self.checks.position.1;
         let acknowledged = self.checks.acknowledged.keys().next_back().copied().unwrap_or_default();
@@ -337,7 +342,8 @@ impl World {
                 return Err(format!("master {node} differs from the others at the end"));
             }
         }
-        // Whoever saw a task run to its end was told the truth about it, unless it was given up as lost before.
+        // A reported TASK_FINISHED or TASK_FAILED must match the exit status. Tasks that were reported lost first are
+        // exempt.
         for framework in &self.frameworks {
             let Some(id) = &framework.id else { continue };
             for (task, known) in &framework.tasks {

@@ -1,5 +1,6 @@
-//! Model driver processes: each keeps a number in a register and raises it by one, again and again, as its generation allows; it renews its
-//! lease as long as it is let, may be paused or killed, and goes on with what it was doing when it is continued.
+//! Modeled driver processes. Each repeatedly increments a counter in a register, subject to generation fencing, and
+//! renews its lease for as long as the masters allow. A driver can be killed or paused; after a pause it resumes where
+//! it left off.
 
 use tepui_proto::tepui::operator;
 use tepui_proto::v1;
@@ -11,12 +12,12 @@ use super::network::Place;
 use super::tasks::variable;
 use super::world::World;
 
-/// The run's supervised driver.
+/// Name of the run's supervised driver.
 pub(crate) const NAME: &str = "counter";
 const KEY: &str = "position";
 /// More than any run can use up.
 const MAX_RESTARTS: u32 = 1_000;
-/// What a fenced driver leaves as its exit code.
+/// Exit code of a fenced driver.
 const FENCED: i32 = 75;
 
 /// One process of the driver.
@@ -28,16 +29,16 @@ pub(crate) struct SimDriver {
     framework_id: String,
     pub(crate) alive: bool,
     pub(crate) paused_until: Micros,
-    /// Version and value of the register, as this process knows it.
+    /// Version and value of the register, as last seen by this process.
     known: Option<(u64, u64)>,
-    /// The write that waits for its answer: number of the call, value, and whether an answer was missed.
+    /// Call number and value of the write in flight.
     writing: Option<(u64, u64)>,
     renewing: Option<u64>,
     renewed_at: Micros,
     stream: Option<u64>,
 }
 
-/// What is submitted.
+/// Returns the driver spec to submit.
 pub(crate) fn spec() -> operator::DriverSpec {
     operator::DriverSpec {
         name: Some(NAME.to_owned()),
@@ -87,11 +88,11 @@ impl World {
         }
         let delay = self.chance.between(100, 800) * MS;
         self.after(delay, Event::DriverStep { number });
-        // A process that was paused may finish the write it was at before it looks at its lease.
+        // A process that was paused may complete its write before it checks its lease.
         if self.drivers[number].writing.is_none() {
             self.driver_writes(number);
         }
-        // Two loops of one process: none waits for the other.
+        // Writes and lease renewals are independent loops of the process.
         if self.chance.percent(50) {
             self.driver_renews(number);
         }
@@ -133,7 +134,8 @@ impl World {
     }
 
     fn driver_renews(&mut self, number: usize) {
-        // A driver whose lease has run out goes on, as the stream's driver does: a successor may not be there yet, and fences it if it is.
+        // Like the stream driver, it continues after its lease has expired: there may be no successor yet, and if there
+        // is one, it gets fenced.
         let now = self.now;
         let due = now.saturating_sub(self.drivers[number].renewed_at) > 3 * SECOND;
         if !due || self.drivers[number].renewing.is_some() {
@@ -151,7 +153,7 @@ impl World {
         self.call_operator(node, Place::Driver(number), call_number, call, Some(token));
     }
 
-    /// The driver is a framework too; an older generation must be refused.
+    /// Subscribes the driver as a framework. The master must reject an older generation.
     fn driver_subscribes(&mut self, number: usize) {
         let broken = |stream: &u64| self.network.streams.get(stream).is_none_or(|stream| stream.broken);
         if self.drivers[number].stream.is_some_and(|stream| !broken(&stream)) {
@@ -257,7 +259,7 @@ impl World {
         }
         self.drivers[number].writing = None;
         let Some(cas) = response.and_then(|response| response.state_cas) else {
-            // Unknown: the next write repeats the same version and value.
+            // The outcome is unknown, so the next write repeats the same version and value.
             return Ok(());
         };
         let generation = self.drivers[number].generation;
@@ -274,7 +276,7 @@ impl World {
                 self.driver_exits(number, FENCED);
             }
             operator::response::state_cas::Result::Unknown => {
-                return Err("a compare-and-set without result".into());
+                return Err("a compare-and-set had no result".into());
             }
         }
         Ok(())
@@ -290,7 +292,7 @@ impl World {
     }
 }
 
-/// The number in a register's value.
+/// Parses a register's value as a number.
 pub(crate) fn number_in(value: &[u8]) -> u64 {
     std::str::from_utf8(value).ok().and_then(|text| text.parse().ok()).unwrap_or_default()
 }

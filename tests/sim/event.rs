@@ -1,4 +1,4 @@
-//! What can happen in a simulated cluster, and how a trace names it.
+//! Event types of the simulation, and their encoding for the trace hash.
 
 use tepui_agent_core as agent_core;
 use tepui_proto::tepui::agent_link;
@@ -9,12 +9,12 @@ use super::executors::Happening;
 use super::network::Place;
 use super::replicas::Message;
 
-/// Something that will happen.
+/// A scheduled event.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// The log's supervision: elections, steps down, followers catching up.
+    /// Periodic Raft tick, which drives elections, step-downs and follower catch-up.
     Raft,
-    /// What one replica tells another arrives.
+    /// A message from one replica arrives at another.
     Peer {
         from: usize,
         to: usize,
@@ -22,14 +22,14 @@ pub(crate) enum Event {
         term: u64,
         message: Box<Message>,
     },
-    /// Entries are on a replica's disk.
+    /// A replica's fsync completes.
     Synced {
         node: usize,
         life: u64,
         length: usize,
         cuts: u64,
     },
-    /// A leader tells the others what is new.
+    /// A leader sends new entries and its commit index to the followers.
     Replicate {
         node: usize,
         life: u64,
@@ -53,7 +53,7 @@ pub(crate) enum Event {
         life: u64,
     },
 
-    /// A record of a stream reaches its client.
+    /// A record on a stream reaches its client.
     ToClient {
         stream: u64,
         message: ToClient,
@@ -78,13 +78,13 @@ pub(crate) enum Event {
         call: Box<core::OperatorCall>,
         token: Option<String>,
     },
-    /// Its answer reaches the caller.
+    /// The response to such a call reaches the caller.
     Answer {
         to: Place,
         number: u64,
         reply: Box<core::Reply>,
     },
-    /// The caller has waited long enough.
+    /// Such a call times out.
     NoAnswer {
         to: Place,
         number: u64,
@@ -168,7 +168,7 @@ pub(crate) enum Event {
         life: u64,
     },
 
-    /// A call of an instance that was replaced arrives at a master.
+    /// A call from a replaced framework instance arrives at a master.
     Stray {
         node: usize,
         life: u64,
@@ -193,7 +193,7 @@ pub(crate) enum Event {
 pub(crate) enum ToClient {
     Framework(Box<v1::scheduler::Event>),
     Agent(Box<agent_link::Event>),
-    /// The master has answered this call of an agent.
+    /// The master has responded to this call from an agent.
     Taken(Box<agent_link::Call>),
     Refused,
     End,
@@ -206,7 +206,7 @@ pub(crate) enum ToMaster {
 }
 
 impl Event {
-    /// Kind, place and number, for the trace.
+    /// Encodes the event as its kind and two identifying values, for the trace hash.
     pub(crate) fn words(&self) -> [u64; 3] {
         let two = |one: usize, other: usize| (one as u64) << 32 | other as u64;
         match self {

@@ -1,5 +1,5 @@
-//! Modelled executors of frameworks on the agents' hosts: they outlive their agent, subscribe again when their stream broke, tell what was
-//! not acknowledged, run tasks and groups of tasks, and end when they have had nothing to do for a while.
+//! Modeled custom executors on the agents' hosts. They run tasks and task groups, outlive their agent, resubscribe
+//! after a broken stream, resend unacknowledged tasks and updates, and exit when idle.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use super::event::Event;
 use super::tasks::{self, Behaviour};
 use super::world::World;
 
-/// An executor without tasks leaves after this time.
+/// An executor without tasks exits after this time.
 const IDLE: Micros = 3 * SECOND;
 /// A lost host leaves no wait status.
 pub(crate) const NO_STATUS: i32 = -1;
@@ -28,18 +28,18 @@ pub(crate) struct SimExecutor {
     status: i32,
     kill_asked: bool,
     connection: Option<u64>,
-    /// What it hears next is not before this.
+    /// Earliest delivery time of the next event, which keeps events in order.
     hears_at: Micros,
     idle_since: Micros,
     cpus: u64,
     /// Running tasks, with their CPUs in thousandths.
     tasks: BTreeMap<String, u64>,
-    /// Tasks of which nothing was acknowledged.
+    /// Tasks for which no update has been acknowledged.
     unacknowledged_tasks: BTreeMap<String, v1::TaskInfo>,
     unacknowledged: Vec<v1::TaskStatus>,
 }
 
-/// What happens to an executor; by its number.
+/// An event for one executor.
 #[derive(Clone, Debug)]
 pub(crate) enum Happening {
     Subscribe,
@@ -51,7 +51,7 @@ pub(crate) enum Happening {
 }
 
 impl Happening {
-    /// For the trace.
+    /// Encodes the event for the trace hash.
     pub(crate) fn word(&self) -> u64 {
         match self {
             Happening::Subscribe => 1,
@@ -171,7 +171,7 @@ impl World {
         self.after(delay, Event::Executor { number, what: Happening::Subscribe });
     }
 
-    /// The agent's process is gone, and with it the streams of its executors.
+    /// Closes the executors' streams after their agent has died. With `host`, the executors die too.
     pub(crate) fn agent_lost_executors(&mut self, agent: usize, host: bool) {
         for number in 0..self.executors.len() {
             let found = &mut self.executors[number];
@@ -215,7 +215,7 @@ impl World {
                 for task in &group.tasks {
                     if task.name() != group_name(group.tasks.len()) {
                         let count = group.tasks.len();
-                        return Err(format!("{count} tasks came of what was launched as {}", task.name()));
+                        return Err(format!("got {count} tasks of a group launched as {}", task.name()));
                     }
                 }
                 for task in group.tasks {
@@ -236,7 +236,8 @@ impl World {
                 found.unacknowledged_tasks.remove(task);
                 let told = |status: &v1::TaskStatus| status.uuid == acknowledged.uuid;
                 let Some(at) = found.unacknowledged.iter().position(told) else { return Ok(()) };
-                // From now on the agent knows how the task ended. Of an executor that dies before, it can only say that it failed.
+                // The agent now knows the task's result. If the executor dies earlier, the agent can only report a
+                // failure.
                 let status = match found.unacknowledged.remove(at).state() {
                     v1::TaskState::TaskFinished => 0,
                     v1::TaskState::TaskFailed => 1 << 8,
@@ -321,7 +322,7 @@ impl World {
         self.agent_input(agent, life, Input::ExecutorExited { executor, exit })
     }
 
-    /// Kills one of the executors from outside.
+    /// Kills a random executor externally. Returns whether there was one.
     pub(crate) fn kill_some_executor(&mut self) -> bool {
         let alive: Vec<usize> = (0..self.executors.len()).filter(|one| self.executors[*one].alive).collect();
         if !alive.is_empty() {
@@ -332,7 +333,7 @@ impl World {
         !alive.is_empty()
     }
 
-    /// What a starting agent finds of an executor.
+    /// Returns the state in which a recovering agent finds an executor.
     pub(crate) fn found_executor(&self, container_id: &str) -> Found {
         let found = self.executors.iter().enumerate().find(|(_, one)| one.container_id == container_id);
         match found {
@@ -347,25 +348,25 @@ impl World {
         }
     }
 
-    /// CPUs that executors and their tasks use on a host, in thousandths.
+    /// Returns the CPUs that executors and their tasks use on a host, in thousandths.
     pub(crate) fn executors_use(&self, agent: usize) -> u64 {
         let here = self.executors.iter().filter(|one| one.alive && one.agent == agent);
         here.map(|one| one.cpus + one.tasks.values().sum::<u64>()).sum()
     }
 
-    /// Volumes in the sandbox of an executor.
+    /// Reports to the agent that volumes are mounted in an executor's sandbox.
     pub(crate) fn volumes_shown(&mut self, agent: usize, life: u64, show: ShowVolumes) -> Result<(), String> {
         let ShowVolumes { executor, container_id, tasks, .. } = show;
         self.agent_input(agent, life, Input::VolumesShown { executor, container_id, tasks, failure: None })
     }
 }
 
-/// The name of each task of a group of so many.
+/// Returns the name for each task of a group of `count` tasks.
 pub(crate) fn group_name(count: usize) -> String {
     format!("one of {count}")
 }
 
-/// The executor of a framework under this id.
+/// Returns the `ExecutorInfo` of a custom executor with this ID.
 pub(crate) fn executor_info(id: &str) -> v1::ExecutorInfo {
     v1::ExecutorInfo {
         executor_id: Some(v1::ExecutorId { value: Some(id.to_owned()) }),

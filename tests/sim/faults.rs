@@ -1,11 +1,12 @@
-//! What goes wrong, and when. Never more than the run can come back from: when faults stop, everything is healed.
+//! Fault catalog and fault scheduler of the simulation. Every fault is recoverable: when the fault phase ends, all of
+//! them are healed.
 
 use super::agenda::{MS, SECOND};
 use super::event::Event;
 use super::network::Place;
 use super::world::World;
 
-/// A fault, how often it is among 100, and its name in the count.
+/// A fault's relative weight, its name in the report, and the function that injects it.
 type Fault = (u64, &'static str, fn(&mut World) -> bool);
 
 const FAULTS: [Fault; 32] = [
@@ -22,9 +23,9 @@ const FAULTS: [Fault; 32] = [
         world.nodes.iter_mut().filter(|node| node.up).for_each(|node| node.doomed = true);
         true
     }),
-    (4, "disk of a master damaged", World::damage_a_disk),
+    (4, "disk of a master corrupt", World::damage_a_disk),
     (3, "disk of a master slow", World::slow_a_disk),
-    (1, "replacement of a master begun", World::begin_a_replacement),
+    (1, "replacement of a master started", World::begin_a_replacement),
     (5, "leader cut off", |world| world.cut_off_leader(true)),
     (4, "leader cut off, one way", |world| world.cut_off_leader(false)),
     (4, "leader cut off from one follower", World::cut_off_one_follower),
@@ -32,7 +33,7 @@ const FAULTS: [Fault; 32] = [
     (5, "client and master cut off, one way", World::cut_off_one_pair),
     (5, "leader paused", |world| world.leader().is_some_and(|node| world.pause_master(node))),
     (2, "follower paused", |world| world.follower().is_some_and(|node| world.pause_master(node))),
-    (2, "calendar of a master jumps", World::jump_calendar),
+    (2, "wall clock of a master jumps", World::jump_calendar),
     (1, "clock of a leader jumps", World::jump_clock),
     (2, "clocks of an agent jump", World::jump_agents_clock),
     (5, "agent killed", |world| world.some_agent_crashes(false)),
@@ -48,7 +49,7 @@ const FAULTS: [Fault; 32] = [
     (4, "driver paused", World::pause_driver),
     (4, "stream broken", World::break_some_stream),
     (4, "executor killed", World::kill_some_executor),
-    (2, "agent meets an old master", |world| {
+    (2, "agent gets a stale epoch", |world| {
         let agent = world.chance.index(world.agents.len());
         !std::mem::replace(&mut world.agents[agent].meets_old_master, true)
     }),
@@ -77,7 +78,7 @@ impl World {
         Ok(())
     }
 
-    /// Who leads by the rules of the log, as far as anybody knows.
+    /// Returns the Raft leader with the highest term.
     pub(crate) fn leader(&self) -> Option<usize> {
         let term = |node: &usize| self.nodes[*node].lead.as_ref().map(|lead| lead.term);
         (0..self.nodes.len()).filter(|node| term(node).is_some()).max_by_key(term)
@@ -96,7 +97,7 @@ impl World {
         up
     }
 
-    /// The leader's host loses power within its next write.
+    /// Makes the leader's host lose power during its next write.
     fn doom_leader(&mut self) -> bool {
         let Some(leader) = self.leader() else { return false };
         self.nodes[leader].doomed = true;
@@ -110,7 +111,7 @@ impl World {
         Ok(())
     }
 
-    /// One disk at a time, and only while all others have everything.
+    /// Corrupts one master's disk. Does so only for one disk at a time, and only while all voters are caught up.
     fn damage_a_disk(&mut self) -> bool {
         let voters = self.voters();
         let length = self.checks.committed.len();
@@ -121,7 +122,7 @@ impl World {
         let voters: Vec<usize> = voters.into_iter().collect();
         let node = voters[self.chance.index(voters.len())];
         self.crash_master(node, true);
-        self.note(|| format!("the disk of master {node} is damaged"));
+        self.note(|| format!("the disk of master {node} is corrupt"));
         self.nodes[node].log.damage(&mut self.chance);
         self.nodes[node].log.damaged
     }
@@ -143,7 +144,7 @@ impl World {
         self.after(delay, Event::Heal);
     }
 
-    /// The leader and its peers do not hear each other, in one direction or both; agents and frameworks reach it still.
+    /// Partitions the leader from its peers, in one or both directions. Agents and frameworks can still reach it.
     fn cut_off_leader(&mut self, both: bool) -> bool {
         let Some(leader) = self.leader() else { return false };
         self.note(|| {
@@ -164,10 +165,10 @@ impl World {
         true
     }
 
-    /// Both reach all the others.
+    /// Partitions the leader from one follower. Both can still reach all others.
     fn cut_off_one_follower(&mut self) -> bool {
         let (Some(leader), Some(follower)) = (self.leader(), self.follower()) else { return false };
-        self.note(|| format!("masters {leader} and {follower} do not reach each other"));
+        self.note(|| format!("masters {leader} and {follower} are partitioned"));
         self.network.block_both(Place::Master(leader), Place::Master(follower));
         self.heal_later();
         true
@@ -191,7 +192,7 @@ impl World {
             Place::Framework(self.chance.index(self.frameworks.len()))
         };
         let to_master = self.chance.percent(50);
-        self.note(|| format!("nothing passes between {client:?} and {node:?}, one way"));
+        self.note(|| format!("one-way partition between {client:?} and {node:?}"));
         if to_master {
             self.network.block(client, node);
         } else {
@@ -208,16 +209,16 @@ impl World {
         true
     }
 
-    /// Calendars go back and forth by up to a day.
+    /// Offsets a master's wall clock by up to a day in either direction.
     fn jump_calendar(&mut self) -> bool {
         let node = self.chance.index(self.nodes.len());
         let off = self.chance.between(0, 172_800_000).cast_signed() - 86_400_000;
-        self.note(|| format!("the calendar of master {node} is {off} ms off"));
+        self.note(|| format!("the wall clock of master {node} is {off} ms off"));
         self.nodes[node].calendar_off = off;
         true
     }
 
-    /// The clock of a leader, which should not, jumps forward.
+    /// Makes the leader's monotonic clock jump forward.
     fn jump_clock(&mut self) -> bool {
         let Some(leader) = self.leader() else { return false };
         let jump = self.chance.between(100, 15_000);
@@ -230,7 +231,7 @@ impl World {
         let agent = self.chance.index(self.agents.len());
         let off = self.chance.between(0, 172_800_000).cast_signed() - 86_400_000;
         let jump = self.chance.between(100, 15_000);
-        self.note(|| format!("the calendar of agent {agent} is {off} ms off, its clock jumps by {jump} ms"));
+        self.note(|| format!("agent {agent}: wall clock is {off} ms off, monotonic clock jumps {jump} ms"));
         self.agents[agent].calendar_off = off;
         self.agents[agent].clock_ahead += jump * MS;
         true
@@ -241,7 +242,7 @@ impl World {
         self.crash_agent(agent, host)
     }
 
-    /// The agent is killed before what it writes next is on its disk.
+    /// Arranges for an agent to be killed before its next write is durable.
     fn doom_agent(&mut self) -> bool {
         let agent = self.chance.index(self.agents.len());
         let up = self.agents[agent].up;
@@ -256,7 +257,8 @@ impl World {
         true
     }
 
-    /// A second instance of a framework comes up while the first one still believes itself subscribed, and goes on calling.
+    /// Starts a second instance of a framework while the first still considers itself subscribed and keeps sending
+    /// calls.
     fn second_instance(&mut self) -> bool {
         let framework = self.chance.index(self.frameworks.len());
         if !self.frameworks[framework].up || self.frameworks[framework].id.is_none() {
@@ -296,7 +298,7 @@ impl World {
         self.note(|| format!("driver generation {generation} is paused for {pause} ms"));
         self.drivers[number].paused_until = self.now + pause * MS;
         if self.chance.percent(50) {
-            // Nobody reaches its host meanwhile, so that it is still there when it goes on, and the first to do something.
+            // Isolate its host during the pause, so that it is not killed and is the first to act when it resumes.
             let agent = self.drivers[number].agent;
             self.network.away.insert(agent);
             self.after(pause * MS - 1, Event::HostIsBack { agent });
@@ -316,7 +318,7 @@ impl World {
         true
     }
 
-    /// No fault comes any more, and all that were there are mended.
+    /// Ends the fault phase and heals all active faults.
     pub(crate) fn stop_faults(&mut self) {
         self.note(|| "faults stop".to_owned());
         self.faulty = false;

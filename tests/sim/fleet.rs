@@ -1,5 +1,5 @@
-//! What the model operator does with agents and machines: drains, deactivates, marks gone, schedules, takes down; and puts everything back
-//! in order at the end. Beside it the laws of the fleet, read from the log.
+//! Agent and machine maintenance by the modeled operator: draining, deactivation, marking gone, maintenance schedules
+//! and machine downtime, all undone at the end of the run. Also checks the related invariants against the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,18 +14,18 @@ use super::keepers::ROLE;
 use super::operators::Wish;
 use super::world::World;
 
-/// Agents and machines that are out of use at a time, by the operator's will.
+/// Maximum number of agents and machines that the operator takes out of service at once.
 const OUT_AT_A_TIME: usize = 2;
 
-/// What the log says of agents and machines.
+/// State of agents and machines according to the log.
 #[derive(Debug, Default)]
 pub(crate) struct FleetTruth {
-    /// Marked gone, or left for good.
+    /// Agents that were marked gone or removed permanently.
     pub(crate) gone: BTreeSet<String>,
-    /// No more in the Registry, at least once.
+    /// Agents that were removed from the registry at least once.
     pub(crate) dropped: BTreeSet<String>,
     pub(crate) drains: u64,
-    /// Of these: since the last look.
+    /// The agents of `dropped` that were removed since the last check.
     pub(crate) left: BTreeSet<String>,
     draining: BTreeSet<String>,
     pub(crate) times_down: u64,
@@ -34,10 +34,10 @@ pub(crate) struct FleetTruth {
 }
 
 impl FleetTruth {
-    /// Takes an entry in.
+    /// Applies a log entry.
     ///
     /// # Errors
-    /// An agent that is gone came back, or one on a machine that is down came.
+    /// When a gone agent re-registers, or an agent registers from a machine that is down.
     pub(crate) fn take(&mut self, operation: &Operation, outcome: &Outcome) -> Result<(), String> {
         match (operation, outcome) {
             (Operation::AdmitAgent(admit), Outcome::Done) => self.came(admit.info.as_ref(), &admit.ip)?,
@@ -47,7 +47,7 @@ impl FleetTruth {
             (Operation::AttachAgents(attach), Outcome::Attached(results)) => {
                 let done = attach.agents.iter().zip(results).filter(|(_, result)| result.is_ok());
                 if let Some((one, _)) = done.into_iter().find(|(one, _)| self.gone.contains(&one.agent_id)) {
-                    return Err(format!("agent {}, which is gone, came back", one.agent_id));
+                    return Err(format!("agent {}, which is gone, re-registered", one.agent_id));
                 }
             }
             (Operation::DrainAgent(drain), Outcome::Done) => {
@@ -79,10 +79,10 @@ impl FleetTruth {
     fn came(&mut self, info: Option<&v1::AgentInfo>, ip: &str) -> Result<(), String> {
         let id = info.and_then(|info| info.id.as_ref()).map_or("", v1::AgentId::value).to_owned();
         if self.gone.contains(&id) {
-            return Err(format!("agent {id}, which is gone, came back"));
+            return Err(format!("agent {id}, which is gone, re-registered"));
         }
         if self.down.contains(ip) {
-            return Err(format!("agent {id} came, although its machine {ip} is down"));
+            return Err(format!("agent {id} registered although its machine {ip} is down"));
         }
         self.addresses.insert(id, ip.to_owned());
         Ok(())
@@ -97,10 +97,10 @@ impl FleetTruth {
         }
     }
 
-    /// A task was given to an agent.
+    /// Checks the launch of a task on an agent.
     ///
     /// # Errors
-    /// The agent is being drained, or is gone, or its machine is down.
+    /// When the agent is draining or gone, or its machine is down.
     pub(crate) fn launched(&self, agent: &str, task: &str) -> Result<(), String> {
         if self.draining.contains(agent) {
             return Err(format!("task {task} was launched on agent {agent}, which is being drained"));
@@ -115,13 +115,13 @@ impl FleetTruth {
     }
 }
 
-/// The machine of one of the agents.
+/// Returns an agent's machine ID.
 pub(crate) fn machine(agent: usize) -> MachineId {
     MachineId { hostname: Some(format!("host{agent}")), ip: Some(format!("10.0.1.{}", agent + 1)) }
 }
 
 impl World {
-    /// Does something to an agent or a machine, but never to too many at once.
+    /// Performs a random maintenance action on an agent or a machine, within the limit of `OUT_AT_A_TIME`.
     pub(crate) fn disturb_fleet(&mut self, node: usize) {
         let out = out_of_use(&self.nodes[node].registry);
         if out >= OUT_AT_A_TIME || self.chance.percent(30) {
@@ -159,7 +159,7 @@ impl World {
         self.call_fleet(node, call);
     }
 
-    /// Puts one thing back that is out of order; whether there was one.
+    /// Undoes one maintenance action or quota. Returns whether there was one.
     pub(crate) fn restore_fleet(&mut self, node: usize) -> bool {
         let registry = &self.nodes[node].registry;
         let down = registry.maintenance.down.clone();
@@ -185,7 +185,7 @@ impl World {
         true
     }
 
-    /// Weights and quotas.
+    /// Sets a random weight or quota.
     fn change_roles(&mut self, node: usize) {
         let call = if self.chance.percent(40) {
             let weight = Some(self.chance.between(1, 5) as f64);
@@ -210,7 +210,7 @@ impl World {
     }
 
     fn call_fleet(&mut self, node: usize, call: FleetCall) {
-        self.note(|| format!("the operator wants {call:?}"));
+        self.note(|| format!("the operator calls {call:?}"));
         let wish = match &call {
             FleetCall::MarkGone(agent) => Wish::Gone(agent.as_str().to_owned()),
             _ => Wish::Other,
@@ -218,7 +218,7 @@ impl World {
         self.operator_calls(node, wish, OperatorCall::Fleet(call));
     }
 
-    /// Answers inverse offers, in one way or the other.
+    /// Randomly accepts, declines or ignores inverse offers.
     pub(crate) fn on_inverse_offers(&mut self, framework: usize, told: Told) -> Result<(), String> {
         let offers = told.inverse_offers.map(|offers| offers.inverse_offers).unwrap_or_default();
         if let Some(bad) =
@@ -248,7 +248,7 @@ impl World {
         Ok(())
     }
 
-    /// All agents that are there are in use, and every machine is up.
+    /// Checks that all reachable agents are active, every machine is up and no quota is set.
     pub(crate) fn fleet_settled(&self) -> Result<(), String> {
         let registry = self.registry();
         if let Some(down) = registry.maintenance.down.first() {
@@ -270,7 +270,7 @@ impl World {
     }
 }
 
-/// The quota of a role, in CPUs.
+/// Returns a call that sets a role's CPU quota.
 fn quota(role: &str, guarantee: Option<f64>, limit: Option<f64>) -> OperatorCall {
     let cpus = |amount: Option<f64>| {
         let amount = amount.map(|value| ("cpus".to_owned(), v1::value::Scalar { value: Some(value) }));
@@ -284,7 +284,7 @@ fn quota(role: &str, guarantee: Option<f64>, limit: Option<f64>) -> OperatorCall
     OperatorCall::UpdateQuota { force: true, configs: vec![config] }
 }
 
-/// Agents that are not offered and machines that are down.
+/// Counts the deactivated agents and the machines that are down.
 fn out_of_use(registry: &Registry) -> usize {
     let agents = registry.agents.iter().filter(|(_, record)| record.unreachable_ms.is_none());
     agents.filter(|(_, record)| record.deactivated).count() + registry.maintenance.down.len()

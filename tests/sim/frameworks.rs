@@ -1,5 +1,5 @@
-//! Model frameworks: they launch a number of tasks, keep the list of them across crashes, acknowledge, reconcile after each
-//! subscription, and check that what they are told makes sense.
+//! Modeled frameworks. Each launches a fixed number of tasks, remembers them across crashes, acknowledges updates,
+//! reconciles after each subscription, and checks the events that it receives for consistency.
 
 use std::collections::BTreeMap;
 
@@ -18,27 +18,27 @@ use super::world::World;
 
 pub(crate) const SUBSCRIBE: call::Type = call::Type::Subscribe;
 
-/// Tasks of instances that were replaced begin like this.
+/// ID prefix of the tasks that replaced instances try to launch.
 pub(crate) const OLD: &str = "old";
-/// The one role of all that are no keepers.
+/// The role of all frameworks that are not stateful.
 pub(crate) const PLAIN: &str = "plain";
 
-/// What a framework knows of one of its tasks.
+/// A framework's view of one of its tasks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Known {
     pub(crate) agent: String,
     pub(crate) state: Option<v1::TaskState>,
-    /// A terminal state that came from an agent: nothing may contradict it.
+    /// The terminal state reported by the agent, which no later update may contradict.
     pub(crate) last_word: Option<v1::TaskState>,
-    /// Uuids of updates, in the order in which they first came.
+    /// UUIDs of the updates, in order of first arrival.
     uuids: Vec<bytes::Bytes>,
-    /// The master told how it is now, as Mesos does when its agent is back: updates from before that follow.
+    /// The master reported the latest state on agent re-registration, as Mesos does. Older updates may follow.
     ahead: bool,
-    /// Told that its agent was marked gone.
+    /// The framework was notified that the task's agent was marked gone.
     gone: bool,
-    /// Time of the last sign of life, for giving up on it.
+    /// Time of the launch or of the latest update.
     asked_at: u64,
-    /// It runs until it is killed.
+    /// The task runs until it is killed.
     endless: bool,
 }
 
@@ -48,22 +48,22 @@ impl Known {
     }
 }
 
-/// One framework; what stands here survives its crashes, but for the stream.
+/// One framework. This state survives its crashes, except for the stream.
 pub(crate) struct SimFramework {
     pub(crate) up: bool,
     pub(crate) life: u64,
     pub(crate) id: Option<String>,
     pub(crate) stream: Option<u64>,
-    /// The stream of an instance that was replaced and does not know it.
+    /// The stream of an instance that is unaware of having been replaced.
     pub(crate) old_stream: Option<u64>,
     pub(crate) subscribed: bool,
     pub(crate) removed: bool,
     pub(crate) tasks: BTreeMap<String, Known>,
     wanted: usize,
     partition_aware: bool,
-    /// Reserves, and keeps volumes.
+    /// The framework is stateful: it uses reservations and persistent volumes.
     keeper: bool,
-    /// How often it has changed its description.
+    /// Number of times that it has changed its `FrameworkInfo`.
     described: u64,
     pub(crate) operations: BTreeMap<String, KnownOperation>,
 }
@@ -91,7 +91,7 @@ impl SimFramework {
         SimFramework { keeper: true, ..SimFramework::new(index, settings) }
     }
 
-    /// Tasks whose end it has not heard of.
+    /// Returns the number of tasks without a known terminal state.
     pub(crate) fn open(&self) -> usize {
         self.tasks.values().filter(|task| !task.state.is_some_and(is_terminal)).count()
     }
@@ -101,7 +101,6 @@ impl SimFramework {
         self.removed || (self.tasks.len() >= self.wanted && self.open() == 0 && told)
     }
 
-    /// How it describes itself.
     fn info(&self, framework: usize) -> v1::FrameworkInfo {
         let mut capabilities = Vec::new();
         if self.partition_aware {
@@ -143,7 +142,7 @@ fn is_terminal(state: v1::TaskState) -> bool {
     state.is_terminal() || matches!(state, v1::TaskState::TaskUnreachable | v1::TaskState::TaskUnknown)
 }
 
-/// How far along a state is, for the order of updates.
+/// Returns a state's position in the task lifecycle, for checking the order of updates.
 fn rank(state: v1::TaskState) -> u8 {
     match state {
         v1::TaskState::TaskStaging => 0,
@@ -232,7 +231,7 @@ impl World {
         }
     }
 
-    /// Every now and then a framework asks about tasks that it has heard nothing of.
+    /// Periodic step: reconciles open tasks and operations, and makes random other calls.
     pub(crate) fn framework_step(&mut self, framework: usize, life: u64) -> Result<(), String> {
         if !self.frameworks[framework].up || self.frameworks[framework].life != life {
             return Ok(());
@@ -258,7 +257,7 @@ impl World {
         Ok(())
     }
 
-    /// UPDATE_FRAMEWORK.
+    /// Sends UPDATE_FRAMEWORK with a changed hostname.
     fn describe_anew(&mut self, framework: usize) {
         self.frameworks[framework].described += 1;
         let found = &self.frameworks[framework];
@@ -284,12 +283,12 @@ impl World {
         }
     }
 
-    /// Asks for the end of tasks that do not end by themselves; once that is in the log, the rest is the cluster's affair.
+    /// Kills the tasks that never exit on their own. Once a kill is in the log, the cluster must complete it.
     fn kill_endless_tasks(&mut self, framework: usize) {
         let found = &self.frameworks[framework];
         let Some(id) = &found.id else { return };
         let promised = |task: &String| self.truth.killed.contains(&(id.clone(), task.clone()));
-        // One that was called lost may be back with its agent, as in Mesos, and a question about all tasks would tell.
+        // As in Mesos, a lost task may return with its agent, which implicit reconciliation would reveal.
         let is_back = |task: &str| {
             let key = tepui_scheduler_core::ids::TaskKey::new(id.as_str(), task);
             let row = self.serving_node().and_then(|node| self.nodes[node].registry.tasks.get(&key));
@@ -311,7 +310,7 @@ impl World {
         }
     }
 
-    /// Asks for the end of a task, once: what was promised needs no reminder.
+    /// Kills a random task. Never repeats a kill that is already in the log.
     fn kill_some_task(&mut self, framework: usize) {
         let found = &self.frameworks[framework];
         let Some(id) = &found.id else { return };
@@ -360,10 +359,10 @@ impl World {
             event::Type::UpdateOperationStatus => self.on_operation(framework, life, stream, told),
             event::Type::Error => {
                 let text = told.error.and_then(|error| error.message).unwrap_or_default();
-                self.note(|| format!("framework {framework} is told: {text}"));
+                self.note(|| format!("framework {framework} receives an error: {text}"));
                 if text.contains("removed") || text.contains("completed") {
                     return Err(format!(
-                        "framework {framework} was removed, although it was never away for long: {text}"
+                        "framework {framework} was removed within its failover timeout: {text}"
                     ));
                 }
                 Ok(())
@@ -377,7 +376,7 @@ impl World {
         let id = id.and_then(|id| id.value).unwrap_or_default();
         let found = &mut self.frameworks[framework];
         if id.is_empty() || found.id.as_ref().is_some_and(|known| *known != id) {
-            return Err(format!("framework {framework} with id {:?} was told the id {id:?}", found.id));
+            return Err(format!("framework {framework} with ID {:?} was given ID {id:?}", found.id));
         }
         found.id = Some(id);
         found.subscribed = true;
@@ -416,7 +415,7 @@ impl World {
         Ok(())
     }
 
-    /// The instance that was replaced wants the same offer, and other things that it must not have any more.
+    /// Makes the replaced instance accept the same offer, tear down or suppress. The master must reject all three.
     fn old_instance_calls(&mut self, framework: usize, offer: &v1::Offer) {
         let found = &self.frameworks[framework];
         let (Some(stream), Some(current)) = (found.old_stream, found.stream) else { return };
@@ -454,7 +453,7 @@ impl World {
             .filter(|resource| resource.name.as_deref() == Some("cpus"))
             .filter_map(|resource| resource.scalar.as_ref().and_then(|scalar| scalar.value))
             .sum::<f64>();
-        // Some tasks run under an executor, which needs something for itself.
+        // Some tasks run under an executor, which needs resources of its own.
         let executor = self.chance.percent(35).then(|| format!("e{}", self.chance.index(2)));
         let room = if executor.is_some() { room - 0.1 } else { room };
         let room = (room / 0.5).floor().max(0.0) as usize;
@@ -493,19 +492,19 @@ impl World {
         let state = status.state();
         self.note(|| {
             format!(
-                "framework {framework} hears {id} {} {:?} {:?}",
+                "framework {framework} receives {id} {} {:?} {:?}",
                 state.as_str_name(),
                 status.source(),
                 status.reason()
             )
         });
         let Some(known) = self.frameworks[framework].tasks.get_mut(&id) else {
-            return Err(format!("framework {framework} hears of task {id}, which it never launched"));
+            return Err(format!("framework {framework} got an update for unknown task {id}"));
         };
         judge(known, &status).map_err(|what| format!("framework {framework}, task {id}: {what}"))?;
         known.asked_at = self.now / MS;
         if status.uuid.as_ref().is_some_and(|uuid| !uuid.is_empty()) {
-            // Sometimes the acknowledgement is late, sometimes it never happens; the update then comes again.
+            // The acknowledgement is sometimes delayed or omitted, and the update is then resent.
             if !self.faulty || !self.chance.percent(5) {
                 let delay = if self.chance.percent(10) { self.chance.between(1, 3_000) * MS } else { 0 };
                 let status = Box::new(status);
@@ -537,7 +536,7 @@ impl World {
     }
 }
 
-/// Whether an update may come after what is known.
+/// Checks that an update is consistent with the task's earlier ones, and records it.
 fn judge(known: &mut Known, status: &v1::TaskStatus) -> Result<(), String> {
     let state = status.state();
     let from_agent = status.uuid.as_ref().filter(|uuid| !uuid.is_empty());
@@ -557,12 +556,12 @@ fn judge(known: &mut Known, status: &v1::TaskStatus) -> Result<(), String> {
         match known.uuids.iter().position(|seen| seen == uuid) {
             Some(place) if place + 1 == known.uuids.len() => {}
             Some(_) => {
-                return Err(format!("an update of {} came again after a newer one", state.as_str_name()));
+                return Err(format!("an update of {} was resent after a newer one", state.as_str_name()));
             }
             None => {
                 if let Some(word) = known.last_word {
                     return Err(format!(
-                        "{} after the last word {}",
+                        "{} after terminal state {}",
                         state.as_str_name(),
                         word.as_str_name()
                     ));
@@ -580,7 +579,7 @@ fn judge(known: &mut Known, status: &v1::TaskStatus) -> Result<(), String> {
     } else if let Some(word) = known.last_word
         && rank(state) < 4
     {
-        return Err(format!("{} after the last word {}", state.as_str_name(), word.as_str_name()));
+        return Err(format!("{} after terminal state {}", state.as_str_name(), word.as_str_name()));
     }
     if known.last_word.is_none_or(|word| word == state) {
         known.state = Some(state);

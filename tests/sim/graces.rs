@@ -1,5 +1,5 @@
-//! The law of patience, read from the log: after a change of leadership no agent is called lost before its full grace is over, unless it
-//! was seen under the new leader and went away again.
+//! Agent failover grace invariant, checked against the log: after a leader change, no agent is marked unreachable
+//! before the full grace period has elapsed, unless it has registered with the new leader in the meantime.
 
 use std::collections::BTreeSet;
 
@@ -8,17 +8,17 @@ use tepui_scheduler_core::{Operation, Outcome};
 
 #[derive(Debug, Default)]
 pub(crate) struct Graces {
-    /// Cluster time at which the leadership began.
+    /// Cluster time at which the current leader took over.
     since_ms: u64,
-    /// Agents that this leadership has seen.
+    /// Agents that have registered with the current leader.
     seen: BTreeSet<String>,
 }
 
 impl Graces {
-    /// Takes an entry in, with the Registry behind it.
+    /// Checks a log entry, given the registry after it was applied.
     ///
     /// # Errors
-    /// An agent was given up too soon.
+    /// When an agent was marked unreachable too early.
     pub(crate) fn take(
         &mut self,
         registry: &core::Registry,
@@ -46,7 +46,7 @@ impl Graces {
                 let waited_ms = registry.cluster_ms.saturating_sub(self.since_ms);
                 if !self.seen.contains(&mark.agent_id) && waited_ms < grace_ms {
                     return Err(format!(
-                        "agent {} was given up {waited_ms} ms after a leadership began",
+                        "agent {} was marked unreachable only {waited_ms} ms after a leader change",
                         mark.agent_id
                     ));
                 }

@@ -1,5 +1,5 @@
-//! Model frameworks that keep state: they reserve, create volumes and use them in one ACCEPT, grow, shrink and destroy them, and want to
-//! know what became of each operation that they named.
+//! Modeled stateful frameworks ("keepers"). They reserve resources, create persistent volumes and launch on them in one
+//! ACCEPT; grow, shrink and destroy volumes; and track the status of each operation that has an ID.
 
 use bytes::Bytes;
 use tepui_proto::v1::offer::{Operation, operation};
@@ -14,27 +14,27 @@ use super::event::Event;
 use super::frameworks::Known;
 use super::world::World;
 
-/// The one role of all keepers.
+/// The role of all stateful frameworks.
 pub(crate) const ROLE: &str = "keepers";
-/// CPUs of an agent beyond which nothing more is reserved.
+/// No more is reserved on an agent once this many of its CPUs are.
 const RESERVED_CPUS: f64 = 1.5;
-/// Volumes share few names, so that a name comes again after its end, and sometimes before.
+/// Few volume names are used, so that a name is reused after its volume is destroyed, and sometimes before.
 const VOLUME_NAMES: usize = 6;
 
 /// Longer than any run.
 const ENDLESS_MS: u64 = 1_000_000_000;
 
-/// What a keeper knows of one of its operations.
+/// A stateful framework's view of one of its operations.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KnownOperation {
     agent: String,
-    /// How it ended, as it was told. UNKNOWN: nobody ever heard of it.
+    /// The final state that was reported. UNKNOWN means that the master has no record of the operation.
     pub(crate) end: Option<OperationState>,
-    /// What was to be acknowledged.
+    /// UUID of the status update to acknowledge.
     uuid: Option<Bytes>,
 }
 
-/// What an offer has for a keeper.
+/// An offer's resources, split into unreserved scalars, reservations and volumes.
 struct Parts {
     cpus: f64,
     mem: f64,
@@ -71,7 +71,7 @@ fn parts(offer: &v1::Offer) -> Parts {
 }
 
 impl World {
-    /// CPUs of an agent that are reserved, as the leading master would tell.
+    /// Returns an agent's reserved CPUs according to the leader.
     pub(crate) fn reserved_cpus(&self, agent: &str) -> f64 {
         let Some(node) = self.serving_node() else { return f64::MAX };
         let agents = &self.nodes[node].registry.agents;
@@ -80,12 +80,12 @@ impl World {
         reserved.map(amount).sum()
     }
 
-    /// Whether there is room for another reservation on an agent.
+    /// Returns whether an agent has room for another reservation.
     pub(crate) fn may_reserve(&self, agent: &str) -> bool {
         self.reserved_cpus(agent) < RESERVED_CPUS
     }
 
-    /// Uses an offer in some way; whether it did.
+    /// Performs random operations on an offer. Returns whether the offer was used.
     pub(crate) fn keeper_uses(&mut self, framework: usize, offer: &v1::Offer, want: usize) -> bool {
         let found = parts(offer);
         if !self.faulty && self.tidy {
@@ -120,7 +120,7 @@ impl World {
                 if self.chance.percent(50) {
                     operations.push(make::unreserve(vec![without_volume(&volume)]));
                 } else if self.chance.percent(50) {
-                    // The same name again, in one call.
+                    // Re-create the volume under the same name, in the same call.
                     operations.push(make::create(vec![volume.clone()]));
                     let mut needs = found.needs();
                     needs.push(volume);
@@ -145,7 +145,7 @@ impl World {
         true
     }
 
-    /// RESERVE, and mostly CREATE and LAUNCH behind it.
+    /// Builds a RESERVE, usually followed by CREATE and LAUNCH.
     fn pipeline(
         &mut self,
         framework: usize,
@@ -170,7 +170,7 @@ impl World {
             }
             operations.push(make::create(vec![volume.clone()]));
             if volume.shared.is_some() && found.cpus >= 1.0 && found.mem >= 128.0 {
-                // Another task beside the one that follows, with resources that nobody has reserved.
+                // A second task shares the volume, with unreserved CPU and memory.
                 let mut others = make::resources("cpus:0.5;mem:64");
                 others.push(volume.clone());
                 operations.push(self.launch_of(framework, agent, others));
@@ -182,7 +182,7 @@ impl World {
         }
     }
 
-    /// Gives everything back.
+    /// Returns the operations that destroy all offered volumes and unreserve all offered reservations.
     fn tidy_up(found: &Parts) -> Vec<Operation> {
         let mut operations = Vec::new();
         let mut reserved = found.reserved.clone();
@@ -199,7 +199,7 @@ impl World {
         make::launch(vec![info])
     }
 
-    /// Names some of the operations, and accepts.
+    /// Assigns IDs to some of the operations and sends the ACCEPT.
     fn keeper_accepts(&mut self, framework: usize, offer: &v1::Offer, operations: Vec<Operation>) {
         let agent = offer.agent_id.as_ref().map_or("", v1::AgentId::value).to_owned();
         let mut named = Vec::new();
@@ -224,7 +224,7 @@ impl World {
         self.framework_sends(framework, call);
     }
 
-    /// Asks what became of operations, sometimes of all that anybody knows.
+    /// Reconciles the pending operations explicitly or, sometimes, all operations implicitly.
     pub(crate) fn reconcile_operations(&mut self, framework: usize) {
         let found = &self.frameworks[framework];
         let open = found.operations.iter().filter(|(_, operation)| operation.end.is_none());
@@ -258,12 +258,12 @@ impl World {
         let id = status.operation_id.as_ref().map_or("", v1::OperationId::value).to_owned();
         let state = status.state();
         self.note(|| {
-            format!("framework {framework} hears {id} {} {}", state.as_str_name(), status.message())
+            format!("framework {framework} receives {id} {} {}", state.as_str_name(), status.message())
         });
         let name = (self.frameworks[framework].id.clone().unwrap_or_default(), id.clone());
         let truth = self.truth.operations.get(&name).copied();
         let Some(known) = self.frameworks[framework].operations.get(&id).cloned() else {
-            return Err(format!("framework {framework} hears of operation {id}, which it never named"));
+            return Err(format!("framework {framework} got a status for unknown operation {id}"));
         };
         let lost = self.truth.fleet.dropped.contains(&known.agent);
         let Some(known) = self.frameworks[framework].operations.get_mut(&id) else { return Ok(()) };
@@ -299,7 +299,7 @@ impl World {
         Ok(())
     }
 
-    /// At the end: whoever named an operation that was decided knows how.
+    /// Checks at the end of a run that each framework knows the result of every committed operation that has an ID.
     pub(crate) fn check_operations(&self) -> Result<(), String> {
         for (index, framework) in self.frameworks.iter().enumerate() {
             let Some(id) = &framework.id else { continue };
@@ -312,7 +312,7 @@ impl World {
                 };
                 if !right && !self.truth.fleet.dropped.contains(&known.agent) {
                     return Err(format!(
-                        "operation {operation} of framework {index} was decided {decided:?}, and it knows {:?}",
+                        "operation {operation} of framework {index} is {decided:?} in the log, but was reported {:?}",
                         known.end
                     ));
                 }
@@ -321,7 +321,7 @@ impl World {
         Ok(())
     }
 
-    /// Adds a task to the list of what a framework waits for.
+    /// Creates a random task and adds it to the framework's task list.
     pub(crate) fn new_task(&mut self, framework: usize, agent: &str, needs: Vec<Resource>) -> v1::TaskInfo {
         let long = self.chance.percent(10);
         let endless = self.chance.percent(6);
@@ -345,7 +345,7 @@ impl World {
 }
 
 impl Parts {
-    /// CPU and memory for one task: reserved ones if there are enough.
+    /// Returns CPU and memory for one task, from reservations if they suffice.
     fn needs(&self) -> Vec<Resource> {
         let part = |name: &str, wanted: f64| {
             let enough = |one: &&Resource| one.name() == name && amount(one) >= wanted;
@@ -356,7 +356,8 @@ impl Parts {
     }
 }
 
-/// Whether a status of an operation may come after what is known, and is true. `lost`: its agent is no more.
+/// Checks an operation status against the earlier ones and against the log. `lost` means that the operation's agent was
+/// removed.
 fn judge(
     known: &mut KnownOperation,
     status: &v1::OperationStatus,
@@ -373,18 +374,18 @@ fn judge(
             return Err(format!("{name}, but the log says {truth:?}"));
         }
         State::OperationDropped | State::OperationError if truth == Some(true) => {
-            return Err(format!("{name}, but it was carried out"));
+            return Err(format!("{name}, but it was applied"));
         }
-        // All of them are said of operations that never were.
+        // These states are valid for operations that were never committed.
         State::OperationUnknown | State::OperationUnreachable | State::OperationGoneByOperator => {
             if truth.is_some() && known.end.is_none() && !lost {
-                return Err(format!("{name}, but the log says {truth:?}, which nobody was told"));
+                return Err(format!("{name}, but the log says {truth:?}, which was never reported"));
             }
             known.end.get_or_insert(state);
             return Ok(());
         }
         State::OperationFinished | State::OperationDropped | State::OperationError => {}
-        _other => return Err(format!("{name} is no state of this master")),
+        _other => return Err(format!("{name} is not a state that this master reports")),
     }
     if let Some(end) = known.end
         && end != state

@@ -1,5 +1,7 @@
-//! A whole cluster in one thread under one seed: the real cores of masters and agents, a modelled replicated log, modelled
-//! processes, frameworks and drivers, a network that delays, breaks and partitions, and a scheduler of faults. Same seed, same run.
+//! Deterministic simulation of a whole cluster in one thread. The same seed always gives the same run.
+//!
+//! It runs the real master and agent cores against models of the replicated log, processes, frameworks and drivers. The
+//! network delays, breaks and partitions, and a fault scheduler injects faults.
 //!
 //! ```text
 //!   faults ──▶ ┌────────────┐   calls   ┌─────────────────────┐  envelopes  ┌─────┐
@@ -9,9 +11,9 @@
 //!              └────────────┘
 //! ```
 //!
-//! Owns the models and the checks. Refuses real time, threads, files and sockets.
+//! This crate contains the models and the invariant checks. A run uses no real time, threads, files or sockets.
 
-/// Whether a known bug is switched on; never, and without any cost, in builds without the feature `mutants`.
+/// Returns whether a known bug is enabled. Without the `mutants` feature it is a constant `false`.
 #[cfg(feature = "mutants")]
 macro_rules! mutant {
     ($name:literal) => {
@@ -62,25 +64,25 @@ use rand::{Rng, SeedableRng};
 pub use campaign::{Outcome, Plan, campaign, run};
 pub use checks::Violation;
 
-/// How large and how long a run is.
+/// Size and duration of a run.
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub masters: usize,
     pub agents: usize,
     pub frameworks: usize,
-    /// Frameworks that reserve and keep volumes.
+    /// Number of stateful frameworks, which use reservations and persistent volumes.
     pub keepers: usize,
     pub tasks_per_framework: usize,
-    /// Simulated time with faults, milliseconds.
+    /// Simulated duration of the fault phase, in milliseconds.
     pub fault_ms: u64,
-    /// Simulated time after which everything must have settled once faults have stopped, milliseconds.
+    /// Simulated time within which the cluster must settle after the fault phase, in milliseconds.
     pub settle_ms: u64,
-    /// Mean time between faults, milliseconds.
+    /// Mean time between faults, in milliseconds.
     pub fault_interval_ms: u64,
 }
 
 impl Settings {
-    /// A run for the test suite: one minute of faults.
+    /// Returns the settings for the test suite: one minute of faults.
     pub fn short() -> Self {
         Settings {
             masters: 3,
@@ -94,7 +96,7 @@ impl Settings {
         }
     }
 
-    /// A run of this many simulated minutes.
+    /// Returns the settings for this many simulated minutes of faults.
     pub fn minutes(minutes: u64) -> Self {
         Settings {
             fault_ms: minutes * 60_000,
@@ -104,11 +106,11 @@ impl Settings {
     }
 }
 
-/// What a run did.
+/// Statistics of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     pub seed: u64,
-    /// Simulated time, milliseconds.
+    /// Simulated time, in milliseconds.
     pub simulated_ms: u64,
     pub inputs: u64,
     pub entries: u64,
@@ -118,7 +120,7 @@ pub struct Report {
     pub register_writes: u64,
     pub fenced: u64,
     pub generations: u64,
-    /// Reservations and volumes made or unmade.
+    /// Number of applied reservation and volume operations.
     pub conversions: u64,
     pub operator_answers: u64,
     pub executors: u64,
@@ -127,9 +129,9 @@ pub struct Report {
     pub gone_agents: u64,
     pub times_down: u64,
     pub inverse_offers: u64,
-    /// What was done to the cluster, by name.
+    /// Number of faults and notable events, by name.
     pub counts: BTreeMap<&'static str, u64>,
-    /// Hash of everything that happened, in order.
+    /// Hash of all events, in order.
     pub trace: u64,
 }
 
@@ -139,7 +141,7 @@ impl Report {
     }
 }
 
-/// What was done to all clusters, by name.
+/// Sums the fault and event counts of all reports, by name.
 pub fn counts(reports: &[Report]) -> BTreeMap<&'static str, u64> {
     let mut sums = BTreeMap::new();
     for (name, count) in reports.iter().flat_map(|report| &report.counts) {
@@ -148,11 +150,11 @@ pub fn counts(reports: &[Report]) -> BTreeMap<&'static str, u64> {
     sums
 }
 
-/// The one line that repeats a run.
+/// Returns the command line that reproduces a run.
 pub fn reproduction(seed: u64, settings: &Settings) -> String {
     format!(
         "cargo run --release -p tepui-simulate -- --seed {seed} --minutes {} --milliseconds {} --agents {} --frameworks {}",
-        // It also says how much there is to do.
+        // `--minutes` also determines the number of tasks.
         settings.tasks_per_framework / Settings::short().tasks_per_framework,
         settings.fault_ms,
         settings.agents,
@@ -160,7 +162,7 @@ pub fn reproduction(seed: u64, settings: &Settings) -> String {
     )
 }
 
-/// The run's only source of chance.
+/// The run's only source of randomness.
 #[derive(Clone, Debug)]
 pub(crate) struct Chance(SmallRng);
 
@@ -169,7 +171,7 @@ impl Chance {
         Chance(SmallRng::seed_from_u64(seed))
     }
 
-    /// A number from `low` to `high`, both included.
+    /// Returns a number in `low..=high`.
     pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
         self.0.random_range(low..=high.max(low))
     }
@@ -178,7 +180,7 @@ impl Chance {
         self.0.random_range(0..length.max(1))
     }
 
-    /// True in `percent` of 100 cases.
+    /// Returns true with a probability of `percent`.
     pub(crate) fn percent(&mut self, percent: u64) -> bool {
         self.between(1, 100) <= percent
     }

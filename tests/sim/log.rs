@@ -1,5 +1,6 @@
-//! The log of one replica: what it has taken in, what of that is on its disk, and what a crash leaves. Entries are told apart by the term
-//! in which they were proposed. Refuses to cut off what it knows to be committed.
+//! Modeled Raft log of one replica: its entries, the prefix that is synced to disk, and the effect of a crash.
+//!
+//! Entries at the same index are distinguished by their term. Truncating a committed entry is an error.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -8,7 +9,7 @@ use tepui_scheduler_core::{Envelope, Registry};
 
 use super::Chance;
 
-/// The masters that vote, by number.
+/// The voters, by index.
 pub(crate) type Members = BTreeSet<usize>;
 
 /// One entry, shared by all replicas that have it.
@@ -20,10 +21,10 @@ pub(crate) struct Entry {
 
 #[derive(Debug)]
 pub(crate) enum Payload {
-    /// Begins a leadership.
+    /// The no-op entry that starts a term.
     Blank,
     Command(Rc<Envelope>),
-    /// Who votes from here on, committed or not.
+    /// The new voter set, which takes effect when it is appended, even before it is committed.
     Members(Members),
 }
 
@@ -36,32 +37,32 @@ pub(crate) struct Image {
     pub(crate) registry: Registry,
 }
 
-/// What a crash did to a log.
+/// What a crash removed from a log.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Lost {
     pub(crate) entries: usize,
-    /// The first lost entry was written in part.
+    /// The first lost entry was partially written.
     pub(crate) torn: bool,
 }
 
 #[derive(Debug)]
 pub(crate) struct ReplicaLog {
     pub(crate) image: Image,
-    /// Entries before the first that is kept, and the term of the last of these.
+    /// Number of compacted entries, and the term of the last of them.
     base: (usize, u64),
     entries: VecDeque<Rc<Entry>>,
-    /// Entries that are on the disk for good.
+    /// Number of entries that are durable on disk.
     pub(crate) synced: usize,
-    /// Raised whenever entries were cut off: a write that began before says nothing about what is there now.
+    /// Incremented on each truncation, to invalidate an fsync that started before it.
     pub(crate) cuts: u64,
-    /// A write is under way.
+    /// An fsync is in progress.
     pub(crate) syncing: bool,
-    /// Highest term that was seen; on the disk before anybody is answered.
+    /// Highest term seen. It is durable before the replica sends any response.
     pub(crate) term: u64,
     pub(crate) committed: usize,
-    /// So many entries are known to be those of the leader of this term.
+    /// Number of entries that are known to match the log of this term's leader.
     pub(crate) agreed: usize,
-    /// Something on the disk is not what was written there.
+    /// The log on disk is corrupt.
     pub(crate) damaged: bool,
 }
 
@@ -89,22 +90,23 @@ impl ReplicaLog {
         self.base.0
     }
 
-    /// The entry behind `index` others.
+    /// Returns the entry at the zero-based `index`.
     pub(crate) fn get(&self, index: usize) -> Option<&Rc<Entry>> {
         self.entries.get(index.checked_sub(self.base.0)?)
     }
 
-    /// Term of the last of the first `length` entries; nothing if that is not known any more, or not yet.
+    /// Returns the term of the last of the first `length` entries, or `None` if that entry is compacted or not yet
+    /// present.
     pub(crate) fn term_at(&self, length: usize) -> Option<u64> {
         if length == self.base.0 { Some(self.base.1) } else { Some(self.get(length.checked_sub(1)?)?.term) }
     }
 
-    /// What decides who may lead.
+    /// Returns the last term and the length, which elections compare.
     pub(crate) fn last(&self) -> (u64, usize) {
         (self.term_at(self.len()).unwrap_or_default(), self.len())
     }
 
-    /// Who votes, by the last word in the log, and how many entries there were with it.
+    /// Returns the latest voter set in the log, and the log length up to and including its entry.
     pub(crate) fn members(&self) -> (&Members, usize) {
         for (place, entry) in self.entries.iter().enumerate().rev() {
             if let Payload::Members(members) = &entry.payload {
@@ -114,7 +116,7 @@ impl ReplicaLog {
         (&self.image.members, self.image.length)
     }
 
-    /// Who voted after `length` entries.
+    /// Returns the voter set after `length` entries.
     fn members_at(&self, length: usize) -> Members {
         let known = self.entries.iter().take(length.saturating_sub(self.base.0)).rev();
         let mut named = known.filter_map(|entry| match &entry.payload {
@@ -129,16 +131,16 @@ impl ReplicaLog {
         self.agreed = self.len();
     }
 
-    /// A copy of up to `most` entries behind the first `from`.
+    /// Returns up to `most` entries, starting at index `from`.
     pub(crate) fn copy(&self, from: usize, most: usize) -> Vec<Rc<Entry>> {
         self.entries.iter().skip(from.saturating_sub(self.base.0)).take(most).cloned().collect()
     }
 
-    /// Takes in what a leader sent to go behind the first `before` entries, whether or not it is there already; false if what is before
-    /// is not the same.
+    /// Appends a leader's entries after the first `before` entries, skipping those already present. Returns false if
+    /// the preceding entry does not match.
     ///
     /// # Errors
-    /// Something that is committed would have to go.
+    /// When a committed entry would be truncated.
     pub(crate) fn take(&mut self, before: usize, term: u64, entries: &[Rc<Entry>]) -> Result<bool, String> {
         if before > self.len() || (before >= self.base.0 && self.term_at(before) != Some(term)) {
             return Ok(false);
@@ -164,7 +166,7 @@ impl ReplicaLog {
 
     fn cut(&mut self, length: usize) -> Result<(), String> {
         if length < self.committed {
-            return Err(format!("{} entries are committed, all behind {length} are cut off", self.committed));
+            return Err(format!("truncated to {length} entries although {} are committed", self.committed));
         }
         self.entries.truncate(length - self.base.0);
         self.synced = self.synced.min(length);
@@ -174,7 +176,7 @@ impl ReplicaLog {
         Ok(())
     }
 
-    /// The state after `length` entries is on the disk; entries that nobody needs any more go.
+    /// Stores a snapshot of the state after `length` entries and drops all but the last `kept` entries that it covers.
     pub(crate) fn compact(&mut self, length: usize, registry: Registry, kept: usize) {
         let term = self.term_at(length).unwrap_or_default();
         self.image = Image { length, term, members: self.members_at(length), registry };
@@ -184,7 +186,7 @@ impl ReplicaLog {
         }
     }
 
-    /// Begins anew with somebody else's state.
+    /// Replaces the log with a snapshot from the leader.
     pub(crate) fn install(&mut self, image: Image) {
         self.base = (image.length, image.term);
         self.entries.clear();
@@ -196,14 +198,14 @@ impl ReplicaLog {
         self.image = image;
     }
 
-    /// The process ends; with `power`, what was not synced may be gone.
+    /// Simulates a crash. With `power`, unsynced entries may be lost.
     pub(crate) fn crash(&mut self, power: bool, chance: &mut Chance) -> Lost {
         let mut lost = Lost::default();
         let open = self.len().saturating_sub(self.synced);
         if power && open > 0 {
             let kept = chance.index(open + 1);
             lost = Lost { entries: open - kept, torn: kept < open && chance.percent(50) };
-            // A part of an entry is no entry: whoever starts from this disk cuts it off.
+            // Recovery discards a torn entry.
             self.entries.truncate(self.synced + kept - self.base.0);
         }
         self.synced = self.len();
@@ -214,7 +216,7 @@ impl ReplicaLog {
         lost
     }
 
-    /// Something on the disk changes by itself: an entry behind the snapshot, if there is one.
+    /// Corrupts a random entry after the snapshot, if there is one.
     pub(crate) fn damage(&mut self, chance: &mut Chance) {
         let first = self.image.length - self.base.0;
         if first < self.entries.len() {
@@ -225,7 +227,7 @@ impl ReplicaLog {
         }
     }
 
-    /// The last commands, at most so many.
+    /// Returns up to `most` of the latest commands.
     pub(crate) fn last_commands(&self, most: usize) -> Vec<Rc<Envelope>> {
         let command = |entry: &Rc<Entry>| match &entry.payload {
             Payload::Command(envelope) => Some(Rc::clone(envelope)),

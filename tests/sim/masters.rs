@@ -1,4 +1,5 @@
-//! The masters: real cores and registries, elections by the modelled log, crashes, pauses, snapshots.
+//! Simulated masters: real cores and registries on top of the modeled Raft log, with elections, crashes, pauses and
+//! snapshots.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -13,59 +14,60 @@ use super::network::Place;
 use super::replicas::Lead;
 use super::world::World;
 
-/// One of so many snapshots is written and read by whoever starts from it; the others are taken as they are, which is the same and costs
-/// nothing.
+/// One in this many snapshots is serialized and parsed when it is loaded. The others are cloned, which is equivalent
+/// and much cheaper.
 const READ_SNAPSHOTS: usize = 5;
-/// Entries between two looks of a standby.
+/// Number of entries between two `Follow` inputs to a standby.
 const FOLLOW_ENTRIES: usize = 16;
-/// Entries between snapshots.
+/// Number of entries between snapshots.
 const SNAPSHOT_ENTRIES: usize = 200;
-/// Proposals of one leadership that may turn up in a later one.
+/// Number of a deposed leader's proposals that may reappear under a later leader.
 const LATE_PROPOSALS: usize = 4;
-/// In some clusters the last master is upgraded then.
+/// Time at which, in some runs, the last master is upgraded.
 const UPGRADED_AT: Micros = 20 * SECOND;
-/// Entries that are kept behind a snapshot, for those that are late.
+/// Number of entries kept after compaction, for lagging followers.
 const KEPT_ENTRIES: usize = 60;
 
 /// One master.
 pub(crate) struct Node {
     pub(crate) index: usize,
     pub(crate) up: bool,
-    /// Raised at each start.
+    /// Incremented on each restart, to invalidate earlier events.
     pub(crate) life: u64,
     pub(crate) paused_until: Micros,
     pub(crate) registry: core::Registry,
-    /// Of an earlier state, from which it goes on.
+    /// Hash of an earlier state, which is advanced incrementally.
     pub(crate) hash: core::registry::StateHash,
     pub(crate) applied: usize,
     pub(crate) log: ReplicaLog,
-    /// It leads by the rules of the log.
+    /// Leader state, if this node is the Raft leader.
     pub(crate) lead: Option<Lead>,
-    /// When it last heard of a leader.
+    /// Time of the last contact with a leader.
     pub(crate) heard_at: Micros,
     pub(crate) slow_disk_until: Micros,
-    /// How far its calendar is off, milliseconds.
+    /// Offset of the wall clock, in milliseconds.
     pub(crate) calendar_off: i64,
-    /// How far its clock was put forward during this leadership.
+    /// How far the monotonic clock has jumped forward during this leadership.
     pub(crate) clock_ahead: Micros,
-    /// Its host loses power within the next write.
+    /// The host will lose power during the next write.
     pub(crate) doomed: bool,
-    /// It refused to start, because its disk is damaged.
+    /// The master failed to start because its disk is corrupt.
     pub(crate) refused: bool,
-    /// It will never be back.
+    /// The master was removed permanently.
     pub(crate) gone: bool,
     pub(crate) core: core::Master,
-    /// Its core was given something since it was checked.
+    /// The core has received input since its invariants were last checked.
     pub(crate) touched: bool,
     /// The state that was checked last.
     pub(crate) checked: core::registry::Checked,
-    /// The leadership that its core has.
+    /// The term in which the core is the leader.
     pub(crate) leading: Option<u64>,
     elected_at: Micros,
     base_cluster_ms: u64,
     pub(crate) contact_at: Micros,
     next_request: core::RequestId,
-    /// Requests of streams: whose reply goes where, and an agent's update, which it repeats only after the reply.
+    /// Pending requests on streams: the stream to reply on and, for an agent's update, the call, which the agent
+    /// resends only after the reply.
     requests: BTreeMap<core::RequestId, (u64, Option<Box<Call>>)>,
     wish: u64,
 }
@@ -106,13 +108,13 @@ impl Node {
         self.leading.is_some() && self.core.serving()
     }
 
-    /// Number by which the log knows this master.
+    /// Returns this master's Raft node ID.
     pub(crate) fn node_id(&self) -> u64 {
         self.index as u64 + 1
     }
 }
 
-/// An input in one line, for the trace.
+/// Formats an input as one line of the trace.
 fn brief(input: &core::Input) -> String {
     match input {
         core::Input::Applied { registry, outcomes } => {
@@ -124,15 +126,15 @@ fn brief(input: &core::Input) -> String {
     }
 }
 
-/// Writes a Registry and reads it again; returns the bytes as well.
+/// Round-trips a registry through a snapshot. Returns the result and the snapshot's bytes.
 pub(super) fn through_snapshot(registry: &core::Registry) -> Result<(core::Registry, Vec<u8>), String> {
     let mut bytes = Vec::new();
-    registry.write_snapshot(&mut bytes).map_err(|error| format!("not written: {error}"))?;
+    registry.write_snapshot(&mut bytes).map_err(|error| format!("failed to write: {error}"))?;
     let read = core::Registry::read_snapshot(&mut bytes.as_slice());
-    Ok((read.map_err(|error| format!("not readable: {error}"))?, bytes))
+    Ok((read.map_err(|error| format!("failed to read: {error}"))?, bytes))
 }
 
-/// The state of a snapshot, as whoever starts from it finds it.
+/// Returns the registry that a replica gets by loading this snapshot.
 pub(super) fn state_of(image: &Image) -> Result<core::Registry, String> {
     if image.length / SNAPSHOT_ENTRIES % READ_SNAPSHOTS == 1 {
         return through_snapshot(&image.registry).map(|(read, _)| read);
@@ -150,13 +152,14 @@ fn config() -> core::Config {
 }
 
 impl World {
-    /// The node that leads and serves, as a client with the whole list of masters would find it.
+    /// Returns the serving leader, as a client that knows all masters would find it.
     pub(crate) fn serving_node(&self) -> Option<usize> {
         let serves = |node: &usize| self.awake(*node) && self.nodes[*node].serves();
         (0..self.nodes.len()).filter(serves).max_by_key(|node| self.nodes[*node].leading)
     }
 
-    /// What every master can do: some clusters have an older one to the end, some for a while.
+    /// Returns the feature level that all voters support. Some runs have an older master throughout, some only at
+    /// first.
     fn voters_level(&self) -> u32 {
         let newest = core::registry::FEATURE_LEVEL;
         match self.report.seed % 3 {
@@ -166,7 +169,7 @@ impl World {
         }
     }
 
-    /// A replica that has everything, to look things up.
+    /// Returns the registry of the most advanced replica.
     pub(crate) fn registry(&self) -> &core::Registry {
         let newest = self.nodes.iter().max_by_key(|node| (node.up, node.applied));
         newest.map_or(&self.nodes[0].registry, |node| &node.registry)
@@ -187,7 +190,7 @@ impl World {
         Ok(())
     }
 
-    /// Whatever streams this master has are closed; clients notice soon, if they can.
+    /// Closes all streams of this master. Clients that can reach it notice quickly.
     fn end_streams_of(&mut self, node: usize) {
         let life = self.nodes[node].life;
         let ids: Vec<u64> = self
@@ -202,7 +205,7 @@ impl World {
         }
     }
 
-    /// Applies everything that one replica knows to be committed.
+    /// Applies all entries that this replica knows to be committed.
     pub(crate) fn apply(&mut self, node: usize) -> Result<(), String> {
         let mut outcomes = Vec::new();
         let mut elected = false;
@@ -222,7 +225,7 @@ impl World {
                 }
                 Payload::Members(members) => {
                     let members = members.clone();
-                    self.note(|| format!("master {node} knows that {members:?} vote"));
+                    self.note(|| format!("master {node} applies the voter set {members:?}"));
                 }
                 Payload::Command(envelope) => {
                     let (outcome, changes) = found.registry.apply(envelope);
@@ -256,7 +259,7 @@ impl World {
         Ok(())
     }
 
-    /// The first entry of its own leadership is applied, and with it everything before: the core takes over.
+    /// Makes the core the leader, once the first entry of its term, and therefore every earlier one, is applied.
     fn begin_to_lead(&mut self, node: usize) -> Result<(), String> {
         let Some(term) = self.nodes[node].lead.as_ref().map(|lead| lead.term) else { return Ok(()) };
         let identity = core::MasterIdentity {
@@ -318,7 +321,7 @@ impl World {
         }
     }
 
-    /// Gives the core an input and carries out what it wants.
+    /// Passes an input to the core and performs the resulting effects.
     fn handle(&mut self, node: usize, input: core::Input) -> Result<(), String> {
         let now = self.cluster_now(node);
         let mut effects = Vec::new();
@@ -339,7 +342,7 @@ impl World {
             core::Effect::Propose { proposal, envelope } => {
                 let level = self.nodes[node].registry.feature_level;
                 if !envelope.operation.as_ref().is_some_and(|one| one.may_be_proposed(level)) {
-                    return Err(format!("not every master of level {level} can apply {envelope:?}"));
+                    return Err(format!("proposal exceeds feature level {level}: {envelope:?}"));
                 }
                 self.propose(node, proposal, &envelope)?;
             }
@@ -377,9 +380,9 @@ impl World {
         if self.nodes[node].lead.is_some() {
             let bytes = core::registry::encode_envelope(envelope);
             self.trace.mix_bytes(&bytes);
-            // What replicas apply went over the wire once.
+            // Replicas apply the envelope after a round trip through its wire format.
             let envelope = core::registry::decode_envelope(bytes)
-                .map_err(|error| format!("an entry does not decode: {error}"))?;
+                .map_err(|error| format!("failed to decode an entry: {error}"))?;
             self.append(node, Payload::Command(Rc::new(envelope)));
         } else {
             let input = core::Input::ProposalFailed {
@@ -401,7 +404,7 @@ impl World {
             }
         } else if let Some((stream, update)) = self.nodes[node].requests.remove(&request) {
             if let core::Reply::Rejected { status, reason } = reply {
-                self.note(|| format!("master {node} refuses a call on stream {stream}: {status} {reason}"));
+                self.note(|| format!("master {node} rejects a call on stream {stream}: {status} {reason}"));
                 self.after(delay, Event::ToClient { stream, message: ToClient::Refused });
             } else if let Some(call) = update {
                 self.after(delay, Event::ToClient { stream, message: ToClient::Taken(call) });
@@ -409,7 +412,7 @@ impl World {
         }
     }
 
-    /// A call on a stream has arrived at its master.
+    /// Delivers a call on a stream to its master.
     pub(crate) fn master_hears(&mut self, stream: u64, message: ToMaster) -> Result<(), String> {
         let Some(found) = self.network.streams.get(&stream).cloned() else { return Ok(()) };
         let (node, life) = (found.master, found.master_life);
@@ -468,7 +471,7 @@ impl World {
         self.handle(node, input)
     }
 
-    /// A call that names the stream of an instance which was replaced.
+    /// Delivers a call that carries the stream ID of a replaced framework instance.
     pub(crate) fn stray_call(
         &mut self,
         node: usize,
@@ -513,7 +516,7 @@ impl World {
         self.handle(node, core::Input::Operator { request, call, principal: None, driver_token: token })
     }
 
-    /// Ends a master's process; with `power`, what its disk had not written for good is lost.
+    /// Kills a master's process. With `power`, its unsynced entries may be lost.
     pub(crate) fn crash_master(&mut self, node: usize, power: bool) {
         if !self.nodes[node].up {
             return;
@@ -546,12 +549,12 @@ impl World {
         }
         if found.log.damaged && !mutant!("start-from-a-damaged-disk") {
             found.refused = true;
-            self.report.count("damage refused");
-            self.note(|| format!("master {node} refuses to start: its disk is damaged"));
+            self.report.count("corruption detected");
+            self.note(|| format!("master {node} fails to start: its disk is corrupt"));
             self.plan_replacement(node);
             return Ok(());
         }
-        self.note(|| format!("master {node} starts again"));
+        self.note(|| format!("master {node} restarts"));
         let found = &mut self.nodes[node];
         found.up = true;
         found.paused_until = 0;

@@ -1,17 +1,19 @@
-//! Replacing a master: a new one learns, then votes, then the old one is voted out and stops. One change at a time, by whoever leads; a
-//! number is never used twice.
+//! Master replacement in the simulation: the new master joins as a learner and is promoted to voter, then the old one
+//! is removed and stopped.
+//!
+//! The current leader makes one membership change at a time. Node IDs are never reused.
 
 use super::event::Event;
 use super::log::{Members, Payload};
 use super::masters::Node;
 use super::world::World;
 
-/// Once there have been so many masters in one run, no fault calls for another.
+/// Once a run has had this many masters, faults trigger no more replacements.
 const MOST_MASTERS: usize = 9;
-/// A learner that lacks no more entries than this may vote.
+/// Maximum lag, in entries, at which a learner is promoted.
 const CAUGHT_UP: usize = 20;
 
-/// A replacement under way.
+/// A replacement in progress.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Replacement {
     old: usize,
@@ -19,7 +21,7 @@ pub(crate) struct Replacement {
 }
 
 impl World {
-    /// The masters that vote, as far as that is committed.
+    /// Returns the voter set of the replica with the highest commit index.
     pub(crate) fn voters(&self) -> Members {
         let known = self.nodes.iter().filter(|node| !node.gone).max_by_key(|node| node.log.committed);
         known.map(|node| node.log.members().0.clone()).unwrap_or_default()
@@ -29,9 +31,10 @@ impl World {
         self.nodes.len() < MOST_MASTERS
     }
 
-    /// This master is to be replaced, as soon as nothing else is.
+    /// Starts replacing this master, unless a replacement is in progress. Returns whether it started.
     pub(crate) fn plan_replacement(&mut self, old: usize) -> bool {
-        // The last number may have gone to another one since its disk was damaged.
+        // Exceed the limit for a corrupt master: another replacement may have used the last node ID since the
+        // corruption.
         let may = self.may_replace() || self.nodes[old].refused;
         if self.replacement.is_some() || !may || !self.voters().contains(&old) {
             return false;
@@ -41,10 +44,10 @@ impl World {
         true
     }
 
-    /// The next step of a replacement, if its time has come.
+    /// Performs the next step of a replacement, if it is due.
     pub(crate) fn replace_a_master(&mut self) {
         let Some(Replacement { old, new }) = self.replacement else {
-            // One that cannot start is replaced as soon as that is possible.
+            // Replace a master that cannot start as soon as possible.
             if let Some(node) = self.nodes.iter().position(|node| node.refused && !node.gone) {
                 self.plan_replacement(node);
             }
@@ -53,14 +56,14 @@ impl World {
         let Some(leader) = self.serving_node() else { return };
         let log = &self.nodes[leader].log;
         let (members, at) = log.members();
-        // What is under way must be committed first.
+        // The previous membership change must be committed first.
         if at > log.committed {
             return;
         }
         let mut members = members.clone();
         let Some(new) = new else {
             let number = self.nodes.len();
-            self.note(|| format!("master {number} comes for {old}"));
+            self.note(|| format!("master {number} joins to replace {old}"));
             self.nodes.push(Node::new(number, members));
             self.replacement = Some(Replacement { old, new: Some(number) });
             self.after(0, Event::MasterTick { node: number, life: 0, wish: None });

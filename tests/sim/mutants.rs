@@ -1,17 +1,19 @@
-//! Known bugs, put back one at a time, and whether anybody notices: what a suite finds is known only once it has found it. Each must end in
-//! a violated law within its seeds. Owns the table of bugs of the cores and of the modelled log; where they sit in the code, `mutant!`
-//! names them. Those of the replicated store stand in a list of its own, and are tried in its own simulation.
+//! Mutation testing of the simulations: enables known bugs one at a time, each of which must cause an invariant
+//! violation within its seed budget.
+//!
+//! This file lists the bugs of the cores and of the modeled log; `mutant!` marks their locations in the code. The Raft
+//! store's bugs have their own list and run in the store's own simulation.
 
 use std::time::Instant;
 
 use crate::{Plan, Settings, campaign, raft};
 
-/// Seeds that a bug may take to be noticed.
+/// Number of seeds within which a bug must be detected.
 const SEEDS: u64 = 150;
-/// The same for the replicated store, whose seeds are shorter.
+/// The seed budget for the Raft store, whose runs are shorter.
 const STORE_SEEDS: u64 = 200;
 
-/// A bug and what it breaks.
+/// A known bug and its effect.
 #[derive(Clone, Copy, Debug)]
 pub struct Mutant {
     pub name: &'static str,
@@ -29,58 +31,58 @@ const fn mutant(name: &'static str, breaks: &'static str) -> Mutant {
     Mutant { name, breaks, within: Within::Cores }
 }
 
-/// All bugs of the cores and of the modelled log.
+/// All bugs of the cores and of the modeled log.
 const CORES: &[Mutant] = &[
-    mutant("acknowledge-before-sync", "a follower confirms entries that are not on its disk"),
-    mutant("elect-anybody", "one that lacks committed entries is elected"),
-    mutant("start-from-a-damaged-disk", "a master with a damaged log starts"),
-    mutant("apply-without-epoch", "entries of an earlier leadership count"),
-    mutant("time-stands-still", "entries do not advance the cluster's time"),
-    mutant("write-without-version", "a compare-and-set does not compare"),
-    mutant("write-without-generation", "a driver that was replaced writes"),
-    mutant("launch-in-flight-not-charged", "what a proposed launch holds is offered again"),
-    mutant("released-twice", "the end of a task gives back twice what it held"),
-    mutant("executor-not-charged", "what executors use is offered as well"),
-    mutant("no-limit", "quota limits are not asked"),
-    mutant("no-grace", "after a change of leadership agents get the usual time only"),
-    mutant("end-acknowledged-before-its-commit", "agents forget ends that the log does not have"),
-    mutant("old-instance-served", "calls of a framework's replaced instance count"),
-    mutant("gone-agent-taken-back", "an agent that is gone registers again"),
+    mutant("acknowledge-before-sync", "a follower acknowledges entries before fsync"),
+    mutant("elect-anybody", "a master that lacks committed entries is elected"),
+    mutant("start-from-a-damaged-disk", "a master with a corrupt log starts"),
+    mutant("apply-without-epoch", "entries from an earlier epoch are applied"),
+    mutant("time-stands-still", "entries do not advance cluster time"),
+    mutant("write-without-version", "a compare-and-set ignores the version"),
+    mutant("write-without-generation", "a superseded driver is not fenced"),
+    mutant("launch-in-flight-not-charged", "resources of a proposed launch are offered again"),
+    mutant("released-twice", "a terminated task's resources are released twice"),
+    mutant("executor-not-charged", "resources of executors are offered again"),
+    mutant("no-limit", "quota limits are ignored"),
+    mutant("no-grace", "agents get no grace period after a leader change"),
+    mutant("end-acknowledged-before-its-commit", "a terminal update is acknowledged before its commit"),
+    mutant("old-instance-served", "calls from a replaced framework instance are accepted"),
+    mutant("gone-agent-taken-back", "an agent that was marked gone re-registers"),
     mutant("machine-down-and-agent-taken", "an agent registers from a machine that is down"),
     mutant("used-volume-destroyed", "resources in use are converted"),
     mutant("kill-not-remembered", "a kill is forgotten once it is sent"),
-    mutant("launch-not-repeated", "a launch that its agent never got is not sent again"),
-    mutant("agent-obeys-old-masters", "orders of an earlier leadership are carried out"),
-    mutant("launch-taken-twice", "a repeated launch is a second one"),
-    mutant("started-before-it-is-durable", "a task starts before its agent would remember it"),
-    mutant("newest-update-first", "updates of a task overtake each other"),
-    mutant("told-before-it-is-durable", "an update is sent that a crash may take back"),
-    mutant("update-not-repeated", "an update that got lost is lost"),
+    mutant("launch-not-repeated", "an undelivered launch is not resent"),
+    mutant("agent-obeys-old-masters", "an agent accepts orders with a stale epoch"),
+    mutant("launch-taken-twice", "a duplicate launch starts the task again"),
+    mutant("started-before-it-is-durable", "a task starts before its checkpoint is durable"),
+    mutant("newest-update-first", "a task's updates are sent out of order"),
+    mutant("told-before-it-is-durable", "an update is sent before it is durable"),
+    mutant("update-not-repeated", "a lost update is not resent"),
     mutant("proposed-before-all-know-it", "an operation is committed that not every master can apply"),
 ];
 
-/// Every bug that can be put back.
+/// Returns all mutants.
 pub fn all() -> impl Iterator<Item = Mutant> {
     let store = raft::Mutant::ALL.iter().map(|(mutant, name)| Mutant {
         name,
-        breaks: "the replicated store; told in raft-store/src/mutants.rs",
+        breaks: "a Raft store bug; see raft-store/src/mutants.rs",
         within: Within::Store(*mutant),
     });
     CORES.iter().copied().chain(store)
 }
 
-/// What became of a bug.
+/// Result of running one mutant.
 #[derive(Clone, Debug)]
 pub struct Verdict {
-    /// The seed that noticed it, and the law that it broke.
+    /// The seed that detected the bug, and the violated invariant.
     pub caught: Option<(u64, String)>,
-    /// Seeds that were to notice it.
+    /// The seed budget.
     pub seeds: u64,
-    /// On the wall clock.
+    /// Elapsed wall-clock time.
     pub seconds: f64,
 }
 
-/// Runs seeds with a bug until one notices it.
+/// Runs seeds with the bug enabled until one detects it.
 pub fn hunt(mutant: Mutant) -> Verdict {
     let begun = Instant::now();
     let (caught, seeds) = match mutant.within {

@@ -1,18 +1,19 @@
-//! Who reaches whom, and the streams between clients and masters: in order, late, and dead for good once anything on them was lost.
+//! Modeled network: partitions, and the streams between clients and masters. A stream delivers in order with delays,
+//! and breaks permanently once anything on it is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::agenda::Micros;
 
-/// Anything with an address.
+/// A network endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Place {
     Master(usize),
     Agent(usize),
     Framework(usize),
-    /// A driver process, by its number; it is reached like the agent it runs on.
+    /// A driver process, by index. It has the connectivity of the agent that it runs on.
     Driver(usize),
-    /// Whoever operates the cluster.
+    /// The cluster operator.
     Operator,
 }
 
@@ -20,21 +21,21 @@ pub(crate) enum Place {
 #[derive(Clone, Debug)]
 pub(crate) struct Stream {
     pub(crate) client: Place,
-    /// Which life of the client opened it.
+    /// The incarnation of the client that opened the stream.
     pub(crate) client_life: u64,
     pub(crate) master: usize,
     pub(crate) master_life: u64,
     pub(crate) broken: bool,
-    /// Deliveries in each direction never overtake each other.
+    /// Time of the latest delivery in each direction, which keeps deliveries in order.
     pub(crate) to_client_at: Micros,
     pub(crate) to_master_at: Micros,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Network {
-    /// Ordered pairs between which nothing passes.
+    /// Directed links that are blocked.
     blocked: BTreeSet<(Place, Place)>,
-    /// Agents whose hosts nobody reaches, healed or not, until they are taken out again.
+    /// Agents whose hosts are isolated until they are removed from this set. `heal` does not affect them.
     pub(crate) away: BTreeSet<usize>,
     pub(crate) streams: BTreeMap<u64, Stream>,
     last: u64,

@@ -1,4 +1,4 @@
-//! The model operator: at random times it does what operators do, and holds every answer against what the log decided.
+//! Modeled operator: makes operator API calls at random times and checks every response against the log.
 
 use std::collections::BTreeMap;
 
@@ -16,17 +16,17 @@ use super::network::Place;
 use super::truth::numbered;
 use super::world::World;
 
-/// What an unanswered call of the operator wants.
+/// The intent of a pending operator call.
 #[derive(Clone, Debug)]
 pub(crate) enum Wish {
-    /// A reservation with this number.
+    /// A reservation labeled with the call's number.
     Reserve,
-    /// This agent marked gone.
+    /// Marking this agent gone.
     Gone(String),
     Other,
 }
 
-/// The operator and what it waits for.
+/// The operator's pending calls.
 #[derive(Debug, Default)]
 pub(crate) struct Operator {
     waiting: BTreeMap<u64, Wish>,
@@ -54,13 +54,13 @@ impl World {
         self.call_operator(node, Place::Operator, number, call, None);
     }
 
-    /// Some agent of the Registry, as an operator sees it.
+    /// Picks a random agent from a master's registry.
     pub(crate) fn some_agent(&mut self, node: usize) -> Option<AgentId> {
         let ids: Vec<AgentId> = self.nodes[node].registry.agents.keys().cloned().collect();
         (!ids.is_empty()).then(|| ids[self.chance.index(ids.len())].clone())
     }
 
-    /// Reserves something, or takes back something that is reserved.
+    /// Performs a random reservation or volume operation.
     fn operate(&mut self, node: usize) {
         let Some(agent) = self.some_agent(node) else { return };
         let record = &self.nodes[node].registry.agents[&agent];
@@ -71,7 +71,7 @@ impl World {
                 return;
             }
             wish = Wish::Reserve;
-            // The number of the call that follows.
+            // Label the reservation with the number of the upcoming call.
             make::reserve(numbered(make::reserved("cpus:0.1;mem:16;disk:10", &[ROLE]), self.numbers + 1))
         } else {
             let one = made[self.chance.index(made.len())].clone();
@@ -97,18 +97,18 @@ impl World {
     ) -> Result<(), String> {
         let Some(wish) = self.operator.waiting.remove(&number) else { return Ok(()) };
         let Some(reply) = reply else { return Ok(()) };
-        self.note(|| format!("the operator's call {number} {wish:?} is answered {reply:?}"));
+        self.note(|| format!("the operator's call {number} {wish:?} returned {reply:?}"));
         self.report.operator_answers += 1;
         let done = self.truth.by_operator.contains(&number);
         match (wish, reply) {
             (Wish::Reserve, core::Reply::Accepted) if !done => {
-                Err(format!("the operator was told that {number} is reserved, which is not in the log"))
+                Err(format!("reservation {number} was accepted, but is not in the log"))
             }
-            (Wish::Reserve, core::Reply::Rejected { status: 400..500, reason }) if done => Err(format!(
-                "the operator was refused the reservation {number}, which is in the log: {reason}"
-            )),
+            (Wish::Reserve, core::Reply::Rejected { status: 400..500, reason }) if done => {
+                Err(format!("reservation {number} was rejected, but is in the log: {reason}"))
+            }
             (Wish::Gone(agent), core::Reply::Ok) if !self.truth.fleet.gone.contains(&agent) => {
-                Err(format!("the operator was told that agent {agent} is gone, which is not in the log"))
+                Err(format!("marking agent {agent} gone returned OK, but is not in the log"))
             }
             _fits => Ok(()),
         }

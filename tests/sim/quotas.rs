@@ -1,5 +1,7 @@
-//! The law of quota limits, counted anew from the Registry after each entry: no launch of a framework brings a role over its limit, but for
-//! what came without being given: limits that were lowered, agents that came back, reservations by the operator.
+//! Quota limit invariant, recomputed from the registry after each entry: no launch by a framework takes a role over its
+//! limit.
+//!
+//! Excess that the allocator did not cause is exempt: lowered limits, re-registered agents and operator reservations.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +12,7 @@ use tepui_scheduler_core::registry::operate_step::Step;
 
 use super::keepers::amount;
 
-/// What was offered before something came is used within this time, or never.
+/// An offer made before such an exempt increase is used within this time or never.
 const SETTLED_MS: u64 = 5_000;
 
 #[derive(Debug, Default)]
@@ -20,19 +22,19 @@ pub(crate) struct Quotas {
 
 #[derive(Debug, Default)]
 struct Role {
-    /// Thousandths of a CPU.
+    /// In thousandths of a CPU.
     limit: u64,
     used: u64,
-    /// What came without being given, and when last.
+    /// The exempt excess, and when it last increased.
     came: u64,
     came_ms: u64,
 }
 
 impl Quotas {
-    /// Takes an entry in, with the Registry behind it.
+    /// Checks a log entry, given the registry after it was applied.
     ///
     /// # Errors
-    /// A role was given more than its limit.
+    /// When a role was allocated more than its limit.
     pub(crate) fn take(
         &mut self,
         registry: &core::Registry,
@@ -49,7 +51,7 @@ impl Quotas {
         self.roles.retain(|role, _| limits.contains_key(role));
         let given = match &envelope.operation {
             Some(Operation::Launch(_)) => true,
-            // An ACCEPT that reserves takes what it was offered; the operator's takes what is free.
+            // A framework's ACCEPT uses offered resources; an operator's reservation takes free ones.
             Some(Operation::Operate(operate)) => {
                 !operate.framework_id.is_empty()
                     && operate.steps.iter().any(|step| step.step.as_ref().is_some_and(launches))
@@ -60,7 +62,7 @@ impl Quotas {
             let used = used_by(registry, &name);
             let role = self.roles.entry(name.clone()).or_default();
             if role.limit != limit {
-                // What was offered under the last limit may be under way still.
+                // Offers made under the previous limit may still be outstanding.
                 *role = Role { limit, used, came: u64::MAX / 2, came_ms: registry.cluster_ms };
                 continue;
             }
@@ -76,7 +78,7 @@ impl Quotas {
                 role.came = role.came.saturating_add(more);
                 role.came_ms = registry.cluster_ms;
             } else if used > limit.saturating_add(role.came) {
-                return Err(format!("role {name} has {used} thousandths of a CPU, its limit is {limit}"));
+                return Err(format!("role {name} uses {used} milli-CPUs, but its limit is {limit}"));
             }
         }
         Ok(())
@@ -87,7 +89,7 @@ fn launches(step: &Step) -> bool {
     matches!(step, Step::Launch(_))
 }
 
-/// What tasks of a role use, and what is reserved for it beside.
+/// Returns the CPUs reserved for a role plus the unreserved CPUs that its tasks use, in thousandths.
 fn used_by(registry: &core::Registry, role: &str) -> u64 {
     let mut cpus = 0.0;
     for (id, agent) in &registry.agents {

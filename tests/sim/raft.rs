@@ -1,5 +1,8 @@
-//! The other tier: the real replicated store, consensus library included, on simulated disks, network and time. The runs themselves belong to
-//! `tepui_raft_store::simulation`; here many of them are made, and bugs are brought back to see that they are noticed.
+//! Runner for the second simulation tier: the real Raft store, including the consensus library, on simulated disks,
+//! network and time.
+//!
+//! `tepui_raft_store::simulation` implements a single run. This module runs many seeds in parallel, and runs the
+//! store's mutants.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
@@ -8,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tepui_raft_store::simulation;
 pub use tepui_raft_store::simulation::{Mutant, Report, Settings, Violation};
 
-/// Runs these seeds on so many threads and returns what came of each, in their order. `done` hears of each as it ends.
+/// Runs the seeds on `threads` threads and returns the results in seed order. Calls `done` as each one completes.
 pub fn campaign(
     seeds: std::ops::Range<u64>,
     threads: usize,
@@ -39,14 +42,14 @@ pub fn campaign(
     all.into_iter().map(|(_, result)| result).collect()
 }
 
-/// One seed; a panic is a violation.
+/// Runs one seed. A panic counts as a violation.
 fn attempt(seed: u64, settings: &Settings) -> Result<Report, Violation> {
     catch_unwind(AssertUnwindSafe(|| simulation::run(seed, settings))).unwrap_or_else(|_| {
-        Err(Violation { seed, at_ms: 0, what: "it panicked".to_owned(), faults: Vec::new() })
+        Err(Violation { seed, at_ms: 0, what: "the run panicked".to_owned(), faults: Vec::new() })
     })
 }
 
-/// The first violation that a bug leads to in its scene, or within so many seeds.
+/// Returns the first violation that a bug causes, in its staged scenario or else within `seeds` seeds.
 pub fn hunt(mutant: Mutant, seeds: u64, threads: usize) -> Option<Violation> {
     if let Some(found) = simulation::staged(mutant) {
         return Some(found);
@@ -65,7 +68,7 @@ pub fn hunt(mutant: Mutant, seeds: u64, threads: usize) -> Option<Violation> {
     None
 }
 
-/// The one line that repeats a run.
+/// Returns the command line that reproduces a run.
 pub fn reproduction(seed: u64, settings: &Settings) -> String {
     format!(
         "cargo run --release -p tepui-simulate -- --raft --seed {seed} --milliseconds {}",

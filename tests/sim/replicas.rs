@@ -1,6 +1,7 @@
-//! The replicated log between the masters: who leads, what travels between the replicas, what is committed. The rules are those of Raft;
-//! elections happen at one moment, with the votes of those that can be reached. An entry is committed when a majority has it on the
-//! disk, never before.
+//! Modeled Raft protocol between the masters: leader election, log replication and commit.
+//!
+//! It follows Raft's rules, except that an election is instantaneous and counts the votes of the reachable members. An
+//! entry is committed only once a majority has synced it to disk.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -15,29 +16,29 @@ use super::world::World;
 
 /// A leader without contact to a majority steps down after this time.
 const CONTACT_TIMEOUT: Micros = SECOND;
-/// Between two looks of the log's supervision.
+/// Interval of the Raft tick.
 const RAFT_INTERVAL: Micros = 25 * MS;
-/// Whoever has heard of a leader this long ago elects nobody else.
+/// A node that has heard from a leader within this time grants no votes.
 const LEASE: Micros = 150 * MS;
-/// What was sent and not confirmed is sent again after this time.
+/// Unacknowledged entries are resent after this time.
 const RESEND: Micros = 60 * MS;
-/// How far back a leader goes when another log differs from its own.
+/// Number of entries by which a leader backs up when a follower's log does not match.
 const STEP_BACK: usize = 8;
-/// Most entries in one message.
+/// Maximum number of entries in one message.
 const MOST_ENTRIES: usize = 64;
 
-/// What a leader knows of another replica.
+/// A leader's replication state for one follower.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Progress {
-    /// Entries that were sent, and those that are on its disk.
+    /// Number of entries sent, and number of entries that the follower has synced.
     next: usize,
     pub(crate) matched: usize,
     sent_at: Micros,
-    /// How much it was told to be committed.
+    /// The commit index last sent to the follower.
     told: usize,
 }
 
-/// What one replica tells another.
+/// A message between replicas.
 #[derive(Clone, Debug)]
 pub(crate) enum Message {
     Append {
@@ -47,18 +48,18 @@ pub(crate) enum Message {
         committed: usize,
     },
     Install(Rc<Image>),
-    /// So many entries are on the disk.
+    /// Acknowledges that this many entries are synced to disk.
     Have(usize),
-    /// There is nothing to put it behind; the log ends here.
+    /// Rejects an append because the preceding entry does not match. Includes the follower's log length.
     Missing {
         before: usize,
         length: usize,
     },
-    /// Somebody else has a higher term.
+    /// Rejects a message from an older term.
     Newer,
 }
 
-/// Who leads by the rules of the log, with what it knows of the others.
+/// A Raft leader's term and replication state.
 #[derive(Clone, Debug)]
 pub(crate) struct Lead {
     pub(crate) term: u64,
@@ -67,7 +68,7 @@ pub(crate) struct Lead {
 }
 
 impl Message {
-    /// For the trace.
+    /// Encodes the message for the trace hash.
     pub(crate) fn word(&self) -> u64 {
         match self {
             Message::Append { entries, .. } => 1 << 4 | entries.len() as u64,
@@ -80,7 +81,7 @@ impl Message {
 }
 
 impl World {
-    /// A node that takes part at this moment.
+    /// Returns whether a node is up and not paused.
     pub(crate) fn awake(&self, node: usize) -> bool {
         self.nodes[node].up && self.nodes[node].paused_until <= self.now
     }
@@ -91,7 +92,7 @@ impl World {
                 && self.network.reaches(Place::Master(other), Place::Master(one)))
     }
 
-    /// Whether these are more than half of the members.
+    /// Returns whether `who` holds for a majority of the members.
     fn is_majority(members: &Members, mut who: impl FnMut(usize) -> bool) -> bool {
         members.iter().filter(|one| who(**one)).count() * 2 > members.len()
     }
@@ -114,8 +115,8 @@ impl World {
         Ok(())
     }
 
-    /// What an earlier leadership wanted, committed or not, reaches the log of a later one, as if it had waited somewhere. The log takes
-    /// it; only the epoch tells that it must not count.
+    /// Appends a delayed proposal of an earlier leader, committed or not, to the current leader's log. The log accepts
+    /// it, so only its epoch can keep it from taking effect.
     fn propose_late(&mut self) {
         if self.late.is_empty() || !self.chance.percent(5) {
             return;
@@ -127,7 +128,7 @@ impl World {
             && envelope.epoch < epoch
             && !takes_lead(&envelope)
         {
-            self.report.count("proposal of an earlier leadership");
+            self.report.count("proposal with a stale epoch");
             self.append(leader, Payload::Command(envelope));
         }
     }
@@ -153,7 +154,7 @@ impl World {
             self.nodes[node].contact_at = self.now;
             self.nodes[node].heard_at = self.now;
         }
-        // One that was voted out goes on until that is committed.
+        // A removed leader keeps leading until its removal is committed.
         let out = {
             let log = &self.nodes[node].log;
             let (members, at) = log.members();
@@ -175,13 +176,14 @@ impl World {
             lead.progress.entry(other).or_insert(Progress { next: log_length, ..Progress::default() });
         let behind = known.matched < log_length || known.told < committed;
         if behind && now.saturating_sub(known.sent_at) > RESEND {
-            // One that has confirmed nothing yet has most probably what is committed, and says so if not.
+            // Assume that a follower that has acknowledged nothing yet has the committed entries. It rejects the append
+            // if not.
             known.next = if known.matched > 0 { known.matched } else { committed };
             self.send_entries(node, other);
         }
     }
 
-    /// Sends what the other one has not been sent.
+    /// Sends the entries that the follower has not been sent yet, or a snapshot if they are compacted.
     fn send_entries(&mut self, node: usize, other: usize) {
         let now = self.now;
         let found = &mut self.nodes[node];
@@ -205,7 +207,7 @@ impl World {
         self.send_to_peer(node, other, message);
     }
 
-    /// Messages between replicas are lost, late, overtaken, and come twice.
+    /// Sends a message to a replica. It may be lost, delayed, reordered or duplicated.
     fn send_to_peer(&mut self, from: usize, to: usize, message: Message) {
         if !self.network.reaches(Place::Master(from), Place::Master(to)) {
             return;
@@ -219,13 +221,13 @@ impl World {
         };
         match copies {
             0 => self.report.count("message lost"),
-            2 => self.report.count("message twice"),
+            2 => self.report.count("message duplicated"),
             _once => {}
         }
         for _ in 0..copies {
             let delay = self.latency();
             if delay > 20 * MS {
-                self.report.count("message late");
+                self.report.count("message delayed");
             }
             let message = Box::new(message.clone());
             self.after(delay, Event::Peer { from, to, life, term, message });
@@ -267,13 +269,15 @@ impl World {
                 let taken =
                     log.take(before, before_term, &entries).map_err(|what| format!("master {to}: {what}"))?;
                 if !taken {
-                    // A leader never goes back behind what was confirmed: the two would ask each other for ever.
+                    // A leader never backs up past an acknowledged entry, so the two would loop forever.
                     let lead = self.nodes[from].lead.as_ref().filter(|lead| lead.term == term);
                     if lead
                         .and_then(|lead| lead.progress.get(&to))
                         .is_some_and(|known| known.matched >= before)
                     {
-                        return Err(format!("master {to} has lost entry {before}, which it had confirmed"));
+                        return Err(format!(
+                            "master {to} has lost entry {before}, which it had acknowledged"
+                        ));
                     }
                     self.send_to_peer(to, from, Message::Missing { before, length });
                     return Ok(());
@@ -323,7 +327,8 @@ impl World {
         }
     }
 
-    /// A higher term: whatever this one led is over, and what it has is not known to be the new leader's.
+    /// Adopts a higher term: the node steps down, and its uncommitted entries are no longer known to match the
+    /// leader's.
     fn see_term(&mut self, node: usize, term: u64) -> Result<(), String> {
         let log = &mut self.nodes[node].log;
         log.term = term;
@@ -341,7 +346,7 @@ impl World {
         self.send_to_peer(node, leader, Message::Have(have));
     }
 
-    /// Begins to write to the disk what is not there yet; one write at a time.
+    /// Starts an fsync of the unsynced entries, unless one is in progress.
     fn sync(&mut self, node: usize) {
         let slow = self.nodes[node].slow_disk_until > self.now;
         let log = &mut self.nodes[node].log;
@@ -382,7 +387,7 @@ impl World {
         Ok(())
     }
 
-    /// Commits what a majority has on its disks.
+    /// Commits the entries that a majority has synced.
     fn advance(&mut self, node: usize) -> Result<(), String> {
         let found = &self.nodes[node];
         let Some(lead) = &found.lead else { return Ok(()) };
@@ -432,7 +437,7 @@ impl World {
         Ok(())
     }
 
-    /// Takes an entry into the leader's log, if this one leads.
+    /// Appends an entry to this node's log if it is the leader. Returns whether it did.
     pub(crate) fn append(&mut self, node: usize, payload: Payload) -> bool {
         if self.nodes[node].lead.is_none() {
             return false;
@@ -450,7 +455,7 @@ impl World {
             votes && self.awake(*node) && self.now.saturating_sub(found.heard_at) > LEASE
         };
         let candidates: Vec<usize> = (0..self.nodes.len()).filter(deaf).collect();
-        // On the average an election takes three looks more.
+        // On average, an election takes three more ticks.
         if candidates.is_empty() || !self.chance.percent(30) {
             return Ok(());
         }
@@ -484,7 +489,7 @@ impl World {
         if let Some(entry) = self.checks.committed.last()
             && self.nodes[node].log.term_at(known) != Some(entry.term)
         {
-            return Err(format!("master {node} leads and does not have the {known} committed entries"));
+            return Err(format!("master {node} was elected without all {known} committed entries"));
         }
         let found = &mut self.nodes[node];
         found.lead = Some(Lead { term, progress: BTreeMap::new(), armed: false });

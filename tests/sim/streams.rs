@@ -1,4 +1,5 @@
-//! What travels on streams, and how their ends are noticed: soon when a process dies, late or never when the network swallows it.
+//! Message delivery on client streams, and detection of broken streams: quick when a process dies, slow or never when
+//! the network drops the connection.
 
 use tepui_proto::tepui::agent_link::event::Type as OrderType;
 
@@ -16,7 +17,7 @@ impl World {
         stream
     }
 
-    /// Sends a call behind all earlier ones of the stream.
+    /// Sends a call, ordered after all earlier calls on the stream.
     pub(crate) fn send_to_master(&mut self, stream: u64, message: ToMaster) {
         let Some(client) = self.network.streams.get(&stream).map(|found| found.client) else { return };
         let delay = self.latency() + self.slowness(client);
@@ -26,7 +27,7 @@ impl World {
         self.agenda.push(at, Event::ToMaster { stream, message });
     }
 
-    /// Sends a record behind all earlier ones of the stream.
+    /// Sends a record, ordered after all earlier records on the stream.
     pub(crate) fn send_to_client(&mut self, node: usize, stream: u64, message: ToClient) {
         let Some(client) = self.network.streams.get(&stream).map(|found| found.client) else { return };
         let delay = self.latency() + self.slowness(client);
@@ -37,17 +38,18 @@ impl World {
         }
         let at = (self.now + delay).max(found.to_client_at);
         found.to_client_at = at;
-        // A launch is the one order that must not be carried out twice, so it comes twice: at the next moment, or when all is over.
+        // A launch is the one order that must not be executed twice, so duplicate it: right away, or after the task has
+        // finished.
         let launches = matches!(&message, ToClient::Agent(order) if order.r#type() == OrderType::RunTask);
         if launches && self.faulty && self.chance.percent(5) {
-            self.report.count("launch told twice");
+            self.report.count("launch duplicated");
             let again = at + self.chance.between(1, 15_000) * MS;
             self.agenda.push(again, Event::ToClient { stream, message: message.clone() });
         }
         self.agenda.push(at, Event::ToClient { stream, message });
     }
 
-    /// Nothing passes on this stream any more. Both ends notice after some time.
+    /// Breaks a stream permanently. Each end notices after a delay.
     pub(crate) fn break_stream(&mut self, stream: u64, soon_for_client: bool, soon_for_master: bool) {
         let Some(found) = self.network.streams.get_mut(&stream) else { return };
         if found.broken {
@@ -63,7 +65,7 @@ impl World {
         self.after(if soon_for_master { soon } else { late }, Event::MasterNotices { stream });
     }
 
-    /// The streams of a client that died, or that gave one up.
+    /// Breaks the streams of a client that died or disconnected.
     pub(crate) fn end_streams_of_client(&mut self, client: Place, life: u64) {
         let ids: Vec<u64> = self
             .network

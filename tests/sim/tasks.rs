@@ -1,4 +1,5 @@
-//! What the modelled command lines mean, and the ledger of every process that was ever started.
+//! Modeled task processes: the encoding of their behavior in commands and labels, and the ledger of all task starts and
+//! exits.
 
 use std::collections::BTreeMap;
 
@@ -6,30 +7,30 @@ use tepui_proto::v1;
 
 use super::agenda::Micros;
 
-/// Framework id and task id.
+/// Framework ID and task ID.
 pub(crate) type Name = (String, String);
 
-/// What a task's process does.
+/// Behavior of a task's process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Behaviour {
-    /// Runs this long (milliseconds) and leaves this exit code.
+    /// Runs for `ms` milliseconds and exits with `code`.
     Run { ms: u64, code: i32 },
     /// A supervised driver.
     Driver,
 }
 
-/// Writes a behaviour as a command.
+/// Encodes a behavior as a command.
 pub(crate) fn command(ms: u64, code: i32) -> v1::CommandInfo {
     v1::CommandInfo { value: Some(format!("run {ms} {code}")), ..v1::CommandInfo::default() }
 }
 
-/// Writes a behaviour as labels, for tasks that an executor runs.
+/// Encodes a behavior as labels, for tasks that an executor runs.
 pub(crate) fn labels(ms: u64, code: i32) -> v1::Labels {
     let label = |key: &str, value: String| v1::Label { key: Some(key.to_owned()), value: Some(value) };
     v1::Labels { labels: vec![label("ms", ms.to_string()), label("code", code.to_string())] }
 }
 
-/// Reads those.
+/// Decodes a task's behavior from its labels.
 pub(crate) fn labelled(task: &v1::TaskInfo) -> Behaviour {
     let labels = task.labels.as_ref().map(|labels| labels.labels.as_slice()).unwrap_or_default();
     let read = |key: &str| labels.iter().find(|label| label.key() == key).map(v1::Label::value);
@@ -37,7 +38,7 @@ pub(crate) fn labelled(task: &v1::TaskInfo) -> Behaviour {
     Behaviour::Run { ms, code: read("code").and_then(|code| code.parse().ok()).unwrap_or_default() }
 }
 
-/// Reads a command.
+/// Decodes a task's behavior from its command.
 pub(crate) fn behaviour(task: &v1::TaskInfo) -> Behaviour {
     let text = task.command.as_ref().and_then(|command| command.value.as_deref()).unwrap_or_default();
     let mut words = text.split_whitespace();
@@ -51,7 +52,7 @@ pub(crate) fn behaviour(task: &v1::TaskInfo) -> Behaviour {
     }
 }
 
-/// The value of an environment variable of a task.
+/// Returns the value of a task's environment variable.
 pub(crate) fn variable(task: &v1::TaskInfo, name: &str) -> String {
     let environment = task.command.as_ref().and_then(|command| command.environment.as_ref());
     let variables = environment.map(|environment| environment.variables.as_slice()).unwrap_or_default();
@@ -64,7 +65,7 @@ pub(crate) fn variable(task: &v1::TaskInfo, name: &str) -> String {
 pub(crate) struct Process {
     pub(crate) number: usize,
     pub(crate) pid: u32,
-    /// Raw wait status once it has ended, and when.
+    /// Exit time and raw wait status, once the process has exited.
     pub(crate) ended: Option<(Micros, i32)>,
     pub(crate) kill_asked: bool,
     /// CPUs, in thousandths.
@@ -72,10 +73,10 @@ pub(crate) struct Process {
     pub(crate) volumes: Vec<tepui_agent_core::VolumeName>,
 }
 
-/// Every start of every task, wherever it happened.
+/// Start counts and exit statuses of all tasks, across all agents.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     pub(crate) starts: BTreeMap<Name, u32>,
-    /// Tasks whose process ended by itself: their wait status.
+    /// Wait status of each task whose process exited on its own.
     pub(crate) ends: BTreeMap<Name, i32>,
 }

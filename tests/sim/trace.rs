@@ -1,27 +1,28 @@
-//! What a run leaves behind: a hash of everything that happened, in order, and, if somebody wants to read it, the last things in words.
-//! Knows no address, no thread and no clock, so that equal seeds leave equal hashes in every process.
+//! Trace of a run: a hash of all events in order and, optionally, a text log of the latest ones.
+//!
+//! The hash does not depend on memory addresses, threads or clocks, so equal seeds give equal hashes in every process.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-/// Lines that are kept for a violation's report.
+/// Number of lines kept for a violation report.
 const KEPT: usize = 60;
 const FACTOR: u64 = 0x517c_c1b7_2722_0a95;
 
-/// The last lines of a run; outlives a run that panics.
+/// The latest lines of a run. Shared, so that they survive a panic of the run.
 pub(crate) type Lines = Rc<RefCell<VecDeque<String>>>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Trace {
     hash: u64,
     lines: Option<Lines>,
-    /// Everything is printed as it happens.
+    /// Prints every line immediately.
     loud: bool,
 }
 
 impl Trace {
-    /// A trace in words as well.
+    /// Creates a trace that also records text.
     pub(crate) fn telling(lines: Lines) -> Self {
         Trace { lines: Some(lines), loud: std::env::var_os("TEPUI_SIM_TRACE").is_some(), ..Trace::default() }
     }

@@ -1,5 +1,5 @@
-//! What the log decided, read from each entry once: how operations ended, and which life of a volume a task was given. Everybody's
-//! word is judged by it. Knows nothing of the cluster but its entries.
+//! Ground truth of the simulation, derived only from the log entries, each read once: the results of operations, and
+//! which incarnation of a volume each task was given. The responses of masters and agents are checked against it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,37 +11,37 @@ use tepui_scheduler_core::{Operation, Outcome, conversion};
 use super::fleet::FleetTruth;
 use super::tasks::Name;
 
-/// Agent id, role, persistence id.
+/// Agent ID, role and persistence ID.
 pub(crate) type Volume = (String, String, String);
 
 #[derive(Debug, Default)]
 pub(crate) struct Truth {
-    /// Named operations whose end was committed, by framework and id: whether they were carried out.
+    /// Committed operations that have an ID, by framework ID and operation ID, and whether each succeeded.
     pub(crate) operations: BTreeMap<Name, bool>,
-    /// Tasks whose framework was promised that they will be ended.
+    /// Tasks whose kill was committed.
     pub(crate) killed: BTreeSet<Name>,
-    /// Conversions that were carried out.
+    /// Number of successful resource conversions.
     pub(crate) conversions: u64,
-    /// How often a volume of this name was created.
+    /// Number of times that each volume was created, which is also its current incarnation.
     lives: BTreeMap<Volume, u64>,
-    /// Those that were not destroyed since.
+    /// Volumes that currently exist.
     living: BTreeSet<Volume>,
-    /// Volumes that a task was launched with, and which life of theirs.
+    /// The volumes that each task was launched with, and their incarnations.
     given: BTreeMap<Name, Vec<(Volume, u64)>>,
-    /// Lives that a task has written to.
+    /// Volume incarnations that a task has written to.
     pub(crate) written: BTreeSet<(Volume, u64)>,
-    /// Lives whose content an agent destroyed because the cluster said so.
+    /// Volume incarnations whose contents an agent destroyed at the master's request.
     pub(crate) destroyed: BTreeSet<(Volume, u64)>,
-    /// Numbers of reservations by the operator that were carried out.
+    /// Call numbers of the operator's successful reservations.
     pub(crate) by_operator: BTreeSet<u64>,
     pub(crate) fleet: FleetTruth,
 }
 
 impl Truth {
-    /// Takes an entry in.
+    /// Applies a log entry.
     ///
     /// # Errors
-    /// Something was decided that may not be.
+    /// When the entry violates an invariant.
     pub(crate) fn take(&mut self, envelope: &core::Envelope, outcome: &Outcome) -> Result<(), String> {
         if let Some(operation) = &envelope.operation {
             self.fleet.take(operation, outcome)?;
@@ -114,7 +114,7 @@ impl Truth {
         for item in &launch.tasks {
             let done = results.next().unwrap_or_default();
             if item.group != 0 && before == Some((item.group, !done)) {
-                return Err(format!("a part of a group was launched on agent {}", launch.agent_id));
+                return Err(format!("a task group was partially launched on agent {}", launch.agent_id));
             }
             before = Some((item.group, done));
             if !done {
@@ -122,7 +122,7 @@ impl Truth {
             }
             let Some(task) = &item.task else { continue };
             if task.task_id.as_ref().is_some_and(|id| id.value().starts_with(super::frameworks::OLD)) {
-                return Err("a task of an instance that was replaced was launched".to_owned());
+                return Err("a replaced framework instance launched a task".to_owned());
             }
             self.fleet.launched(&launch.agent_id, task.task_id.as_ref().map_or("", v1::TaskId::value))?;
             let volumes = task.resources.iter().filter_map(conversion::volume_name);
@@ -141,18 +141,18 @@ impl Truth {
         Ok(())
     }
 
-    /// The volumes that a task was launched with.
+    /// Returns the volumes that a task was launched with.
     pub(crate) fn given_to(&self, task: &Name) -> Vec<(Volume, u64)> {
         self.given.get(task).cloned().unwrap_or_default()
     }
 
-    /// The life of a volume that nobody has destroyed.
+    /// Returns a volume's current incarnation, or `None` if it does not exist.
     pub(crate) fn life_of(&self, volume: &Volume) -> Option<u64> {
         self.living.contains(volume).then(|| self.lives[volume])
     }
 }
 
-/// The label that numbers a reservation of the operator.
+/// Labels the reservations with the number of an operator call.
 pub(crate) fn numbered(mut list: Vec<v1::Resource>, number: u64) -> Vec<v1::Resource> {
     let label = v1::Label { key: Some("number".to_owned()), value: Some(number.to_string()) };
     for reservation in list.iter_mut().flat_map(|one| &mut one.reservations) {

@@ -1,4 +1,4 @@
-//! The volumes on the agents' hosts: who uses them, what was written to them, and whether the cluster's word about them is kept.
+//! Modeled persistent volumes on the agents' hosts: tracks their users and contents, and checks them against the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,16 +11,16 @@ use tepui_scheduler_core::{conversion, ids};
 use super::truth::Volume;
 use super::world::World;
 
-/// What is in a volume: the lives of the volume in which a task wrote to it.
+/// Contents of a volume: the incarnations in which a task wrote to it.
 pub(crate) type Contents = BTreeSet<u64>;
 
-/// A volume by its name on one agent.
+/// Returns the cluster-wide key of an agent's volume.
 fn named(agent_id: &str, name: &VolumeName) -> Volume {
     (agent_id.to_owned(), name.role.clone(), name.id.clone())
 }
 
 impl World {
-    /// Carries out what the agent wants of its host's volumes.
+    /// Destroys and creates volumes on the host, as the agent requests.
     pub(crate) fn change_volumes(
         &mut self,
         agent: usize,
@@ -42,7 +42,9 @@ impl World {
             if let Some(life) = self.truth.life_of(&volume)
                 && contents.contains(&life)
             {
-                return Err(format!("agent {agent} destroys volume {name:?}, which the Registry has"));
+                return Err(format!(
+                    "agent {agent} destroys volume {name:?}, which is still in the registry"
+                ));
             }
             self.agents[agent].volumes.remove(&name);
             self.truth.destroyed.extend(contents.into_iter().map(|life| (volume.clone(), life)));
@@ -53,7 +55,7 @@ impl World {
         Ok(())
     }
 
-    /// A task finds its volumes as the cluster promised them, and writes to them.
+    /// Checks that a starting task's volumes match the log, and writes to them.
     pub(crate) fn use_volumes(
         &mut self,
         agent: usize,
@@ -71,52 +73,53 @@ impl World {
             let Some(contents) = self.agents[agent].volumes.get_mut(name) else {
                 return Err(format!("task {task:?} starts without its volume {name:?}"));
             };
-            // Who creates a volume where an orphan of its name is takes that over.
+            // Creating a volume adopts an orphaned volume of the same name.
             let orphans = self.truth.fleet.dropped.contains(&agent_id);
             if let Some(other) = contents.iter().find(|other| **other != life && !orphans) {
                 return Err(format!(
-                    "task {task:?} finds in volume {name:?}, life {life}, what was written in life {other}"
+                    "task {task:?} finds data of incarnation {other} in incarnation {life} of volume {name:?}"
                 ));
             }
             let key = (volume.clone(), life);
-            // An agent that lost its record of a destruction, and was forgotten meanwhile, is believed that the volume is there: empty, once.
+            // If an agent lost its record of a destroy and was removed in the meantime, the master accepts its claim
+            // that the volume exists. The volume may then be found empty, once.
             let mut came_back = || orphans && self.truth.destroyed.remove(&key);
             if contents.insert(life) && self.truth.written.contains(&key) && !came_back() {
-                return Err(format!("task {task:?} finds volume {name:?} empty, which was written to"));
+                return Err(format!("task {task:?} finds volume {name:?} empty after it was written to"));
             }
             self.truth.written.insert((volume, life));
         }
         Ok(used)
     }
 
-    /// Whether an agent's checkpoint and its host say what the Registry says of reservations and volumes; otherwise in words why not.
+    /// Checks that the reservations and volumes in an agent's checkpoint and on its host match the registry.
     pub(crate) fn agent_agrees(&self, agent: usize) -> Result<(), String> {
         let state = self.agents[agent].state();
         let id = ids::AgentId::from(state.agent_id.as_str());
         let registry = self.registry();
         let Some(record) = registry.agents.get(&id) else {
-            return Err(format!("agent {agent} is {id}, which the Registry does not know"));
+            return Err(format!("agent {agent} is {id}, which is not in the registry"));
         };
         let made = conversion::made(&unallocated(record.total()));
         let held = Resources::from_proto(&state.resources.made).map_err(|error| error.to_string())?;
         if state.resources.version != record.resources_version || held != made {
             return Err(format!(
-                "agent {agent} has {held} in version {}, the Registry {made} in version {}",
+                "agent {agent} has {held} in version {}, the registry {made} in version {}",
                 state.resources.version, record.resources_version
             ));
         }
         let orphans =
             |list: &[v1::Resource]| list.iter().filter_map(volume_of).collect::<BTreeSet<VolumeName>>();
         let orphaned = orphans(&state.resources.orphaned);
-        // The Registry knows those that the agent named when it came; others may have become orphans since.
+        // The registry knows only the orphans that the agent reported at registration; there may be more by now.
         if !self.truth.fleet.dropped.contains(&state.agent_id) && !orphaned.is_empty() {
-            return Err(format!("agent {agent} has orphans {orphaned:?}, but was never forgotten"));
+            return Err(format!("agent {agent} has orphans {orphaned:?}, but was never removed"));
         }
         let mut wanted: BTreeSet<VolumeName> = state.resources.made.iter().filter_map(volume_of).collect();
         wanted.extend(orphaned);
         let found: BTreeSet<VolumeName> = self.agents[agent].volumes.keys().cloned().collect();
         if wanted != found {
-            return Err(format!("agent {agent} has volumes {found:?}, the Registry {wanted:?}"));
+            return Err(format!("agent {agent} has volumes {found:?}, the registry {wanted:?}"));
         }
         if !record.destroyed.is_empty() {
             return Err(format!("agent {agent} has not confirmed that {:?} is gone", record.destroyed));

@@ -1,5 +1,5 @@
-//! The cluster as a whole: its parts, its time, and the loop that takes the next thing off the agenda.
-//! Decides nothing; the parts' own files do.
+//! The simulated cluster: its components, its clock and the main event loop. The loop only dispatches; each component's
+//! behavior is in its own module.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -33,26 +33,26 @@ pub(crate) struct World {
     pub(crate) agenda: Agenda<Event>,
     pub(crate) network: Network,
     pub(crate) replacement: Option<Replacement>,
-    /// Proposals of a past leadership that may turn up yet.
+    /// Proposals of a deposed leader that may still reappear.
     pub(crate) late: Vec<Rc<Envelope>>,
     pub(crate) nodes: Vec<Node>,
     pub(crate) agents: Vec<SimAgent>,
     pub(crate) frameworks: Vec<SimFramework>,
     pub(crate) drivers: Vec<SimDriver>,
-    /// Every process of an executor that there ever was.
+    /// Every executor process ever started.
     pub(crate) executors: Vec<SimExecutor>,
     pub(crate) connections: u64,
     pub(crate) ledger: Ledger,
     pub(crate) truth: Truth,
     pub(crate) operator: Operator,
-    /// Keepers give everything back in the end.
+    /// Whether the stateful frameworks release all reservations and volumes at the end.
     pub(crate) tidy: bool,
     pub(crate) checks: Checks,
     pub(crate) report: Report,
-    /// Faults still come.
+    /// The fault phase is still running.
     pub(crate) faulty: bool,
     pub(crate) processes: usize,
-    /// Calls without a stream that wait for their answer: who, and its own number.
+    /// The last number assigned to a call without a stream. `answers` holds the caller and number of each pending one.
     pub(crate) numbers: u64,
     pub(crate) answers: BTreeMap<(usize, u64, core::RequestId), (Place, u64)>,
     pub(crate) trace: Trace,
@@ -95,22 +95,22 @@ impl World {
         }
     }
 
-    /// Milliseconds of simulated time.
+    /// Returns the simulated time in milliseconds.
     pub(crate) fn now_ms(&self) -> u64 {
         self.now / MS
     }
 
-    /// Wall clock: 2026 and whatever has passed.
+    /// Returns the wall-clock time: a fixed start in 2026 plus the simulated time.
     pub(crate) fn wall_ms(&self) -> u64 {
         1_790_000_000_000 + self.now_ms()
     }
 
-    /// Puts something on the agenda.
+    /// Schedules an event after `delay`.
     pub(crate) fn after(&mut self, delay: Micros, event: Event) {
         self.agenda.push(self.now + delay, event);
     }
 
-    /// How much later than others whatever goes to this place or comes from it arrives.
+    /// Returns the extra delay of messages to or from this endpoint.
     pub(crate) fn slowness(&mut self, place: Place) -> Micros {
         match self.address(place) {
             Place::Agent(agent) if self.agents[agent].slow_until > self.now => {
@@ -120,7 +120,7 @@ impl World {
         }
     }
 
-    /// A network delay.
+    /// Returns a random network delay.
     pub(crate) fn latency(&mut self) -> Micros {
         if self.chance.percent(3) {
             self.chance.between(20 * MS, 200 * MS)
@@ -129,17 +129,17 @@ impl World {
         }
     }
 
-    /// Says what happens, if somebody wants to know.
+    /// Adds a line to the text trace, if that is enabled.
     pub(crate) fn note(&self, line: impl FnOnce() -> String) {
         if self.trace.tells() {
             self.trace.tell(format!("{:>10.3} s  {}", self.now as f64 / SECOND as f64, line()));
         }
     }
 
-    /// Runs until everything has settled.
+    /// Runs until the cluster has settled.
     ///
     /// # Errors
-    /// The first violation.
+    /// The first invariant violation.
     pub(crate) fn run(mut self) -> Result<Report, Violation> {
         self.begin();
         let fault_end = self.settings.fault_ms * MS;
@@ -170,8 +170,8 @@ impl World {
         self.report.simulated_ms = self.now_ms();
         let state = match super::masters::through_snapshot(self.registry()) {
             Ok((read, state)) if read == *self.registry() => state,
-            Ok(_) => return Err(self.violation("the last snapshot says something else".to_owned())),
-            Err(what) => return Err(self.violation(format!("the last snapshot: {what}"))),
+            Ok(_) => return Err(self.violation("the final snapshot does not round-trip".to_owned())),
+            Err(what) => return Err(self.violation(format!("the final snapshot: {what}"))),
         };
         self.trace.mix_bytes(&state);
         self.report.trace = self.trace.hash();
@@ -267,12 +267,12 @@ impl World {
         }
     }
 
-    /// The supervised driver that every run has.
+    /// Submits the run's supervised driver.
     fn submit(&mut self) -> Result<(), String> {
         let spec = super::drivers::spec();
         self.numbers += 1;
         let number = self.numbers;
-        // Repeated until some leader has said yes: submitting the same spec twice is the same as once.
+        // Retry until a leader accepts. Submitting the same spec is idempotent.
         if !self.checks.submitted {
             let call = core::OperatorCall::SubmitDriver(spec);
             if let Some(node) = self.serving_node() {
@@ -283,7 +283,7 @@ impl World {
         Ok(())
     }
 
-    /// Sends an operator's call to a master; the answer, or its absence, comes back as an event.
+    /// Sends an operator call to a master. The response or the timeout arrives as an event.
     pub(crate) fn call_operator(
         &mut self,
         node: usize,
@@ -298,9 +298,9 @@ impl World {
         if !self.network.reaches(self.address(from), Place::Master(node)) {
             return;
         }
-        // Somebody on the way repeats what he believes lost.
+        // Simulate an intermediary that retries a request which it considers lost.
         if self.faulty && matches!(call, core::OperatorCall::StateCas(_)) && self.chance.percent(5) {
-            self.report.count("write twice");
+            self.report.count("write duplicated");
             let (call, token) = (Box::new(call.clone()), token.clone());
             let late = delay + self.chance.between(1, 3_000) * MS;
             self.after(late, Event::Operator { node, life, from, number, call, token });
@@ -308,7 +308,7 @@ impl World {
         self.after(delay, Event::Operator { node, life, from, number, call: Box::new(call), token });
     }
 
-    /// A driver process is reached like its agent; the operator of the run is reached always.
+    /// Maps a driver process to its agent, whose connectivity it shares. The operator is always reachable.
     pub(crate) fn address(&self, place: Place) -> Place {
         match place {
             Place::Driver(number) => {
@@ -327,7 +327,7 @@ impl World {
             if let Some(core::Reply::Operator(operator::Response { submit_driver: Some(_), .. })) = reply {
                 self.checks.submitted = true;
             } else if let Some(core::Reply::Rejected { status: 400..500, reason }) = reply {
-                return Err(format!("the driver was refused: {reason}"));
+                return Err(format!("the driver submission was rejected: {reason}"));
             }
             return Ok(());
         }

@@ -1,5 +1,7 @@
-//! A stream on a clock of its own: hours of it in minutes. The engine, its files and its register's fence are the real ones; its drivers die at every
-//! point between their steps. Owns the deaths and the recount. What masters and executors do about a death is tried elsewhere.
+//! Long-running stream simulation on a virtual clock, which runs hours of a stream in minutes.
+//!
+//! The engine, its files and the fencing of its register are real. This module crashes the drivers at every point
+//! between their steps and verifies the output. Other tests cover how masters and executors react to a crash.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -14,10 +16,10 @@ use tepui_testkit::pss;
 use tokio::time::{Instant, sleep};
 
 const PARTITIONS: u64 = 2;
-/// Records a second of each partition.
+/// Records per second in each partition.
 const PER_SECOND: u64 = 10;
 const WINDOW_SECONDS: u64 = 10;
-/// Where a driver may die: all but the one between two files of a batch, which has one here.
+/// Crash points of a driver. The point between two files of a batch is omitted, because a batch has one file here.
 const POINTS: [Point; 7] = [
     Point::Claimed,
     Point::Recovered,
@@ -27,31 +29,31 @@ const POINTS: [Point; 7] = [
     Point::Committed,
     Point::Published,
 ];
-/// A driver lives this long at most, milliseconds.
+/// Maximum lifetime of a driver, in milliseconds.
 const LIFE_MS: u64 = 600_000;
-/// From a death to the next driver.
+/// Delay between a crash and the next driver.
 const BACKOFF: Duration = Duration::from_millis(500);
 
-/// How far the stream has come after one more of its hours.
+/// Progress report after each simulated hour.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Hour {
     pub(crate) number: u64,
     pub(crate) drivers: u64,
-    /// Memory of this process, MB.
+    /// Memory use of this process, in MB.
     pub(crate) memory: f64,
 }
 
-/// The whole run.
+/// Results of the whole run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Streamed {
-    /// From the first driver to the end.
+    /// Simulated time from the first driver's start to the end.
     pub(crate) simulated: Duration,
     pub(crate) drivers: u64,
     pub(crate) batches: u64,
     pub(crate) records: u64,
 }
 
-/// Stops an engine where it is, once its time has come.
+/// Stops the engine when it reaches `point` at or after time `at`.
 #[derive(Clone)]
 struct Death {
     point: Point,
@@ -64,12 +66,12 @@ impl Probe for Death {
     }
 }
 
-/// Streams for so many minutes of simulated time, and tells each hour.
+/// Runs a stream for `minutes` of simulated time and calls `tell` after each hour.
 ///
 /// # Errors
-/// When the stream stops by itself, or a record is lost or counts twice.
+/// When the stream fails, or a record is lost or duplicated.
 pub(crate) fn stream(seed: u64, minutes: u64, tell: impl FnMut(Hour)) -> anyhow::Result<Streamed> {
-    // The clock stands while files are written, and goes on to the next moment at which something is due.
+    // The paused clock stands still during file I/O, and otherwise jumps to the next timer.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build()?;
     runtime.block_on(Box::pin(live(seed, minutes * 60, tell)))
 }
@@ -83,7 +85,7 @@ async fn live(seed: u64, seconds: u64, mut tell: impl FnMut(Hour)) -> anyhow::Re
         let generation = register.next_generation();
         drivers += 1;
         let point = POINTS[random.random_range(0..POINTS.len())];
-        // The first two are reached once, at the beginning.
+        // These two points are reached only once, at startup.
         let early = matches!(point, Point::Claimed | Point::Recovered);
         let life_ms = if early { 0 } else { random.random_range(0..LIFE_MS) };
         let death = Death { point, at: Instant::now() + Duration::from_millis(life_ms) };
@@ -119,7 +121,8 @@ fn job(folder: &Path, seconds: u64) -> anyhow::Result<Job> {
     Ok(Job::from_toml_str(&text)?)
 }
 
-/// Each window of each partition has its numbers, which its sum tells, in one row.
+/// Checks that each window of each partition has exactly one row, with the expected count and sum. The sum identifies
+/// the window's records.
 fn recount(job: &Job, seconds: u64) -> anyhow::Result<()> {
     let each = PER_SECOND * WINDOW_SECONDS;
     let up_to = |last: u64| last * (last + 1) / 2;
@@ -131,14 +134,14 @@ fn recount(job: &Job, seconds: u64) -> anyhow::Result<()> {
         for row in csv::Reader::from_path(&file)?.records() {
             let row = row?;
             let number = |index: usize| row[index].parse::<u64>();
-            // Behind the window's beginning and end.
+            // Columns 0 and 1 are the window's start and end.
             let found = (number(2)?, number(3)?, number(4)?);
-            anyhow::ensure!(expected.remove(&found), "{}: {found:?} is wrong or there twice", file.display());
+            anyhow::ensure!(expected.remove(&found), "{}: {found:?} is wrong or duplicated", file.display());
         }
     }
     anyhow::ensure!(
         expected.is_empty(),
-        "{} windows are lost, such as {:?}",
+        "{} windows are missing, such as {:?}",
         expected.len(),
         expected.first()
     );

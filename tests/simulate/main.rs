@@ -1,4 +1,6 @@
-//! `sim`: the whole-cluster simulation by command, on all cores. Prints seeds, simulated time, faults and violations; `--seed` repeats one run.
+//! The `simulate` command: runs the cluster, Raft store or stream simulation. Seeds run on all cores.
+//!
+//! Prints the number of seeds, the simulated time, the faults and any violations. `--seed` reproduces one run.
 
 mod hours;
 
@@ -11,38 +13,38 @@ use tepui_sim::{self as sim, Plan, Settings, raft};
 #[derive(Parser)]
 #[command(about = "Runs simulated clusters under faults and checks their invariants")]
 struct Arguments {
-    /// Repeat this one run.
+    /// Run only this seed, to reproduce a run.
     #[arg(long)]
     seed: Option<u64>,
-    /// Number of seeds.
+    /// Number of seeds to run.
     #[arg(long, default_value_t = 200)]
     seeds: u64,
-    /// The first of them.
+    /// First seed to run.
     #[arg(long, default_value_t = 1)]
     first: u64,
-    /// Simulated minutes with faults, for each seed.
+    /// Simulated minutes of faults per seed.
     #[arg(long)]
     minutes: Option<u64>,
-    /// The same in milliseconds.
+    /// Simulated milliseconds of faults per seed. Overrides the duration of `--minutes`.
     #[arg(long)]
     milliseconds: Option<u64>,
     #[arg(long)]
     agents: Option<usize>,
     #[arg(long)]
     frameworks: Option<usize>,
-    /// Threads; as many as the machine has processors unless given.
+    /// Number of threads. Defaults to the number of CPUs.
     #[arg(long)]
     threads: Option<usize>,
-    /// The hash of each seed's trace.
+    /// Print the trace hash of each seed.
     #[arg(long)]
     hashes: bool,
-    /// The other tier: the real replicated store, consensus library included, on simulated disks, network and time.
+    /// Simulate the real Raft store, including the consensus library, on simulated disks, network and time.
     #[arg(long)]
     raft: bool,
-    /// Instead of clusters: one stream on a clock of its own, whose drivers die; eight hours without `--minutes`.
+    /// Simulate one stream with crashing drivers on a virtual clock, for eight hours unless `--minutes` is given.
     #[arg(long, conflicts_with = "raft")]
     stream: bool,
-    /// One line of JSON instead of text.
+    /// Print one JSON line instead of text.
     #[arg(long)]
     json: bool,
 }
@@ -68,7 +70,7 @@ fn main() -> ExitCode {
     let began = Instant::now();
     let outcome = sim::campaign(&plan, &settings, &|result| match result {
         Err(violation) => {
-            println!("{violation}\nrepeat with: {}", sim::reproduction(violation.seed, &settings));
+            println!("{violation}\nreproduce with: {}", sim::reproduction(violation.seed, &settings));
         }
         Ok(report) if arguments.seed.is_some() => {
             println!("{report:#?}\nseed {} trace {:016x}", report.seed, report.trace);
@@ -90,7 +92,7 @@ fn main() -> ExitCode {
         );
     } else {
         println!(
-            "{runs} seeds, {:.1} simulated hours, {faults} faults, {inputs} inputs, {violations} violations, {seconds:.1} s ({cpu:.1} s of processor time)",
+            "{runs} seeds, {:.1} simulated hours, {faults} faults, {inputs} inputs, {violations} violations, {seconds:.1} s ({cpu:.1} s of CPU time)",
             simulated as f64 / 3_600_000.0
         );
         for (name, count) in sim::counts(reports) {
@@ -104,7 +106,7 @@ fn threads(arguments: &Arguments) -> usize {
     arguments.threads.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from))
 }
 
-/// Hours of one stream.
+/// Runs the long-running stream simulation.
 #[expect(clippy::print_stdout, reason = "a command that prints figures")]
 fn run_stream(arguments: &Arguments) -> ExitCode {
     let (seed, minutes) = (arguments.seed.unwrap_or(arguments.first), arguments.minutes.unwrap_or(8 * 60));
@@ -117,7 +119,7 @@ fn run_stream(arguments: &Arguments) -> ExitCode {
     let streamed = match streamed {
         Ok(streamed) => streamed,
         Err(error) => {
-            println!("{error:#}\nrepeat with: sim --stream --seed {seed} --minutes {minutes}");
+            println!("{error:#}\nreproduce with: sim --stream --seed {seed} --minutes {minutes}");
             return ExitCode::FAILURE;
         }
     };
@@ -135,7 +137,7 @@ fn run_stream(arguments: &Arguments) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Seeds of the real replicated store.
+/// Runs seeds of the Raft store simulation.
 #[expect(clippy::print_stdout, reason = "a command that prints figures")]
 fn run_raft(arguments: &Arguments) -> ExitCode {
     let mut settings = raft::Settings::default();
@@ -148,7 +150,7 @@ fn run_raft(arguments: &Arguments) -> ExitCode {
     let began = Instant::now();
     let all = raft::campaign(seeds, threads(arguments), &settings, &|result| match result {
         Err(violation) => {
-            println!("{violation}\nrepeat with: {}", raft::reproduction(violation.seed, &settings));
+            println!("{violation}\nreproduce with: {}", raft::reproduction(violation.seed, &settings));
         }
         Ok(report) if arguments.seed.is_some() => println!("{report:#?}"),
         Ok(report) if arguments.hashes => println!("seed {} trace {:016x}", report.seed, report.trace),
@@ -168,7 +170,8 @@ fn run_raft(arguments: &Arguments) -> ExitCode {
         );
     } else {
         println!(
-            "{runs} seeds, {:.1} simulated minutes, {} faults, {} crashes, {} leads, {} hand-overs, {} changes of members, {} damaged disks, {} snapshots installed",
+            "{runs} seeds, {:.1} simulated minutes, {} faults, {} crashes, {} leaderships, \
+             {} leadership transfers, {} membership changes, {} corrupt disks, {} snapshots installed",
             sum(|r| r.simulated_ms) as f64 / 60_000.0,
             sum(|r| r.faults),
             sum(|r| r.crashes),
@@ -179,7 +182,8 @@ fn run_raft(arguments: &Arguments) -> ExitCode {
             sum(|r| r.installs),
         );
         println!(
-            "{} messages, {} commits; commands: {} acknowledged, {} refused, {} unknown; {} reads; well again after {} ms at the latest",
+            "{} messages, {} commits; commands: {} acknowledged, {} rejected, {} unknown; {} reads; \
+             longest recovery {} ms",
             sum(|r| r.messages),
             sum(|r| r.commits),
             sum(|r| r.acknowledged),

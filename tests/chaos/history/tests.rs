@@ -1,4 +1,4 @@
-//! Histories that must be accepted, and histories that must be refused.
+//! Tests of the linearizability checker: histories that it must accept and histories that it must reject.
 
 use super::*;
 
@@ -17,29 +17,29 @@ fn end(histories: &mut Histories, id: Id, answer: Answer) -> bool {
     histories.violations.is_empty()
 }
 
-/// A whole write that nothing is beside.
+/// Records a successful write from invocation to response. Returns whether the history is still valid.
 fn written(histories: &mut Histories, expected: u64, value: u64) -> bool {
     let id = cas(histories, expected, value);
     end(histories, id, Answer::Written { version: expected + 1 })
 }
 
-/// A whole read that nothing is beside.
+/// Records a read from invocation to response. Returns whether the history is still valid.
 fn found(histories: &mut Histories, version: u64, value: u64) -> bool {
     let id = begin(histories, Action::Read);
     end(histories, id, Answer::Found { version, value })
 }
 
 #[test]
-fn one_after_the_other_is_fine_and_a_stale_read_is_not() {
+fn a_sequential_history_is_accepted_and_a_stale_read_is_rejected() {
     let mut histories = Histories::default();
     assert!(found(&mut histories, 0, 0));
     assert!(written(&mut histories, 0, 10) && written(&mut histories, 1, 11));
     assert!(found(&mut histories, 2, 11));
-    assert!(!found(&mut histories, 1, 10), "it was replaced before this read began");
+    assert!(!found(&mut histories, 1, 10), "the value was overwritten before this read began");
 }
 
 #[test]
-fn a_lost_write_a_foreign_value_and_a_version_that_was_skipped_are_refused() {
+fn a_lost_write_an_unwritten_value_and_a_skipped_version_are_rejected() {
     for (version, value) in [(0, 0), (1, 99), (2, 10), (1, 0)] {
         let mut histories = Histories::default();
         assert!(written(&mut histories, 0, 10));
@@ -48,7 +48,7 @@ fn a_lost_write_a_foreign_value_and_a_version_that_was_skipped_are_refused() {
 }
 
 #[test]
-fn two_writes_over_one_version_are_refused_even_when_concurrent() {
+fn two_writes_over_one_version_are_rejected_even_when_concurrent() {
     let mut histories = Histories::default();
     let (one, other) = (cas(&mut histories, 0, 10), cas(&mut histories, 0, 11));
     assert!(end(&mut histories, one, Answer::Written { version: 1 }));
@@ -57,15 +57,15 @@ fn two_writes_over_one_version_are_refused_even_when_concurrent() {
 }
 
 #[test]
-fn a_concurrent_read_may_see_either_but_later_ones_not_go_back() {
+fn a_concurrent_read_may_see_either_value_but_later_reads_cannot_go_back() {
     let mut histories = Histories::default();
     assert!(written(&mut histories, 0, 10));
     let write = cas(&mut histories, 1, 11);
     let early = begin(&mut histories, Action::Read);
     assert!(found(&mut histories, 2, 11), "the write may have taken effect");
-    // It began before, so it may have looked before.
+    // This read was invoked earlier, so it may be linearized before the write.
     assert!(end(&mut histories, early, Answer::Found { version: 1, value: 10 }));
-    assert!(!found(&mut histories, 1, 10), "somebody has seen the write already");
+    assert!(!found(&mut histories, 1, 10), "an earlier read has already seen the write");
     histories.complete(KEY, write, Outcome::Unknown);
 }
 
@@ -89,11 +89,11 @@ fn an_unknown_write_may_take_effect_late_or_never_but_only_once() {
     let mut late = Histories::default();
     unknown(&mut late);
     assert!(found(&mut late, 0, 0) && found(&mut late, 1, 10) && written(&mut late, 1, 12));
-    assert!(!found(&mut late, 1, 10), "it does not take effect again");
+    assert!(!found(&mut late, 1, 10), "the write cannot take effect twice");
     let mut gone = Histories::default();
     unknown(&mut gone);
     assert!(found(&mut gone, 1, 10));
-    assert!(!found(&mut gone, 0, 0), "it does not go away again");
+    assert!(!found(&mut gone, 0, 0), "an observed write cannot be undone");
 }
 
 #[test]
@@ -105,21 +105,21 @@ fn a_failed_write_has_no_effect() {
     let id = cas(&mut histories, 0, 10);
     assert!(found(&mut histories, 1, 10));
     histories.complete(KEY, id, Outcome::Failed);
-    assert!(!histories.violations.is_empty(), "it was seen");
+    assert!(!histories.violations.is_empty(), "a read observed the failed write");
 }
 
 #[test]
-fn a_conflict_needs_another_version() {
+fn a_conflict_requires_a_version_mismatch() {
     let mut histories = Histories::default();
     assert!(written(&mut histories, 0, 10));
     let id = cas(&mut histories, 0, 11);
     assert!(end(&mut histories, id, Answer::Conflict { version: 1 }));
     let id = cas(&mut histories, 1, 12);
-    assert!(!end(&mut histories, id, Answer::Conflict { version: 1 }), "that is what it expected");
+    assert!(!end(&mut histories, id, Answer::Conflict { version: 1 }), "the expected version matched");
 }
 
 #[test]
-fn registers_are_judged_apart_and_outcomes_are_counted() {
+fn registers_are_checked_independently_and_outcomes_are_counted() {
     let mut histories = Histories::default();
     assert!(written(&mut histories, 0, 10));
     let id = histories.invoke("other", Action::Read);
@@ -133,7 +133,7 @@ fn registers_are_judged_apart_and_outcomes_are_counted() {
 }
 
 #[test]
-fn versions_follow_the_log_whichever_master_answers() {
+fn versions_must_be_monotonic_in_the_log_index() {
     for (index, version, good) in [
         (20, 5, true),
         (25, 5, true),
@@ -154,7 +154,7 @@ fn versions_follow_the_log_whichever_master_answers() {
     }
 }
 
-/// Many writers whose answers are lost: the states that must be followed stay few.
+/// The number of candidate states stays small even when many responses are lost.
 #[test]
 fn unknown_outcomes_do_not_pile_up() {
     let mut histories = Histories::default();

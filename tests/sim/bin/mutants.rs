@@ -1,4 +1,5 @@
-//! `mutants`: puts known bugs back, one at a time, and tells which the suite notices; fails if one survives.
+//! The `mutants` command: enables known bugs one at a time and reports which of them the simulations detect. Fails if
+//! one survives.
 
 use std::process::ExitCode;
 
@@ -6,14 +7,12 @@ use clap::Parser;
 use tepui_sim::mutants::{all, hunt};
 
 #[derive(Parser)]
-#[command(
-    about = "Puts known bugs back, those of the replicated store as well, and sees that each is noticed"
-)]
+#[command(about = "Enables known bugs in the cores and the Raft store, and checks that each one is detected")]
 struct Arguments {
-    /// Only those whose name contains this.
+    /// Run only the mutants whose name contains this text.
     #[arg(default_value = "")]
     name: String,
-    /// Name them and end.
+    /// List the mutants and exit.
     #[arg(long)]
     list: bool,
 }
@@ -21,7 +20,7 @@ struct Arguments {
 #[expect(clippy::print_stdout, reason = "a command that prints a table")]
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    // A law that is broken panics in a core; it is told in the table.
+    // A violated invariant panics in a core. The table reports it, so silence the panic output.
     std::panic::set_hook(Box::new(|_panic| {}));
     let (mut caught, mut survivors) = (0, 0);
     for mutant in all().filter(|mutant| mutant.name.contains(&arguments.name)) {

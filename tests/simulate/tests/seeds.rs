@@ -1,5 +1,5 @@
-//! The simulation as a test: seeds 1 to 200 on every machine, so a failure is caused by a change and not by chance. `.ci/full` adds
-//! fresh seeds. A failure prints the command that reproduces it.
+//! The simulation as a test: seeds 1 to 200 on every machine, so a failure is caused by a change and not by chance.
+//! `.ci/full` adds fresh seeds. A failure prints the command that reproduces it.
 
 use std::process::Command;
 
@@ -7,7 +7,7 @@ use tepui_sim::{self as sim, Plan, Settings};
 
 const FIXED_SEEDS: u64 = 200;
 
-/// What a campaign is for must have happened in it.
+/// Faults and events that must each occur at least once in the campaign.
 const MUST_HAPPEN: [&str; 27] = [
     "leader killed",
     "leader loses power",
@@ -16,32 +16,32 @@ const MUST_HAPPEN: [&str; 27] = [
     "all masters lose power while they write",
     "unsynced writes lost",
     "torn tail",
-    "damage refused",
+    "corruption detected",
     "master replaced",
     "snapshot sent",
     "leader cut off",
     "leader cut off, one way",
     "leader cut off from one follower",
-    "message late",
+    "message delayed",
     "message lost",
-    "message twice",
+    "message duplicated",
     "leader paused",
-    "calendar of a master jumps",
+    "wall clock of a master jumps",
     "clock of a leader jumps",
     "agent killed while it writes",
     "host of an agent lost",
-    "launch told twice",
+    "launch duplicated",
     "agent slow",
-    "order of an old master",
+    "order with a stale epoch",
     "framework killed",
     "call of an old instance",
-    "proposal of an earlier leadership",
+    "proposal with a stale epoch",
 ];
 
 fn run(seed: u64, settings: &Settings) -> sim::Report {
     match sim::run(seed, settings) {
         Ok(report) => report,
-        Err(violation) => panic!("{violation}\nrepeat with: {}", sim::reproduction(seed, settings)),
+        Err(violation) => panic!("{violation}\nreproduce with: {}", sim::reproduction(seed, settings)),
     }
 }
 
@@ -51,16 +51,16 @@ fn a_cluster_survives_every_seed() {
     let plan = Plan { stop_at_failure: true, ..Plan::exactly(1, FIXED_SEEDS) };
     let outcome = sim::campaign(&plan, &settings, &|_| {});
     if let Some(violation) = outcome.violations.first() {
-        panic!("{violation}\nrepeat with: {}", sim::reproduction(violation.seed, &settings));
+        panic!("{violation}\nreproduce with: {}", sim::reproduction(violation.seed, &settings));
     }
     let reports = outcome.reports;
     let sum = |count: fn(&sim::Report) -> u64| reports.iter().map(count).sum::<u64>();
     let (count, starts, writes) = (reports.len() as u64, sum(|r| r.task_starts), sum(|r| r.register_writes));
     let (fenced, conversions) = (sum(|r| r.fenced), sum(|r| r.conversions));
     eprintln!(
-        "{count} seeds in {} s of processor time: {} faults, {starts} tasks started, {writes} register writes, {fenced} fenced, \
-         {conversions} conversions of resources, {} answers to the operator, {} drains, {} agents gone, {} times down, \
-         {} inverse offers, {} executors, {} groups",
+        "{count} seeds in {} s of CPU time: {} faults, {starts} tasks started, {writes} register writes, \
+         {fenced} fenced, {conversions} resource conversions, {} operator responses, {} drains, \
+         {} agents gone, {} machine downtimes, {} inverse offers, {} executors, {} groups",
         outcome.cpu.as_secs(),
         sum(|r| r.faults),
         sum(|r| r.operator_answers),
@@ -77,33 +77,34 @@ fn a_cluster_survives_every_seed() {
         assert!(counts.contains_key(name), "'{name}' never happened in {count} seeds");
     }
     let fleet = [sum(|r| r.drains), sum(|r| r.gone_agents), sum(|r| r.times_down), sum(|r| r.inverse_offers)];
-    assert!(fleet.iter().all(|one| *one > 0), "the operator did next to nothing: {fleet:?}");
+    assert!(fleet.iter().all(|one| *one > 0), "an operator action never happened: {fleet:?}");
     assert!(conversions > count, "nothing was reserved");
-    assert!(count >= FIXED_SEEDS && starts > count && writes > count, "the runs did next to nothing");
-    assert!(fenced > 0, "no write was ever fenced: the faults do not reach what they are for");
+    assert!(count >= FIXED_SEEDS && starts > count && writes > count, "the runs did too little work");
+    assert!(fenced > 0, "no write was ever fenced: the faults do not exercise fencing");
 }
 
-/// In this seed a disk is damaged, and another master is replaced by the last one of the run before anybody notices.
+/// In this seed a disk is corrupted, and the run's last node ID goes to another replacement before the corruption is
+/// detected.
 #[test]
-fn a_damaged_master_is_always_replaced() {
+fn a_master_with_a_corrupt_disk_is_always_replaced() {
     run(1134, &Settings::minutes(10));
 }
 
-/// In this seed an agent makes a volume and crashes before that, or its own id, is on its disk.
+/// In this seed an agent creates a volume and crashes before the volume, or its own ID, is checkpointed.
 #[test]
-fn a_volume_that_was_never_recorded_goes() {
+fn a_volume_that_was_never_checkpointed_is_removed() {
     run(5_542_016_925, &Settings::short());
 }
 
-/// In this seed a task without end is called lost, and comes back with a shared volume.
+/// In this seed a never-ending task is reported lost and then returns with a shared volume.
 #[test]
-fn a_lost_task_that_is_back_is_killed_in_the_end() {
+fn a_lost_task_that_returns_is_eventually_killed() {
     run(1_798_230_651_913, &Settings::short());
 }
 
-/// Equal in one process, on another thread, and in another process.
+/// A seed gives the same trace when rerun in this process, on another thread and in another process.
 #[test]
-fn the_same_seed_is_the_same_cluster() {
+fn the_same_seed_gives_the_same_run() {
     let settings = Settings::short();
     for seed in [3, 77] {
         let (one, other) = (run(seed, &settings), run(seed, &settings));
@@ -118,10 +119,10 @@ fn the_same_seed_is_the_same_cluster() {
         let line = format!("trace {:016x}", one.trace);
         assert!(output.as_ref().is_ok_and(|text| text.contains(&line)), "seed {seed}: {line} in {output:?}");
     }
-    assert_ne!(run(3, &settings).trace, run(4, &settings).trace, "two seeds, one trace");
+    assert_ne!(run(3, &settings).trace, run(4, &settings).trace, "two seeds gave the same trace");
 }
 
-/// Half an hour of what the command `sim --stream` does for eight.
+/// Runs `sim --stream` for half a simulated hour instead of eight.
 #[test]
 fn a_stream_counts_each_record_once_for_hours() -> anyhow::Result<()> {
     let arguments = ["--stream", "--seed", "1", "--minutes", "30", "--json"];
