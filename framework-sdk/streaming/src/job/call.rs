@@ -1,4 +1,5 @@
-//! Calls of functions that are in the program which runs the job: their checked form, and whether job and program fit together.
+//! The `call` operator, which invokes a user-defined function: parsing, and validation against the program that runs
+//! the job.
 
 use super::check::{MAX_COLUMNS, column_type};
 use super::error::{JobError, Problem};
@@ -7,11 +8,11 @@ use super::{Job, Operator};
 use crate::program::Program;
 use crate::value::{Column, Type};
 
-/// Lets a function make none, one or several records of each.
+/// A `call` operator: a user-defined function that maps each record to zero or more records.
 #[derive(Clone, Debug)]
 pub struct Call {
     pub function: String,
-    /// What they have in the place of all columns before, in the order of their names.
+    /// Output columns, sorted by name. They replace all input columns.
     pub columns: Vec<Column>,
 }
 
@@ -23,30 +24,30 @@ impl Call {
             names.map(|name| Column { kind: column_type(s, &name).unwrap_or(Type::Text), name }).collect()
         });
         if columns.is_empty() || columns.len() > MAX_COLUMNS {
-            let message = format!("must name 1 to {MAX_COLUMNS} columns, such as {{ word = \"text\" }}");
+            let message = format!("must list 1 to {MAX_COLUMNS} columns, such as {{ word = \"text\" }}");
             section.problem("columns", message);
         }
         Self { function, columns }
     }
 }
 
-/// Reads where agents fetch the program of the job.
+/// Reads `binary`, the URI from which agents fetch the job's program.
 pub(super) fn binary(root: &mut Section<'_>) -> Option<String> {
     let address = root.optional_text("binary")?;
     if !["http://", "https://", "file:///"].iter().any(|scheme| address.starts_with(scheme)) {
-        root.problem("binary", "expected http://…, https://… or file:///…");
+        root.problem("binary", "expected a URI that starts with http://, https:// or file:///");
     }
     Some(address)
 }
 
 impl Job {
-    /// Returns the job as one that calls the functions of `program`.
+    /// Binds the job to the functions of `program`.
     pub(crate) fn with_program(self, program: &Program) -> Result<Self, JobError> {
         self.fits(program)?;
         Ok(Self { program: program.clone(), ..self })
     }
 
-    /// Whether `program` has the functions that the job calls, and they take and return its columns.
+    /// Checks that `program` defines every function that the job calls, with matching input and output columns.
     pub(crate) fn fits(&self, program: &Program) -> Result<(), JobError> {
         let mut columns = self.source.columns.clone();
         let mut problems = Vec::new();
@@ -86,7 +87,7 @@ mod tests {
         let columns: Vec<String> = columns.iter().map(|c| format!("{} {}", c.name, c.kind)).collect();
         assert_eq!(columns, ["at time", "word text"]);
         for (call, problem) in [
-            ("call = 'words'", "operators[0].columns: must name 1 to 256 columns"),
+            ("call = 'words'", "operators[0].columns: must list 1 to 256 columns"),
             ("call = ''\ncolumns = { a = 'int' }", "operators[0].call: must not be empty"),
             ("call = 'words'\ncolumns = { a = 'float' }", "operators[0].columns.a: unknown type `float`"),
         ] {

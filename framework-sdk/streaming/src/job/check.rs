@@ -1,4 +1,4 @@
-//! The rules and limits of a job description. Collects every problem, then gives a [`Job`] or all of them.
+//! Job file validation: the rules and limits. Returns a [`Job`], or every problem found.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -27,18 +27,18 @@ const MAX_OPERATORS: usize = 32;
 pub(super) const MAX_TABLES: usize = 16;
 const MAX_AGGREGATES: usize = 64;
 const MAX_KEYS: usize = 16;
-/// Slots and state references of the largest job still fit the register.
+/// Chosen so that the slots and state references of the largest job fit in the register.
 const MAX_SLOTS: u64 = 32;
 const MAX_BATCH_RECORDS: u64 = 1_000_000;
 const MAX_BATCH_BYTES: u64 = 256 << 20;
 pub(super) const DAY: Duration = Duration::from_secs(86_400);
 const MAX_WINDOW: Duration = Duration::from_secs(3660 * 86_400);
-/// Each is a group in the state.
+/// Maximum number of hopping windows per record. Each one is an entry in the keyed state.
 const MAX_WINDOWS_OF_A_RECORD: u128 = 1000;
 
 pub(super) fn job(text: &str) -> Result<Job, JobError> {
     if text.len() > MAX_TEXT_BYTES {
-        return Err(JobError::one("", format!("longer than {MAX_TEXT_BYTES} bytes")));
+        return Err(JobError::one("", format!("the job file is larger than {MAX_TEXT_BYTES} bytes")));
     }
     let table: Table =
         toml::from_str(text).map_err(|e| JobError::one("", e.to_string().trim_end().to_owned()))?;
@@ -52,12 +52,12 @@ fn read(mut root: Section<'_>, text: &str) -> Job {
     if !name.is_empty() && !valid_job_name(&name) {
         root.problem(
             "name",
-            "must be 1 to 63 of a-z, 0-9 and `-`, and start and end with a letter or a digit",
+            "must be 1 to 63 characters from a-z, 0-9 and `-`, and start and end with a letter or digit",
         );
     }
     let role = root.optional_text("role").unwrap_or_else(|| "*".to_owned());
     if role.is_empty() || role.len() > 255 || role.contains(char::is_whitespace) {
-        root.problem("role", "must not be empty, longer than 255 bytes or contain blanks");
+        root.problem("role", "must not be empty, longer than 255 bytes or contain whitespace");
     }
     let slots = root.integer("slots", 4, 1, MAX_SLOTS);
     let source = root.section("source", source);
@@ -81,7 +81,10 @@ fn read(mut root: Section<'_>, text: &str) -> Job {
     if let Input::Received(receiver) = &source.input
         && u64::from(executors.count) < receiver.copies
     {
-        root.problem("executors.count", format!("must be at least {}, as `source.copies`", receiver.copies));
+        root.problem(
+            "executors.count",
+            format!("must be at least {}, the value of `source.copies`", receiver.copies),
+        );
     }
     let back_pressure = root.section("backpressure", |s| back_pressure(s, &batch));
     let supervision = root.section("supervision", super::receiver::one_for_one);
@@ -106,7 +109,7 @@ fn read(mut root: Section<'_>, text: &str) -> Job {
     }
 }
 
-/// Job names are also task ids, file names and register scopes.
+/// Job names are also used in task IDs, file names and register scopes.
 fn valid_job_name(name: &str) -> bool {
     let allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
     name.len() <= 63 && name.bytes().all(allowed) && !name.starts_with('-') && !name.ends_with('-')
@@ -118,14 +121,14 @@ fn to_u32(value: u64) -> u32 {
 
 pub(super) fn path(section: &mut Section<'_>, key: &str) -> PathBuf {
     let text = section.text(key);
-    folder(section, key, &text, "folders and file:// URIs")
+    folder(section, key, &text, "local paths and file:// URIs")
 }
 
-/// Returns the path that `text` names; `forms` are all that `key` can take.
+/// Parses `text` as a local path or `file://` URI. `forms` lists the forms that `key` accepts, for the error message.
 pub(super) fn folder(section: &mut Section<'_>, key: &str, text: &str, forms: &str) -> PathBuf {
     let plain = match text.strip_prefix("file://") {
         Some(rest) if !rest.starts_with('/') => {
-            section.problem(key, "a file URI has the form file:///folder");
+            section.problem(key, "a file URI needs an absolute path, as in file:///data/in");
             rest
         }
         Some(rest) => rest,
@@ -173,19 +176,23 @@ fn operator(section: &mut Section<'_>, columns: &[Column], tables: &[LookupTable
         ["project"] => {
             let projections = section.sections("project", MAX_COLUMNS, |s| projection(s, columns));
             if projections.is_empty() {
-                section.problem("project", "must name at least one column");
+                section.problem("project", "must list at least one column");
             }
             let mut names = BTreeSet::new();
             for projection in &projections {
                 if !names.insert(projection.output.name.clone()) {
-                    section.problem("project", format!("column `{}` is made twice", projection.output.name));
+                    section
+                        .problem("project", format!("column `{}` is defined twice", projection.output.name));
                 }
             }
             return Some(Operator::Project(projections));
         }
         [] => section.problem("", "expected `filter`, `map`, `split`, `call`, `project` or `join`"),
         [one, other, ..] => {
-            section.problem("", format!("has both `{one}` and `{other}`: make two operators of it"));
+            section.problem(
+                "",
+                format!("has both `{one}` and `{other}`; put each in its own [[operators]] entry"),
+            );
         }
         [_] => {}
     }
@@ -210,14 +217,12 @@ fn projection(section: &mut Section<'_>, columns: &[Column]) -> Projection {
 fn aggregate(root: &mut Section<'_>, columns: &[Column], has_event_time: bool) -> Option<Aggregate> {
     match (root.has("window"), root.has("aggregate")) {
         (false, false) => return None,
-        (true, false) => root.problem("aggregate", "missing: a window needs an aggregation"),
-        (false, true) => {
-            root.problem("window", "missing: an aggregation of an endless stream needs a window")
-        }
+        (true, false) => root.problem("aggregate", "missing: a job with [window] also needs [aggregate]"),
+        (false, true) => root.problem("window", "missing: a job with [aggregate] also needs [window]"),
         (true, true) => {}
     }
     if !has_event_time {
-        root.problem("source.event_time", "missing: windows need the records' own time");
+        root.problem("source.event_time", "missing: windows need an event-time column");
     }
     let window = root.section("window", window);
     let aggregate = root.section("aggregate", |s| {
@@ -232,13 +237,13 @@ fn aggregate(root: &mut Section<'_>, columns: &[Column], has_event_time: bool) -
         }
         let values = s.sections("values", MAX_AGGREGATES, |s| aggregate_value(s, columns));
         if values.is_empty() {
-            s.problem("values", "must name at least one value");
+            s.problem("values", "must list at least one value");
         }
         let mut names: BTreeSet<&str> = BTreeSet::from(["window_start", "window_end"]);
         let all = keys.iter().map(String::as_str).chain(values.iter().map(|v| v.name.as_str()));
         let twice: Vec<&str> = all.filter(|name| !names.insert(name)).collect();
         for name in twice {
-            s.problem("values", format!("output column `{name}` is made twice"));
+            s.problem("values", format!("output column `{name}` is defined twice"));
         }
         let all = Aggregate { window, keys, values, selection: Selection::default() };
         let output = output_columns(columns.to_vec(), Some(&all));
@@ -247,14 +252,14 @@ fn aggregate(root: &mut Section<'_>, columns: &[Column], has_event_time: bool) -
     Some(aggregate)
 }
 
-// The keys say which form it is; `kind` may say so as well.
+// The keys determine the window type. `kind` is optional and must agree with them.
 fn window(section: &mut Section<'_>) -> Window {
     let shortest = Duration::from_millis(1);
     if section.has("session_gap") {
         section.choice("kind", &[("session", ())], Some(()));
         for key in ["size", "every", "offset"] {
             if section.optional_text(key).is_some() {
-                section.problem(key, "does not go with `session_gap`");
+                section.problem(key, "cannot be combined with `session_gap`");
             }
         }
         let gap = section.duration("session_gap", shortest, MAX_WINDOW).unwrap_or(DAY);
@@ -263,7 +268,7 @@ fn window(section: &mut Section<'_>) -> Window {
     let present = section.has("size");
     let size = section.duration("size", shortest, MAX_WINDOW);
     if !present {
-        section.problem("size", "missing, or `session_gap`");
+        section.problem("size", "missing: set `size`, or `session_gap` for session windows");
     }
     let size = size.unwrap_or(DAY);
     if !section.has("every") {
@@ -276,8 +281,10 @@ fn window(section: &mut Section<'_>) -> Window {
     let offset = section.duration("offset", Duration::ZERO, every).unwrap_or_default();
     let windows = size.as_millis().div_ceil(every.as_millis());
     if windows > MAX_WINDOWS_OF_A_RECORD {
-        let message =
-            format!("a record would be in {windows} windows, at most {MAX_WINDOWS_OF_A_RECORD} are allowed");
+        let message = format!(
+            "each record would be in {windows} windows, at most {MAX_WINDOWS_OF_A_RECORD} are allowed; \
+             increase `every` or reduce `size`"
+        );
         section.problem("every", message);
     }
     Window::Hopping { size_ms: millis(size), every_ms: millis(every), offset_ms: millis(offset) }
@@ -302,7 +309,9 @@ fn aggregate_value(section: &mut Section<'_>, columns: &[Column]) -> AggregateVa
         (Some(name), None) => {
             section.problem("column", format!("unknown column `{name}`{}", expr::known(columns)))
         }
-        (None, _) if function != AggregateFunction::Count => section.problem("column", "missing"),
+        (None, _) if function != AggregateFunction::Count => {
+            section.problem("column", "missing: every function except `count` needs a column")
+        }
         _ => {}
     }
     let kind = column.as_ref().map_or(Type::Int, |c| c.kind);
@@ -312,7 +321,7 @@ fn aggregate_value(section: &mut Section<'_>, columns: &[Column]) -> AggregateVa
     {
         section.problem(
             "column",
-            format!("a column of type {kind} cannot be added up, cast it to int or decimal"),
+            format!("`sum` and `avg` need an int or decimal column, not {kind}; cast it with `project`"),
         );
     }
     let output = match function {
@@ -338,7 +347,7 @@ fn back_pressure(section: &mut Section<'_>, batch: &Batch) -> BackPressure {
         enabled: section.boolean("enabled", true),
         target: Duration::from_millis(section.integer("target_ms", interval_ms.max(50), 10, 3_600_000)),
         min_records: section.integer("min_records", (batch.max_records / 100).max(1), 1, batch.max_records),
-        // Spark's defaults. Beyond these bounds batches would swing around their target.
+        // The defaults are Spark's. Outside these bounds the batch size would oscillate around its target.
         proportional: section.number("proportional", 1.0, 0.1, 1.0),
         integral: section.number("integral", 0.2, 0.0, 0.5),
         derivative: section.number("derivative", 0.0, 0.0, 0.2),

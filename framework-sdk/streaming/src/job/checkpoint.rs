@@ -1,4 +1,5 @@
-//! The section `checkpoint`: where state lives. Looks into no folder and no bucket.
+//! The `[checkpoint]` section of a job file: where state is stored. Parsing accesses neither the directory nor the
+//! bucket.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,12 +12,12 @@ use super::source::Input;
 use crate::bucket::{Access, Bucket};
 use crate::place::Place;
 
-/// Where state lives: a folder that every agent of this job sees under the same path, or a bucket.
+/// Where state is stored: an S3 bucket, or a directory that every agent of the job mounts at the same path.
 #[derive(Clone, Debug)]
 pub struct Checkpoint {
-    /// The folder, or `s3://bucket/prefix`.
+    /// The directory, or `s3://bucket/prefix`.
     pub path: PathBuf,
-    /// Parts of the keyed state, 1 to 32, each with a base of its own. May change from one driver to the next.
+    /// Number of keyed state shards, 1 to 32, each with its own base file. May change between driver generations.
     pub shards: usize,
     pub(crate) bucket: Option<Arc<Bucket>>,
 }
@@ -26,17 +27,21 @@ impl Checkpoint {
         let text = section.text("path");
         let shards = usize::try_from(section.integer("shards", 8, 1, 32)).unwrap_or(1);
         let Some(rest) = text.strip_prefix("s3://") else {
-            let path = folder(section, "path", &text, "folders, file:// and s3:// URIs");
+            let path = folder(section, "path", &text, "local paths, file:// URIs and s3:// URIs");
             return Self { path, shards, bucket: None };
         };
         if matches!(input, Input::Received(_)) {
-            section.problem("path", "receivers find each other in a shared folder, and cannot in a bucket");
+            section.problem(
+                "path",
+                "must be a shared directory, not a bucket, for http and tcp sources: \
+                 receivers discover each other through it",
+            );
         }
         let bucket = Some(Arc::new(Bucket::new(access(section, rest))));
         Self { path: text.into(), shards, bucket }
     }
 
-    /// Folders and files of the hosts, with their keys.
+    /// Returns the local paths in this section, each with its job file key.
     pub(super) fn paths(&self) -> Vec<(&'static str, &Path)> {
         let Some(bucket) = &self.bucket else { return vec![("checkpoint.path", &self.path)] };
         let Access { credentials_file, ca_file, .. } = &bucket.access;
@@ -57,14 +62,14 @@ impl Checkpoint {
     }
 }
 
-/// `rest` is what follows `s3://`.
+/// Reads the S3 settings. `rest` is the path after `s3://`.
 fn access(section: &mut Section<'_>, rest: &str) -> Access {
     let is_name = |part: &str| {
         let fits = |letter: char| letter.is_ascii_alphanumeric() || "-_.=".contains(letter);
         !matches!(part, "" | "." | "..") && part.chars().all(fits)
     };
     if !rest.strip_suffix('/').unwrap_or(rest).split('/').all(is_name) {
-        section.problem("path", "expected s3://bucket/prefix, of letters, digits and `-_.=`");
+        section.problem("path", "expected s3://bucket/prefix, using only letters, digits and `-_.=`");
     }
     let endpoint = section.optional_text("endpoint").and_then(|text| {
         let is_server = |url: &Url| {
@@ -73,13 +78,13 @@ fn access(section: &mut Section<'_>, rest: &str) -> Access {
         };
         let url = Url::parse(&text).ok().filter(is_server);
         if url.is_none() {
-            section.problem("endpoint", "expected http(s)://host:port, and nothing else");
+            section.problem("endpoint", "expected http(s)://host:port, without credentials, path or query");
         }
         url
     });
     let region = section.optional_text("region").unwrap_or_else(|| "us-east-1".to_owned());
     if !is_name(&region) {
-        section.problem("region", "expected a name like `eu-west-1`");
+        section.problem("region", "expected a region name such as `eu-west-1`");
     }
     let [credentials_file, ca_file] =
         ["credentials_file", "ca_file"].map(|key| section.has(key).then(|| path(section, key)));

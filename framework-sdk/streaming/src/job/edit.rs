@@ -1,13 +1,13 @@
-//! Changing single keys of a job description before it is checked: for command lines and tests.
+//! Overrides individual keys of a job file before validation. Used by command-line tools and tests.
 
 use toml::{Table, Value};
 
 use super::error::JobError;
 
-/// Returns `text` with each dotted key set to its value. Tables on the way are made; comments are lost.
+/// Returns `text` with each dotted key set to its value. Missing parent tables are created; comments are lost.
 ///
 /// # Errors
-/// If `text` is not TOML, or a key leads through something that is not a table.
+/// If `text` is not TOML, or a parent of a key is not a table.
 pub fn edit(text: &str, changes: &[(&str, Value)]) -> Result<String, JobError> {
     let mut root: Table =
         toml::from_str(text).map_err(|error| JobError::one("", error.to_string().trim_end().to_owned()))?;

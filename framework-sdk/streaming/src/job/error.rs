@@ -1,8 +1,8 @@
-//! What is wrong with a job description: all problems at once, each with the key it is about.
+//! Job file validation errors. All problems are reported together, each with its key.
 
 use std::fmt;
 
-/// One problem of a job description.
+/// One problem in a job file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
     /// Dotted path of the key, empty for the document as a whole.
@@ -20,7 +20,7 @@ impl fmt::Display for Problem {
     }
 }
 
-/// A job description that cannot be used, with every problem that was found.
+/// An invalid job file, with every problem that was found.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", lines(.problems))]
 pub struct JobError {

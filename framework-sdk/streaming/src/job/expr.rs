@@ -1,7 +1,7 @@
-//! Tests of rows. `parser.rs` makes them of text.
+//! Boolean expressions (predicates) over rows, produced by `parser.rs`.
 //!
-//! Logic has three values as in SQL: a comparison with an absent value is unknown, and only what is true passes. Parts are
-//! looked at from left to right, until the result is certain. Only arithmetic can fail; `term.rs` says when.
+//! Logic is three-valued as in SQL: a comparison with null is unknown, and a row passes only if the result is true.
+//! Evaluation runs left to right and short-circuits. Only arithmetic can fail; see `term.rs`.
 
 use std::cmp::Ordering;
 
@@ -11,7 +11,7 @@ use super::parser;
 use super::term::{Term, Uncomputable};
 use crate::value::{Column, Value};
 
-/// A checked test over the columns it was parsed for.
+/// A type-checked predicate over the columns it was parsed for.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Expr {
@@ -27,7 +27,7 @@ pub enum Expr {
         operator: Operator,
         literal: Value,
     },
-    /// Whatever is more than a column and a literal of its type.
+    /// Any comparison other than one of a column with a literal of its type.
     CompareTerms {
         left: Term,
         operator: Operator,
@@ -60,12 +60,12 @@ impl Operator {
 }
 
 impl Expr {
-    /// Parses an expression over `columns`; the error says what was expected where.
+    /// Parses a predicate over `columns`. The error describes what was expected and where.
     pub(crate) fn parse(text: &str, columns: &[Column]) -> Result<Self, String> {
         parser::parse_test(text, columns)
     }
 
-    /// Returns whether `row` certainly satisfies the expression.
+    /// Returns whether the predicate is true for `row`. Unknown counts as false.
     pub(crate) fn accepts(&self, row: &[Value]) -> Result<bool, Uncomputable> {
         Ok(self.evaluate(row)? == Some(true))
     }
@@ -109,10 +109,10 @@ impl Expr {
     }
 }
 
-/// Names the columns that exist, for an error message.
+/// Lists the available columns, as a suffix for an error message.
 pub(crate) fn known(columns: &[Column]) -> String {
     let names: Vec<&str> = columns.iter().take(30).map(|c| c.name.as_str()).collect();
-    if names.is_empty() { String::new() } else { format!(", known are {}", names.join(", ")) }
+    if names.is_empty() { String::new() } else { format!("; available columns: {}", names.join(", ")) }
 }
 
 #[cfg(test)]
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn arithmetic_in_tests() {
+    fn predicates_can_use_arithmetic() {
         let row = [Value::Text("UA".into()), Value::Int(246), Value::Decimal(2_500_000), Value::Bool(true)];
         for (text, accepted) in [
             ("delay % 123 == 0", Ok(true)),

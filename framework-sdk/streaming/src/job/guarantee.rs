@@ -1,21 +1,21 @@
-//! What a job promises about each record's effect on its output.
+//! The processing guarantee of a job: exactly-once or at-least-once.
 
 use std::fmt;
 
 use super::{Input, Job, SinkTarget};
 
-/// How often a record counts in the output, whatever fails.
+/// How often each record affects the output, under any failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Guarantee {
     ExactlyOnce,
     AtLeastOnce {
-        /// What stands in the way of more.
+        /// Why the job is not exactly-once.
         because: &'static str,
     },
 }
 
 impl Guarantee {
-    /// The weakest part decides. Every source can be read again as it was; what a receiver has written down may be there twice.
+    /// The weakest component decides. Every source is replayable, but a receiver's WAL may contain duplicates.
     pub(super) fn of(job: &Job) -> Self {
         if let Input::Received(receiver) = &job.source.input
             && !receiver.numbered

@@ -1,5 +1,5 @@
-//! What the operators of a job start from. Front ends that make operators out of something else ask here, instead of reading the
-//! description with rules of their own.
+//! The inputs of a job's operators: its source and lookup tables. Front ends that generate operators, such as SQL, use
+//! this instead of parsing the job file with their own rules.
 
 use toml::Table;
 
@@ -9,7 +9,7 @@ use super::join::{self, LookupTable};
 use super::section::Section;
 use super::source::{Source, source};
 
-/// The source of a description, and the tables that its records can be joined with.
+/// The source of a job, and the lookup tables that its records can be joined with.
 #[derive(Clone, Debug)]
 pub struct Inputs {
     pub source: Source,
@@ -17,10 +17,10 @@ pub struct Inputs {
 }
 
 impl Inputs {
-    /// Reads `source` and `tables` of a description; nothing else has to be there or right.
+    /// Reads `source` and `tables` from a job file. Other keys may be missing or invalid.
     ///
     /// # Errors
-    /// All problems found in these two, each naming its key.
+    /// All problems found in these two sections, each with its key.
     pub fn from_toml_str(text: &str) -> Result<Self, JobError> {
         let table: Table =
             toml::from_str(text).map_err(|e| JobError::one("", e.to_string().trim_end().to_owned()))?;
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_else_is_asked_for() {
+    fn only_source_and_tables_are_required() {
         let text = "sql = 'SELECT 1'\n[source]\nkind = 'generator'\n\
                     [tables.names]\npath = 'names.csv'\nkey = 'id'\ncolumns = [{ name = 'name' }]\n";
         let inputs = Inputs::from_toml_str(text).unwrap();

@@ -1,4 +1,4 @@
-//! Tables that rows are joined with: their checked form, and the rules that lead to it.
+//! Lookup tables and the `join` operator: their types and validation.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -10,33 +10,33 @@ use super::expr;
 use super::section::Section;
 use crate::value::{Column, Type};
 
-/// A CSV file with one row for each key, read whole by every executor.
+/// A CSV file with one row per key. Every executor loads it in full.
 #[derive(Clone, Debug)]
 pub struct LookupTable {
     pub name: String,
     pub path: PathBuf,
-    /// The column that names a row.
+    /// The table's key column.
     pub key: String,
-    /// What is added to a row of the stream.
+    /// The columns that a join appends to a stream row.
     pub columns: Vec<Column>,
 }
 
-/// Adds the columns of the table's row whose key is a column's value.
+/// A lookup join: appends the columns of the table row whose key equals the value of a stream column.
 #[derive(Clone, Debug)]
 pub struct Join {
     pub table: LookupTable,
-    /// Column of the stream, and its type, which is that of the key as well.
+    /// The stream column to join on. The table's key is parsed as the same type.
     pub on: Column,
     pub missing: Missing,
 }
 
-/// What becomes of a row for whose value the table has none.
+/// What happens to a row that has no match in the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Missing {
-    /// The added columns are absent.
+    /// The appended columns are null.
     Null,
-    /// It is held back, as by a filter.
+    /// The row is dropped and counted as filtered.
     Drop,
 }
 
@@ -48,11 +48,11 @@ pub(super) fn table(name: &str, section: &mut Section<'_>) -> LookupTable {
         kind: column_type(s, "type").unwrap_or(Type::Text),
     });
     if columns.is_empty() {
-        section.problem("columns", "must name at least one column");
+        section.problem("columns", "must list at least one column");
     }
     let mut names = BTreeSet::new();
     for column in columns.iter().filter(|column| !names.insert(&column.name)) {
-        section.problem("columns", format!("column `{}` is named twice", column.name));
+        section.problem("columns", format!("column `{}` is declared twice", column.name));
     }
     LookupTable { name: name.to_owned(), path, key, columns }
 }
@@ -61,7 +61,7 @@ pub(super) fn join(section: &mut Section<'_>, columns: &[Column], tables: &[Look
     let name = section.text("join");
     let table = tables.iter().find(|table| table.name == name);
     if table.is_none() && !name.is_empty() {
-        section.problem("join", format!("there is no table `tables.{name}`"));
+        section.problem("join", format!("unknown table; declare it in [tables.{name}]"));
     }
     let on = section.optional_text("on").or_else(|| Some(table?.key.clone())).unwrap_or_default();
     let missing =
@@ -73,7 +73,8 @@ pub(super) fn join(section: &mut Section<'_>, columns: &[Column], tables: &[Look
     };
     for column in &table.columns {
         if columns.iter().any(|known| known.name == column.name) {
-            section.problem("join", format!("column `{}` is there already", column.name));
+            section
+                .problem("join", format!("column `{}` exists in both the table and the stream", column.name));
         }
     }
     Some(Join { table, on, missing })

@@ -1,4 +1,4 @@
-//! Kafka clusters and topics as a job description names them.
+//! Kafka settings of a job file, shared by source and sink: clusters, credentials and topics.
 
 use std::path::{Path, PathBuf};
 
@@ -7,23 +7,23 @@ use serde::Serialize;
 use super::check::path;
 use super::section::Section;
 
-/// A cluster, and how to get to it.
+/// Connection settings of a Kafka cluster.
 #[derive(Clone, Debug)]
 pub struct KafkaCluster {
-    /// `host:port`, or several with commas between them.
+    /// Comma-separated list of `host:port`.
     pub brokers: String,
     pub tls: bool,
-    /// Certificates to trust, PEM; without it those of the web.
+    /// PEM file with the CA certificates to trust. Defaults to the public web CAs.
     pub ca_file: Option<PathBuf>,
     pub login: Option<KafkaLogin>,
 }
 
-/// SASL.
+/// SASL credentials.
 #[derive(Clone, Debug)]
 pub struct KafkaLogin {
     pub mechanism: KafkaMechanism,
     pub user: String,
-    /// Read at each connection, so that a password may change while the job runs.
+    /// Read on every connect, so the password can be rotated while the job runs.
     pub password_file: PathBuf,
 }
 
@@ -34,28 +34,28 @@ pub enum KafkaMechanism {
     ScramSha512,
 }
 
-/// A topic that is read from its beginning, or from where it ends when the job begins.
+/// A source topic, read from its earliest offset or from its end at the time the job first starts.
 #[derive(Clone, Debug)]
 pub struct KafkaTopic {
     pub cluster: KafkaCluster,
     pub topic: String,
     pub format: MessageFormat,
-    /// What each declared column is taken from.
+    /// The message part that each declared column is read from.
     pub taken: Vec<Taken>,
     pub from: Begin,
     pub on_gap: OnGap,
 }
 
-/// How a message's value is read.
+/// Encoding of a message's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MessageFormat {
-    /// An object whose members are the columns.
+    /// A JSON object whose members are the columns.
     Json,
-    /// One record, whose fields are the columns that are taken from the value, in their order.
+    /// One CSV record. Its fields map, in order, to the columns that are read from the value.
     Csv,
 }
 
-/// The part of a message that a column is taken from.
+/// The part of a message that a column is read from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Taken {
@@ -66,7 +66,7 @@ pub enum Taken {
     Timestamp,
 }
 
-/// Where a job begins that has never run. Partitions that come later are read whole.
+/// Start position of a job that has never run. Partitions added later are read from their beginning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Begin {
     Earliest,
@@ -78,7 +78,7 @@ pub enum Begin {
 pub enum OnGap {
     /// The job fails, naming the missing range.
     Fail,
-    /// The range is left out, with a warning.
+    /// The range is skipped with a warning.
     Skip,
 }
 
@@ -90,12 +90,12 @@ impl KafkaCluster {
             parts.is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok_and(|p| p > 0))
         };
         if !brokers.is_empty() && !brokers.split(',').all(is_address) {
-            section.problem("brokers", "expected `host:port`, or several with commas between them");
+            section.problem("brokers", "expected `host:port`, or a comma-separated list of them");
         }
         let ca_file = section.has("ca_file").then(|| path(section, "ca_file"));
         let tls = section.boolean("tls", ca_file.is_some());
         if ca_file.is_some() && !tls {
-            section.problem("ca_file", "does not go with `tls = false`");
+            section.problem("ca_file", "cannot be combined with `tls = false`");
         }
         let login = section.has("user").then(|| KafkaLogin {
             mechanism: section.choice(
@@ -113,7 +113,7 @@ impl KafkaCluster {
         Self { brokers, tls, ca_file, login }
     }
 
-    /// Returns the files that the description names, each with its key below `source` or `sink`.
+    /// Returns the configured file paths, each with its key under `source` or `sink`.
     pub(super) fn paths(&self, [ca_file, password_file]: [&'static str; 2]) -> Vec<(&'static str, &Path)> {
         let ca = self.ca_file.as_deref().map(|path| (ca_file, path));
         let password = self.login.as_ref().map(|login| (password_file, login.password_file.as_path()));
@@ -122,7 +122,7 @@ impl KafkaCluster {
 }
 
 impl KafkaTopic {
-    /// Reads all but the columns.
+    /// Reads every setting except the columns.
     pub(super) fn read(section: &mut Section<'_>) -> Self {
         Self {
             cluster: KafkaCluster::read(section),
@@ -147,12 +147,12 @@ impl KafkaTopic {
     }
 }
 
-/// Reads the name of a topic by Kafka's own rule.
+/// Reads a topic name and validates it by Kafka's rules.
 pub(super) fn topic(section: &mut Section<'_>) -> String {
     let topic = section.text("topic");
     let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
     if topic.len() > 249 || !topic.bytes().all(allowed) || topic == "." || topic == ".." {
-        section.problem("topic", "must be 1 to 249 of a-z, A-Z, 0-9, `.`, `_` and `-`");
+        section.problem("topic", "must be 1 to 249 characters from a-z, A-Z, 0-9, `.`, `_` and `-`");
     }
     topic
 }

@@ -1,18 +1,18 @@
-//! The description of a job: TOML in, checked [`Job`] out.
+//! Job files: parses TOML into a validated [`Job`].
 //!
-//! A job is checked as a whole before it is submitted: every problem names its key (`source.path: …`), and a key that
-//! nobody knows is refused. Inside the package only the checked form exists.
+//! A job is validated as a whole before it is submitted. Every problem names its key (`source.path: …`), and unknown
+//! keys are rejected. The rest of the crate sees only validated jobs.
 //!
 //! ```text
 //! TOML ── section.rs: typed access with key paths ── check.rs: rules and limits ──▶ Job
-//!                                                     ├─ parser.rs: expressions; expr.rs: tests, term.rs: values
-//!                                                     ├─ join.rs: tables to join with; split.rs: several records of one
-//!                                                     ├─ call.rs: functions of the program that runs the job
-//!                                                     ├─ selection.rs: which groups of a window are written
-//!                                                     ├─ source.rs: where records come from
-//!                                                     ├─ sink.rs: where output goes; checkpoint.rs: where state lives
-//!                                                     ├─ kafka.rs: clusters and topics, for both
-//!                                                     ├─ receiver.rs: who listens for senders
+//!                                                     ├─ parser.rs: expressions; expr.rs: predicates; term.rs: values
+//!                                                     ├─ join.rs: lookup joins; split.rs: the split operator
+//!                                                     ├─ call.rs: user-defined functions
+//!                                                     ├─ selection.rs: `having` and `top`
+//!                                                     ├─ source.rs: the source
+//!                                                     ├─ sink.rs: the sink; checkpoint.rs: where state is stored
+//!                                                     ├─ kafka.rs: clusters and topics, for source and sink
+//!                                                     ├─ receiver.rs: HTTP and TCP sources
 //!                                                     └─ units.rs: "500ms", "8MiB"
 //! ```
 

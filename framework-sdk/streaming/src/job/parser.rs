@@ -1,4 +1,4 @@
-//! The language of expressions: tests, for `filter` and `having`, and the values in them, for `map` as well.
+//! Expression parser: predicates for `filter` and `having`, and value expressions for predicates and `map`.
 //!
 //! ```text
 //! or      := and ("or" and)*
@@ -11,7 +11,7 @@
 //! literal := number | 'text' | "text" | true | false
 //! ```
 //!
-//! Columns are resolved and types checked here, so that only arithmetic can fail later.
+//! Columns are resolved and types are checked here, so only arithmetic can fail at run time.
 
 use super::expr::{Expr, Operator, known};
 use super::term::{Arithmetic, Term};
@@ -19,15 +19,15 @@ use crate::value::{Column, Type, Value};
 
 const MAX_TEXT: usize = 4096;
 const MAX_DEPTH: usize = 32;
-/// Each is a level of the tree that is evaluated.
+/// Maximum number of arithmetic operators. Each can add a level to the evaluated tree.
 const MAX_ARITHMETIC: usize = 64;
 
-/// Parses a test over `columns`; the error says what was expected where.
+/// Parses a predicate over `columns`. The error describes what was expected and where.
 pub(super) fn parse_test(text: &str, columns: &[Column]) -> Result<Expr, String> {
     parse(text, columns, |parser| parser.or(0))
 }
 
-/// Parses a value over `columns`, and says of which type it is; errors as above.
+/// Parses a value expression over `columns` and returns it with its type.
 pub(super) fn parse_term(text: &str, columns: &[Column]) -> Result<(Term, Type), String> {
     parse(text, columns, |parser| parser.sum(0))
 }
@@ -38,7 +38,7 @@ fn parse<T>(
     rule: impl FnOnce(&mut Parser<'_>) -> Result<T, String>,
 ) -> Result<T, String> {
     if text.len() > MAX_TEXT {
-        return Err(format!("longer than {MAX_TEXT} bytes"));
+        return Err(format!("expression is longer than {MAX_TEXT} bytes"));
     }
     let tokens = lex(text)?;
     let mut parser = Parser { tokens: &tokens, at: 0, columns, arithmetic: 0 };
@@ -65,7 +65,7 @@ impl Token {
         }
     }
 
-    /// Whether a value may end here, so that `-` behind it is no sign.
+    /// Returns whether this token can end a value, in which case a following `-` is an operator and not a sign.
     fn ends_value(&self) -> bool {
         match self {
             Self::Number(_) | Self::Text(_) => true,
@@ -84,7 +84,7 @@ fn lex(text: &str) -> Result<Vec<Token>, String> {
             '\'' | '"' => {
                 let body = &rest[1..];
                 let end =
-                    body.find(first).ok_or_else(|| format!("text that starts at `{rest}` has no end"))?;
+                    body.find(first).ok_or_else(|| format!("unterminated string starting at `{rest}`"))?;
                 tokens.push(Token::Text(body[..end].to_owned()));
                 end + 2
             }
@@ -115,7 +115,7 @@ struct Parser<'a> {
     tokens: &'a [Token],
     at: usize,
     columns: &'a [Column],
-    /// Arithmetic so far.
+    /// Number of arithmetic operators parsed so far.
     arithmetic: usize,
 }
 
@@ -125,8 +125,11 @@ impl Parser<'_> {
     }
 
     fn next(&mut self, expected: &str) -> Result<Token, String> {
-        let token =
-            self.tokens.get(self.at).cloned().ok_or_else(|| format!("ends where {expected} is expected"))?;
+        let token = self
+            .tokens
+            .get(self.at)
+            .cloned()
+            .ok_or_else(|| format!("expected {expected}, found the end of the expression"))?;
         self.at += 1;
         Ok(token)
     }
@@ -139,7 +142,7 @@ impl Parser<'_> {
 
     fn or(&mut self, depth: usize) -> Result<Expr, String> {
         if depth > MAX_DEPTH {
-            return Err(format!("nested deeper than {MAX_DEPTH}"));
+            return Err(format!("expression is nested deeper than {MAX_DEPTH} levels"));
         }
         let mut parts = vec![self.and(depth)?];
         while self.take_word("or") {
@@ -158,7 +161,7 @@ impl Parser<'_> {
 
     fn unary(&mut self, depth: usize) -> Result<Expr, String> {
         if depth > MAX_DEPTH {
-            return Err(format!("nested deeper than {MAX_DEPTH}"));
+            return Err(format!("expression is nested deeper than {MAX_DEPTH} levels"));
         }
         if self.take_word("not") {
             return Ok(Expr::Not(Box::new(self.unary(depth + 1)?)));
@@ -172,7 +175,7 @@ impl Parser<'_> {
         self.test(depth)
     }
 
-    /// Whether the parentheses that open here are around a test, and not around a value.
+    /// Returns whether the parentheses that open here enclose a predicate rather than a value.
     fn holds_test(&self) -> bool {
         let mut open = 0;
         for token in &self.tokens[self.at..] {
@@ -226,7 +229,7 @@ impl Parser<'_> {
         {
             let token = self.next("a value")?;
             let literal = literal(&token, kind).ok_or_else(|| {
-                format!("`{}` is no value for column `{name}` of type {kind}", token.show())
+                format!("`{}` is not a valid value for column `{name}` of type {kind}", token.show())
             })?;
             return Ok(Expr::Compare { column, operator, literal });
         }
@@ -237,7 +240,7 @@ impl Parser<'_> {
         Ok(Expr::CompareTerms { left, operator, right })
     }
 
-    /// Whether a literal follows, for a column of type `kind`, that is no part of more; or nothing at all.
+    /// Returns whether the rest starts with a standalone literal for a column of type `kind`, or is empty.
     fn is_lone_literal(&self, kind: Type) -> bool {
         match self.peek() {
             Some(Token::Word(word)) => kind == Type::Bool && matches!(word.as_str(), "true" | "false"),
@@ -270,7 +273,7 @@ impl Parser<'_> {
 
     fn factor(&mut self, depth: usize) -> Result<(Term, Type), String> {
         if depth > MAX_DEPTH {
-            return Err(format!("nested deeper than {MAX_DEPTH}"));
+            return Err(format!("expression is nested deeper than {MAX_DEPTH} levels"));
         }
         match self.next("a column")? {
             Token::Symbol("(") => {
@@ -286,7 +289,7 @@ impl Parser<'_> {
             token @ Token::Number(_) => {
                 let mut kinds = [Type::Int, Type::Decimal].into_iter();
                 let number = kinds.find_map(|kind| Some((Term::Literal(literal(&token, kind)?), kind)));
-                number.ok_or_else(|| format!("`{}` is no number", token.show()))
+                number.ok_or_else(|| format!("`{}` is not a valid number", token.show()))
             }
             other => Err(format!("expected a column, found `{}`", other.show())),
         }
@@ -311,11 +314,13 @@ impl Parser<'_> {
     ) -> Result<(Term, Type), String> {
         self.arithmetic += 1;
         if self.arithmetic > MAX_ARITHMETIC {
-            return Err(format!("has more than {MAX_ARITHMETIC} of `+`, `-`, `*`, `/` and `%`"));
+            return Err(format!("expression has more than {MAX_ARITHMETIC} arithmetic operators"));
         }
         let output = Arithmetic::output(left_type, right_type);
         let (Some(function), Some(output)) = (Arithmetic::from_symbol(symbol), output) else {
-            return Err(format!("`{symbol}` takes int and decimal, not {left_type} and {right_type}"));
+            return Err(format!(
+                "`{symbol}` needs int or decimal operands, not {left_type} and {right_type}"
+            ));
         };
         Ok((Term::Compute { function, left: Box::new(left), right: Box::new(right) }, output))
     }
@@ -353,7 +358,7 @@ mod tests {
     use crate::job::tests::columns;
 
     #[test]
-    fn comparisons_with_literals_are_written_as_they_always_were() {
+    fn comparisons_with_literals_keep_their_serialized_form() {
         let json = |text| serde_json::to_string(&Expr::parse(text, &columns()).unwrap()).unwrap();
         assert_eq!(
             json("delay > -5"),
@@ -369,12 +374,12 @@ mod tests {
         assert_eq!(parse("delay * 0.908"), Ok(Type::Decimal));
         assert_eq!(parse("(carrier)"), Ok(Type::Text));
         for (text, message) in [
-            ("delay * carrier", "`*` takes int and decimal, not int and text"),
+            ("delay * carrier", "`*` needs int or decimal operands, not int and text"),
             ("delay > 1", "unexpected `>`"),
-            ("delay - ", "ends where a column is expected"),
-            ("- delay", "`-` is no number"),
-            ("delay * (1 + 2", "ends where `)` is expected"),
-            (&format!("1{}", " + 1".repeat(65)), "has more than 64 of"),
+            ("delay - ", "expected a column, found the end"),
+            ("- delay", "`-` is not a valid number"),
+            ("delay * (1 + 2", "expected `)`, found the end"),
+            (&format!("1{}", " + 1".repeat(65)), "has more than 64 arithmetic operators"),
             (&format!("{}1{}", "(".repeat(99), ")".repeat(99)), "nested deeper"),
         ] {
             let error = parse(text).unwrap_err();
@@ -383,22 +388,22 @@ mod tests {
     }
 
     #[test]
-    fn errors_say_what_is_wrong() {
+    fn errors_describe_the_problem() {
         for (text, message) in [
-            ("", "ends where a column is expected"),
+            ("", "expected a column, found the end"),
             ("carier == 'x'", "unknown column `carier`"),
-            ("delay == 'x'", "`x` is no value for column `delay` of type int"),
-            ("delay == 1.5", "`1.5` is no value"),
+            ("delay == 'x'", "`x` is not a valid value for column `delay` of type int"),
+            ("delay == 1.5", "`1.5` is not a valid value"),
             ("delay == 1 1", "unexpected `1`"),
-            ("delay", "ends where a comparison is expected"),
+            ("delay", "expected a comparison, found the end"),
             ("delay is 5", "expected `null` after `delay is`"),
-            ("(delay == 1", "ends where `)` is expected"),
-            ("carrier == 'x", "has no end"),
+            ("(delay == 1", "expected `)`, found the end"),
+            ("carrier == 'x", "unterminated string"),
             ("delay ? 1", "unexpected character `?`"),
-            ("delay ==", "ends where a value is expected"),
+            ("delay ==", "expected a value, found the end"),
             ("delay == carrier", "int cannot be compared with text"),
             ("delay + 1 is null", "expected a comparison, found `is`"),
-            ("(delay + 1)", "ends where a comparison is expected"),
+            ("(delay + 1)", "expected a comparison, found the end"),
         ] {
             let error = Expr::parse(text, &columns()).unwrap_err();
             assert!(error.contains(message), "{text}: {error}");

@@ -1,4 +1,4 @@
-//! Receivers as a job description names them.
+//! Job file settings of the `http` and `tcp` sources (receivers), and restart policies.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -9,26 +9,26 @@ use super::kafka::{MessageFormat, OnGap, Taken};
 use super::section::Section;
 use crate::receiver::{OnExhausted, RestartPolicy, Strategy};
 
-/// Stands for the agent's id in `source.wal`, so that agents of one host do not share a folder.
+/// Placeholder for the agent ID in `source.wal`, so that agents on one host do not share a directory.
 const AGENT: &str = "{agent}";
 
-/// What listens for senders, and where it writes down what they send.
+/// Settings of a receiver: where it listens and where it keeps its write-ahead logs (WALs).
 #[derive(Clone, Debug)]
 pub struct Receiver {
     pub protocol: Protocol,
     pub listen: SocketAddr,
-    /// A folder on each agent's own disk.
+    /// WAL directory on each agent's local disk.
     pub wal: PathBuf,
-    /// Agents that have written something down before its sender hears of it.
+    /// Number of agents that must persist a request before it is acknowledged.
     pub copies: u64,
-    /// Requests without a number are refused.
+    /// Reject requests that have no sequence number.
     pub numbered: bool,
     pub token_file: Option<PathBuf>,
-    /// Senders have to wait while an agent's disk has more than this, bytes.
+    /// Senders get back-pressure while the WALs on an agent's disk exceed this many bytes.
     pub max_backlog: u64,
     pub on_gap: OnGap,
     pub format: MessageFormat,
-    /// Every column is taken from the record itself.
+    /// Every column is read from the record's value.
     pub taken: Vec<Taken>,
     pub restarts: RestartPolicy,
 }
@@ -40,12 +40,12 @@ pub enum Protocol {
 }
 
 impl Receiver {
-    /// Reads all but the columns.
+    /// Reads every setting except the columns.
     pub(super) fn read(section: &mut Section<'_>, protocol: Protocol) -> Self {
         let address = section.text("listen");
         let listen = address.parse().unwrap_or_else(|_| {
             if !address.is_empty() {
-                section.problem("listen", "expected an address and a port, such as `0.0.0.0:8088`");
+                section.problem("listen", "expected an IP address and a port, such as `0.0.0.0:8088`");
             }
             SocketAddr::from(([127, 0, 0, 1], 0))
         });
@@ -74,7 +74,7 @@ impl Receiver {
         }
     }
 
-    /// Returns the folder of one agent.
+    /// Returns the WAL directory of one agent.
     pub(crate) fn wal_of(&self, agent: &str) -> PathBuf {
         PathBuf::from(self.wal.to_string_lossy().replace(AGENT, agent))
     }
@@ -91,7 +91,7 @@ fn restarts(section: &mut Section<'_>) -> RestartPolicy {
     }
 }
 
-/// Reads how often something may be started again by itself, and what follows.
+/// Reads a one-for-one restart policy: how many restarts are allowed, and what happens after that.
 pub(super) fn one_for_one(section: &mut Section<'_>) -> RestartPolicy {
     RestartPolicy {
         max_restarts: section.integer("max_restarts", 10, 0, 1_000_000),

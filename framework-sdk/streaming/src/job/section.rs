@@ -1,5 +1,5 @@
-//! One table of a TOML document, read key by key. Every problem is recorded under its full key; keys that nobody asked for
-//! are reported at the end.
+//! Typed reader for one table of a TOML document. Records every problem under its full key, and finally reports unread
+//! keys as unknown.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use toml::{Table, Value};
 use super::error::Problem;
 use super::units;
 
-/// A table being read, and the problems found below it.
+/// A table being read, and the list that collects its problems.
 pub(super) struct Section<'a> {
     path: String,
     table: Table,
@@ -20,7 +20,7 @@ impl<'a> Section<'a> {
         Self { path: String::new(), table, problems }
     }
 
-    /// The full path of `key`.
+    /// Returns the full dotted path of `key`.
     pub(super) fn key(&self, key: &str) -> String {
         if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) }
     }
@@ -34,12 +34,12 @@ impl<'a> Section<'a> {
         self.table.contains_key(key)
     }
 
-    /// The keys that nobody has read yet.
+    /// Returns the keys that have not been read yet.
     pub(super) fn keys(&self) -> Vec<String> {
         self.table.keys().cloned().collect()
     }
 
-    /// Reads the sub-table `key`; an absent one reads as empty, so that its required keys are named.
+    /// Reads the sub-table `key`. A missing table reads as empty, so that its required keys are reported.
     pub(super) fn section<T>(&mut self, key: &str, read: impl FnOnce(&mut Section<'_>) -> T) -> T {
         let table = match self.table.remove(key) {
             None => Table::new(),
@@ -55,7 +55,7 @@ impl<'a> Section<'a> {
         result
     }
 
-    /// Reads a table whose keys are names and whose values are tables; absent reads as empty.
+    /// Reads a table of named sub-tables. A missing table reads as empty.
     pub(super) fn named_sections<T>(
         &mut self,
         key: &str,
@@ -65,17 +65,17 @@ impl<'a> Section<'a> {
         self.section(key, |section| {
             let names: Vec<String> = section.table.keys().cloned().collect();
             if names.len() > limit {
-                section.problem("", format!("{} entries, at most {limit} are allowed", names.len()));
+                section.problem("", format!("has {} entries, at most {limit} are allowed", names.len()));
             }
             let plain = |name: &str| !name.is_empty() && !name.contains('.');
             for name in names.iter().filter(|name| !plain(name)) {
-                section.problem("", format!("`{name}` is no name: it must not have points"));
+                section.problem("", format!("invalid name `{name}`: must not be empty or contain dots"));
             }
             names.iter().take(limit).map(|name| section.section(name, |s| read(name, s))).collect()
         })
     }
 
-    /// Reads an array of tables; absent reads as empty.
+    /// Reads an array of tables. A missing array reads as empty.
     pub(super) fn sections<T>(
         &mut self,
         key: &str,
@@ -91,7 +91,7 @@ impl<'a> Section<'a> {
             }
         };
         if items.len() > limit {
-            self.problem(key, format!("{} entries, at most {limit} are allowed", items.len()));
+            self.problem(key, format!("has {} entries, at most {limit} are allowed", items.len()));
         }
         let mut results = Vec::new();
         for (index, item) in items.into_iter().take(limit).enumerate() {
@@ -118,7 +118,7 @@ impl<'a> Section<'a> {
         }
     }
 
-    /// Reads a text that must be present and not empty; the empty text stands in for a problem.
+    /// Reads a required, non-empty string. Returns an empty string after recording a problem.
     pub(super) fn text(&mut self, key: &str) -> String {
         let present = self.has(key);
         match self.optional_text(key) {
@@ -130,7 +130,7 @@ impl<'a> Section<'a> {
         String::new()
     }
 
-    /// Reads one of `choices`; absent means `default`, or a problem without one.
+    /// Reads one of `choices`. A missing key yields `default`, or a problem if there is no default.
     pub(super) fn choice<T: Copy>(&mut self, key: &str, choices: &[(&str, T)], default: Option<T>) -> T {
         let fallback = default.unwrap_or(choices[0].1);
         if !self.has(key) {
@@ -196,7 +196,7 @@ impl<'a> Section<'a> {
         default
     }
 
-    /// Reads a size in bytes: an integer, or a text such as `8MiB`.
+    /// Reads a size in bytes: an integer, or a string such as `8MiB`.
     pub(super) fn bytes(&mut self, key: &str, default: u64, min: u64, max: u64) -> u64 {
         if let Some(Value::String(text)) = self.table.get(key) {
             let parsed = units::parse_bytes(text);
@@ -216,7 +216,7 @@ impl<'a> Section<'a> {
         self.integer(key, default, min, max)
     }
 
-    /// Reads a text such as `500ms`, `10s`, `1h` or `1d`; `None` if absent or wrong.
+    /// Reads a duration such as `500ms`, `10s`, `1h` or `1d`. Returns `None` if it is missing or invalid.
     pub(super) fn duration(&mut self, key: &str, min: Duration, max: Duration) -> Option<Duration> {
         let text = self.optional_text(key)?;
         match units::parse_duration(&text) {
@@ -240,7 +240,7 @@ impl<'a> Section<'a> {
             }
         };
         if items.len() > limit {
-            self.problem(key, format!("{} entries, at most {limit} are allowed", items.len()));
+            self.problem(key, format!("has {} entries, at most {limit} are allowed", items.len()));
         }
         let mut texts = Vec::new();
         for (index, item) in items.into_iter().take(limit).enumerate() {
@@ -255,7 +255,7 @@ impl<'a> Section<'a> {
         Some(texts)
     }
 
-    /// Reports the keys that nobody read.
+    /// Reports every unread key as unknown.
     pub(super) fn finish(self) {
         for key in self.table.keys() {
             let key = if self.path.is_empty() { key.clone() } else { format!("{}.{key}", self.path) };

@@ -1,6 +1,7 @@
-//! Which groups of complete windows are written: their checked form, the rules that lead to it, and the choice itself.
+//! The `having` and `top` settings, which select the groups of a closed window to emit: types, validation and
+//! evaluation.
 //!
-//! State holds all groups whatever is written, so these keys may change while a job runs.
+//! State holds all groups regardless of the selection, so these keys may change while a job runs.
 
 use super::expr::{self, Expr};
 use super::section::Section;
@@ -10,24 +11,24 @@ use crate::value::{Column, Value};
 
 const MAX_TOP: u64 = 10_000;
 
-/// What is written of the groups; all of them unless something is said.
+/// Selects the groups to emit. The default emits all of them.
 #[derive(Clone, Debug, Default)]
 pub struct Selection {
-    /// Over the columns of the output.
+    /// Predicate over the output columns.
     pub having: Option<Expr>,
     pub top: Option<Top>,
 }
 
-/// Of each window, the groups with the greatest values in one column of the output.
+/// Top-N: the groups of each window with the largest values in one output column.
 #[derive(Clone, Copy, Debug)]
 pub struct Top {
     pub groups: usize,
-    /// Index of the column.
+    /// Index of the output column to rank by.
     pub by: usize,
 }
 
 impl Selection {
-    /// Reads `having` and `top`; `output` are the columns of the output.
+    /// Reads `having` and `top`, which refer to the `output` columns.
     pub(super) fn read(section: &mut Section<'_>, output: &[Column], window: Window) -> Self {
         let having = section.has("having").then(|| {
             let text = section.text("having");
@@ -36,7 +37,8 @@ impl Selection {
         });
         let top = section.has("top").then(|| {
             if matches!(window, Window::Session { .. }) {
-                section.problem("top", "does not go with `session_gap`: each session is a window of its own");
+                section
+                    .problem("top", "cannot be combined with `session_gap`: each session is its own window");
             }
             section.section("top", |s| {
                 let groups = s.integer("n", 1, 1, MAX_TOP);
@@ -51,11 +53,10 @@ impl Selection {
         Self { having: having.flatten(), top: top.flatten() }
     }
 
-    /// Returns those of `rows` that are written. They come in the order of their windows, within a window in that of their
-    /// keys, which decides between equal values.
+    /// Returns the rows to emit. `rows` must be sorted by window and then by key; the key order breaks ties.
     ///
     /// # Errors
-    /// If `having` cannot be computed for one of them.
+    /// If `having` cannot be evaluated for a row.
     pub(crate) fn choose(
         &self,
         rows: impl Iterator<Item = Vec<Value>>,
@@ -68,9 +69,9 @@ impl Selection {
         }
         let Some(Top { groups, by }) = self.top else { return Ok(chosen) };
         let mut best = Vec::new();
-        // A row begins with the start of its window.
+        // The first column is the window start.
         for window in chosen.chunk_by_mut(|a, b| a.first() == b.first()) {
-            // Equal ones stay in their order.
+            // The sort is stable, so ties stay in key order.
             window.sort_by(|a, b| b[by].compare(&a[by]));
             best.extend(window.iter_mut().take(groups).map(std::mem::take));
         }
@@ -83,7 +84,7 @@ mod tests {
     use super::*;
     use crate::value::Type;
 
-    /// Window, key and value.
+    /// Builds rows from (window, key, value).
     fn rows(rows: &[(i64, &str, Value)]) -> Vec<Vec<Value>> {
         rows.iter()
             .map(|(at, key, value)| vec![Value::Time(*at), Value::Text((*key).into()), value.clone()])
@@ -91,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn the_greatest_of_each_window_and_the_first_key_of_equal_ones() {
+    fn top_keeps_the_largest_per_window_and_breaks_ties_by_key() {
         let all = rows(&[
             (0, "a", Value::Int(2)),
             (0, "b", Value::Decimal(3_500_000)),

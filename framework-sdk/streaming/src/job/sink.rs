@@ -1,6 +1,6 @@
-//! The `[sink]` of a job: its checked form, and the rules that lead to it.
+//! The `[sink]` section of a job file: its types and validation.
 //!
-//! Whatever the kind, output is first staged as files; what a kind decides is where a committed batch goes from there.
+//! Every sink first stages its output as files. The kind determines where a committed batch is published from there.
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr as _;
@@ -19,7 +19,7 @@ const MAX_KEY_COLUMNS: usize = 32;
 /// Where output goes once its batch is committed.
 #[derive(Clone, Debug)]
 pub struct Sink {
-    /// Folder in which output is staged; files are published there as well.
+    /// Directory in which output is staged. The file sink also publishes there.
     pub path: PathBuf,
     pub format: SinkFormat,
     pub target: SinkTarget,
@@ -27,44 +27,44 @@ pub struct Sink {
 
 #[derive(Clone, Debug)]
 pub enum SinkTarget {
-    /// The folder itself: each file is visible only once its batch is committed.
+    /// The directory itself. A file becomes visible only after its batch is committed.
     Files,
     Postgres(Box<PostgresTable>),
     Webhook(Webhook),
     Kafka(Box<KafkaTarget>),
-    /// The masters' registers; columns that name a row.
+    /// A table in the masters' registers, with its key columns.
     Table(Vec<String>),
     /// The driver's standard output.
     Stdout,
 }
 
-/// A topic that takes rows as JSON, each batch in one transaction.
+/// A Kafka topic that receives rows as JSON, one transaction per batch.
 #[derive(Clone, Debug)]
 pub struct KafkaTarget {
     pub cluster: KafkaCluster,
     pub topic: String,
-    /// Columns whose values are the messages' key: one as it is, several as a JSON array.
+    /// Columns that form the message key: a single value as is, several as a JSON array.
     pub key: Vec<String>,
 }
 
-/// A table, and how to get to it.
+/// A PostgreSQL table and its connection settings.
 #[derive(Clone, Debug)]
 pub struct PostgresTable {
     pub server: tokio_postgres::Config,
-    /// Read at each connection, so that a password may change while the job runs.
+    /// Read on every connect, so the password can be rotated while the job runs.
     pub password_file: Option<PathBuf>,
     pub tls: bool,
-    /// Certificates to trust, PEM; without it those of the web.
+    /// PEM file with the CA certificates to trust. Defaults to the public web CAs.
     pub ca_file: Option<PathBuf>,
-    /// One name, or schema and name.
+    /// The table name, optionally preceded by the schema.
     pub table: Vec<String>,
-    /// Columns that name a row: a later row of the same key takes its place. Without any, rows are added.
+    /// Upsert key: a later row with the same key replaces the earlier one. If empty, rows are appended.
     pub key: Vec<String>,
-    /// Make the table if it is not there.
+    /// Create the table if it does not exist.
     pub create: bool,
 }
 
-/// An address that takes each part of a batch as JSON lines.
+/// A URL that receives each part of a batch as JSON lines.
 #[derive(Clone, Debug)]
 pub struct Webhook {
     pub url: reqwest::Url,
@@ -76,7 +76,7 @@ pub struct Webhook {
 pub enum SinkFormat {
     Csv,
     Jsonl,
-    /// The text form of PostgreSQL's COPY.
+    /// The text format of PostgreSQL's COPY.
     Copy,
 }
 
@@ -91,7 +91,7 @@ impl SinkFormat {
 }
 
 impl Sink {
-    /// Returns the folders and files that the description itself names, with their keys.
+    /// Returns the paths that the job file sets explicitly, each with its key.
     pub(super) fn paths(&self) -> Vec<(&'static str, &Path)> {
         match &self.target {
             SinkTarget::Files => vec![("sink.path", &self.path)],
@@ -115,7 +115,7 @@ enum Kind {
     Stdout,
 }
 
-/// Reads the section. `columns` are those of the output; `checkpoint` is where a sink without a folder of its own stages it.
+/// Reads the section. `columns` are the output columns. Sinks without their own directory stage under `checkpoint`.
 pub(super) fn sink(section: &mut Section<'_>, columns: &[Column], checkpoint: &Path) -> Sink {
     let kinds = [
         ("files", Kind::Files),
@@ -147,7 +147,7 @@ pub(super) fn sink(section: &mut Section<'_>, columns: &[Column], checkpoint: &P
         Kind::Table => {
             let key = key(section, columns);
             if key.is_empty() {
-                section.problem("key", "missing: columns whose values name a row");
+                section.problem("key", "missing: list the columns that identify a row");
             }
             Sink { path: staged, format: SinkFormat::Jsonl, target: SinkTarget::Table(key) }
         }
@@ -170,16 +170,16 @@ fn postgres(section: &mut Section<'_>, columns: &[Column]) -> PostgresTable {
     let wanted = ca_file.is_some() || server.get_ssl_mode() == SslMode::Require;
     let tls = section.boolean("tls", wanted);
     if wanted && !tls {
-        section.problem("tls", "does not go with `ca_file`, or with `sslmode=require` in `url`");
+        section.problem("tls", "cannot be false with `ca_file`, or with `sslmode=require` in `url`");
     }
     server.ssl_mode(if tls { SslMode::Require } else { SslMode::Disable });
     let table: Vec<String> = section.text("table").split('.').map(str::to_owned).collect();
     if table.len() > 2 || table.iter().any(|name| name.contains('\0') || (table.len() > 1 && name.is_empty()))
     {
-        section.problem("table", "expected a name, or schema and name with a point between them");
+        section.problem("table", "expected `table` or `schema.table`");
     }
     if matches!(table.last().map(String::as_str), Some("tepui_stream_rows" | "tepui_stream_commit")) {
-        section.problem("table", "the sink keeps a table of its own under this name");
+        section.problem("table", "this name is reserved for an internal table of the sink");
     }
     let key = key(section, columns);
     PostgresTable {
@@ -221,18 +221,18 @@ fn server(section: &mut Section<'_>, has_password_file: bool) -> tokio_postgres:
             return tokio_postgres::Config::new();
         }
     };
-    // What libpq would take from the environment is another thing on each agent.
+    // Require these in the URL: libpq's defaults come from the environment, which differs between agents.
     for (missing, part) in [
         (server.get_hosts().is_empty() && server.get_hostaddrs().is_empty(), "host"),
         (server.get_user().is_none(), "user"),
         (server.get_dbname().is_none(), "database"),
     ] {
         if missing {
-            section.problem("url", format!("names no {part}"));
+            section.problem("url", format!("does not specify a {part}"));
         }
     }
     if has_password_file && server.get_password().is_some() {
-        section.problem("password_file", "there is a password in `url` as well");
+        section.problem("password_file", "cannot be combined with a password in `url`");
     }
     server
 }
@@ -244,9 +244,9 @@ fn webhook(section: &mut Section<'_>) -> Webhook {
         Some(url) => Webhook { url },
         None => {
             if !text.is_empty() {
-                section.problem("url", "expected an address that starts with http:// or https://");
+                section.problem("url", "expected a URL that starts with http:// or https://");
             }
-            Webhook { url: reqwest::Url::parse("http://localhost").expect("a plain address") }
+            Webhook { url: reqwest::Url::parse("http://localhost").expect("the literal is a valid URL") }
         }
     }
 }

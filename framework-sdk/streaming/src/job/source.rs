@@ -1,4 +1,4 @@
-//! The `[source]` of a job: its checked form, and the rules that lead to it.
+//! The `[source]` section of a job file: its types and validation.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -15,25 +15,25 @@ use crate::source::generator;
 use crate::value::{Column, Type};
 
 const MAX_PARTITIONS: u64 = 1000;
-/// Of each partition.
+/// Per partition.
 const MAX_GENERATED_PER_SECOND: u64 = 1_000_000;
 const MAX_GENERATED: u64 = 1_000_000_000_000;
 
-/// Where records come from, and what is in them.
+/// The source of a job: where records come from, and their schema.
 #[derive(Clone, Debug)]
 pub struct Source {
     pub input: Input,
-    /// The stream ends when all that there is has been consumed.
+    /// The stream ends once all available input has been consumed.
     pub finite: bool,
     /// The columns that are read; others in the input are ignored.
     pub columns: Vec<Column>,
-    /// Field texts that stand for an absent value.
+    /// Field values that are read as null.
     pub null_values: Vec<String>,
     pub event_time: Option<EventTime>,
     pub on_bad_record: OnBadRecord,
 }
 
-/// A source that can be read again as it was; what is received is made so by writing it down.
+/// A replayable input. Received records are made replayable by a WAL.
 #[derive(Clone, Debug)]
 pub enum Input {
     Files(Folder),
@@ -42,26 +42,27 @@ pub enum Input {
     Received(Box<Receiver>),
 }
 
-/// A folder of CSV files.
+/// A directory of CSV files.
 #[derive(Clone, Debug)]
 pub struct Folder {
     pub path: PathBuf,
     pub compression: Compression,
 }
 
-/// Numbered records, or numbered events; `source/generator.rs` and `source/nexmark.rs` say which.
+/// Generates numbered records (`source/generator.rs`) or NEXMark events (`source/nexmark.rs`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Generator {
-    /// Of each partition.
+    /// Per partition.
     pub records_per_second: u64,
     pub partitions: u64,
-    /// Of each partition; without it they never end. Positions mean the same whatever it is.
+    /// Number of records per partition; unbounded if `None`. It does not affect the meaning of positions.
     #[serde(skip)]
     pub records: Option<u64>,
-    /// Whether they come no faster than that; otherwise as fast as they are taken. Their own times keep the pace in any case.
+    /// Limit output to `records_per_second`. Otherwise records are generated as fast as they are consumed. Event times
+    /// follow the configured rate either way.
     #[serde(skip)]
     pub paced: bool,
-    /// Makes them the events of an auction house.
+    /// If set, generate NEXMark auction events with this seed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nexmark_seed: Option<u64>,
 }
@@ -70,18 +71,19 @@ pub struct Generator {
 pub enum Compression {
     None,
     Gzip,
-    /// By the file's name: `.gz` is gzip.
+    /// Detect by file name: `.gz` is gzip.
     Auto,
 }
 
-/// Where a record's own time stands, and how long to wait for stragglers.
+/// Event-time settings: the timestamp column, and how long to wait for out-of-order records.
 #[derive(Clone, Debug)]
 pub struct EventTime {
     pub column: String,
     pub format: TimeFormat,
     /// How far the watermark stays behind the highest event time seen.
     pub watermark_delay: Duration,
-    /// In a job with windows, a record whose time is further ahead of the clock is a bad one: it would make all others late.
+    /// In a windowed job, a record further than this ahead of the wall clock is a bad record: it would make all others
+    /// late.
     pub max_ahead: Duration,
 }
 
@@ -89,26 +91,26 @@ pub struct EventTime {
 #[serde(rename_all = "snake_case")]
 pub enum TimeFormat {
     Rfc3339,
-    /// Date and time without an offset, taken as UTC.
+    /// Date and time without an offset, interpreted as UTC.
     DateTimeUtc,
     UnixMs,
     UnixS,
 }
 
-/// What happens to a record that does not fit its declared types.
+/// What happens to a record that does not match its declared types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OnBadRecord {
     /// The job fails, naming file and record.
     Fail,
-    /// The record is counted and left out.
+    /// The record is counted and skipped.
     Skip,
-    /// As `Skip`, and its text is kept with the reason.
+    /// Like `Skip`, but the record's text is kept as a dead letter with the reason.
     DeadLetter,
 }
 
 impl Source {
-    /// Returns the folders and files that the description names, with their keys.
+    /// Returns the paths in this section, each with its key.
     pub(super) fn paths(&self) -> Vec<(&'static str, &Path)> {
         match &self.input {
             Input::Files(folder) => vec![("source.path", &folder.path)],
@@ -152,12 +154,12 @@ pub(super) fn source(section: &mut Section<'_>) -> Source {
         && finite
         && topic.from == Begin::Latest
     {
-        section.problem("from", "a finite source that begins at its end has nothing to read");
+        section.problem("from", "`latest` cannot be combined with `finite = true`: nothing would be read");
     }
     if finite && matches!(input, Input::Received(_)) {
-        section.problem("finite", "nobody can say that no sender will come any more");
+        section.problem("finite", "not supported for http and tcp sources, which are unbounded");
     }
-    // An empty field is all that CSV has for an absent value.
+    // CSV can only express null as an empty field.
     let nothing = if matches!(input, Input::Files(_)) { vec![String::new()] } else { Vec::new() };
     let null_values = section.texts("null_values", 16).unwrap_or(nothing);
     let on_bad_record = section.choice(
@@ -189,7 +191,7 @@ fn columns(section: &mut Section<'_>, input: &mut Input) -> Vec<Column> {
         let name = s.text("name");
         let mut kind = column_type(s, "type");
         if !name.is_empty() && !names.insert(name.clone()) {
-            s.problem("name", format!("column `{name}` is named twice"));
+            s.problem("name", format!("column `{name}` is declared twice"));
         }
         if let Input::Kafka(topic) = input {
             let parts = [
@@ -201,7 +203,7 @@ fn columns(section: &mut Section<'_>, input: &mut Input) -> Vec<Column> {
             ];
             let (taken, fixed) = s.choice("from", &parts, Some(parts[0].1));
             if let (Some(fixed), Some(found)) = (fixed, kind.filter(|kind| Some(*kind) != fixed)) {
-                s.problem("type", format!("what this column is taken from is {fixed}, not {found}"));
+                s.problem("type", format!("must be {fixed} for this value of `from`, not {found}"));
             }
             kind = fixed.or(kind);
             topic.taken.push(taken);
@@ -212,16 +214,16 @@ fn columns(section: &mut Section<'_>, input: &mut Input) -> Vec<Column> {
         receiver.taken = vec![Taken::Value; columns.len()];
     }
     if columns.is_empty() {
-        section.problem("columns", if present { "must name at least one column" } else { "missing" });
+        section.problem("columns", if present { "must list at least one column" } else { "missing" });
     }
     columns
 }
 
-// Everything about the records is known, so nothing else can be said about them.
+// The schema of generated records is fixed, so the job file cannot configure it.
 fn generated(section: &mut Section<'_>, nexmark: bool) -> Source {
     let generator = Generator {
         records_per_second: section.integer("records_per_second", 1000, 1, MAX_GENERATED_PER_SECOND),
-        // Events refer to each other, so they are one sequence.
+        // NEXMark events refer to each other, so they form a single sequence.
         partitions: if nexmark { 1 } else { section.integer("partitions", 1, 1, MAX_PARTITIONS) },
         records: section.has("records").then(|| section.integer("records", 1, 1, MAX_GENERATED)),
         paced: section.boolean("paced", true),
@@ -231,7 +233,7 @@ fn generated(section: &mut Section<'_>, nexmark: bool) -> Source {
         input: Input::Generator(generator),
         finite: generator.records.is_some(),
         columns: generator::columns(&generator),
-        // Events have columns that are absent.
+        // NEXMark events have null columns.
         null_values: if nexmark { vec![String::new()] } else { Vec::new() },
         event_time: Some(EventTime {
             column: "time".to_owned(),
@@ -268,7 +270,11 @@ fn event_time(section: &mut Section<'_>, columns: &[Column]) -> EventTime {
             if !fits {
                 section.problem(
                     "column",
-                    format!("column `{column}` of type {} does not fit the format", found.kind),
+                    format!(
+                        "column `{column}` of type {} does not match `format`: rfc3339 needs time or text, \
+                         date_time_utc needs text, unix_ms and unix_s need int or text",
+                        found.kind
+                    ),
                 );
             }
         }

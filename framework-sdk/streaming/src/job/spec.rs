@@ -1,4 +1,4 @@
-//! The checked form of a job description. Values of these types come only from `check.rs`, so their users rely on them.
+//! The validated job specification. Only `check.rs` constructs these types, so their users can rely on its rules.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,14 +15,14 @@ use crate::program::Program;
 use crate::receiver::RestartPolicy;
 use crate::value::{Column, Type};
 
-/// A checked streaming job.
+/// A validated streaming job.
 #[derive(Clone, Debug)]
 pub struct Job {
     /// Also the driver's name, and the scope of the job's registers.
     pub name: String,
-    /// Role in which driver and executors take resources.
+    /// Role to which the resources of driver and executors are allocated.
     pub role: String,
-    /// Pieces that a batch is cut into; they run in parallel.
+    /// Number of slots that a batch is split into. They run in parallel.
     pub slots: u32,
     pub source: Source,
     pub operators: Vec<Operator>,
@@ -32,29 +32,29 @@ pub struct Job {
     pub batch: Batch,
     pub executors: Executors,
     pub back_pressure: BackPressure,
-    /// How often a slot is run again after faults that may pass.
+    /// Retry policy for slots that fail with transient errors.
     pub supervision: RestartPolicy,
-    /// Where agents fetch the program that runs the job; without it they run `tepui`.
+    /// URI from which agents fetch the program that runs the job. If `None`, they run `tepui`.
     pub binary: Option<String>,
-    /// Has the functions that the job calls.
+    /// Provides the user-defined functions that the job calls.
     pub(crate) program: Program,
-    /// The text it was made from; it travels to drivers and executors, which check it again.
+    /// The TOML source. It is passed to drivers and executors, which validate it again.
     pub(crate) text: String,
 }
 
 impl Job {
-    /// Checks a job description.
+    /// Parses and validates a job file.
     ///
     /// # Errors
-    /// All problems found, each naming its key.
+    /// All problems found, each with its key.
     pub fn from_toml_str(text: &str) -> Result<Self, JobError> {
         check::job(text)
     }
 
-    /// Returns the job with relative paths taken from `base`.
+    /// Returns the job with relative paths resolved against `base`.
     ///
     /// # Errors
-    /// If the changed description does not hold together any more; the original always does.
+    /// If the job is no longer valid with the resolved paths.
     pub fn with_base(&self, base: &Path) -> Result<Self, JobError> {
         let changes: Vec<_> = self
             .paths()
@@ -65,7 +65,7 @@ impl Job {
         Ok(Self { program: self.program.clone(), ..job })
     }
 
-    /// Returns the first folder or file whose path is not absolute: such a job cannot run elsewhere.
+    /// Returns the first relative path, with its key. A job that has one cannot run on other hosts.
     pub fn relative_path(&self) -> Option<(String, &Path)> {
         self.paths().find(|(_, path)| path.is_relative())
     }
@@ -81,7 +81,7 @@ impl Job {
         fixed.map(|(key, path)| (key.to_owned(), path)).chain(tables)
     }
 
-    /// Returns the TOML that this job was made from.
+    /// Returns the TOML that this job was parsed from.
     pub fn as_toml(&self) -> &str {
         &self.text
     }
@@ -98,36 +98,38 @@ impl Job {
         output_columns(self.pipeline_columns(), self.aggregate.as_ref())
     }
 
-    /// Returns how often a record counts in the output, whatever fails.
+    /// Returns the job's processing guarantee.
     pub fn guarantee(&self) -> Guarantee {
         Guarantee::of(self)
     }
 
-    /// Returns a hash of everything that gives committed state its meaning: a driver refuses to continue a register that was
-    /// written by a job with another one. Batch sizes, executors and what happens to bad records may change freely; folders too, if
-    /// what is in them moves along: the source's files, the state, and the published output of the last batch.
+    /// Returns the topology hash, which covers everything that determines the meaning of committed state. A driver
+    /// rejects a register written under a different hash.
+    ///
+    /// Batch sizes, executors and bad-record handling may change freely. So may directories, provided their contents
+    /// move too: the source files, the state, and the published output of the last batch.
     pub fn topology_hash(&self) -> String {
         topology::hash(self)
     }
 
-    /// Whether this job goes on from state under such a hash.
+    /// Returns whether this job can resume from state written under `topology_hash`.
     pub(crate) fn continues(&self, topology_hash: &str) -> bool {
         topology::is_known(self, topology_hash)
     }
 
-    /// Returns the keys because of which the two jobs cannot go on from each other's state.
+    /// Returns the job file keys that make the state of the two jobs incompatible.
     pub(crate) fn differences(&self, other: &Self) -> Vec<&'static str> {
         topology::differences(self, other)
     }
 
-    /// Returns a hash of the description as it was written: executors work for drivers with the same one.
+    /// Returns a hash of the job file's exact text. An executor accepts a driver with the same hash.
     pub(crate) fn text_hash(&self) -> String {
         hex_sha256(self.text.as_bytes())
     }
 
-    /// Returns the same for descriptions that differ in nothing but `executors.count`, which is no concern of an executor.
+    /// Returns a hash of the job file that ignores `executors.count`, which does not affect an executor.
     pub(crate) fn work_hash(&self) -> String {
-        // The text was read before, so it can be read again.
+        // The text has been parsed before, so this cannot fail.
         let text = edit(&self.text, &[("executors.count", toml::Value::Integer(1))]).unwrap_or_default();
         hex_sha256(text.as_bytes())
     }
@@ -149,7 +151,7 @@ pub(super) fn output_columns(columns: Vec<Column>, aggregate: Option<&Aggregate>
 #[derive(Clone, Debug)]
 pub enum Operator {
     Filter(Expr),
-    /// A computed column, in the place of the one of its name or behind the others.
+    /// A computed column. It replaces the column of the same name, or is appended.
     Map(Column, Term),
     Split(Split),
     Call(Call),
@@ -158,7 +160,7 @@ pub enum Operator {
 }
 
 impl Operator {
-    /// Makes of the columns that come in those that go out.
+    /// Transforms the operator's input columns into its output columns.
     pub(crate) fn shape(&self, columns: &mut Vec<Column>) {
         match self {
             Self::Filter(_) => {}
@@ -194,15 +196,15 @@ pub struct Aggregate {
     pub selection: Selection,
 }
 
-/// Windows of event time, since 1970, UTC. The names of the fields tell the forms apart in the topology's hash.
+/// Event-time windows, aligned to the Unix epoch. The field names distinguish the variants in the topology hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
 pub enum Window {
     /// `[k·size + offset, (k+1)·size + offset)`.
     Tumbling { size_ms: i64, offset_ms: i64 },
-    /// `[k·every + offset, k·every + offset + size)`: a record is in each that covers it.
+    /// `[k·every + offset, k·every + offset + size)`. A record belongs to every window that covers it.
     Hopping { size_ms: i64, every_ms: i64, offset_ms: i64 },
-    /// For each key, records that are less than the gap apart.
+    /// Per key, a run of records that are less than the gap apart.
     Session { session_gap_ms: i64 },
 }
 
@@ -219,9 +221,9 @@ pub struct AggregateValue {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AggregateFunction {
-    /// Records, or records in which the column is present.
+    /// Counts records, or the non-null values of a column.
     Count,
-    /// Zero for no values.
+    /// The sum of no values is zero.
     Sum,
     Min,
     Max,
@@ -235,7 +237,7 @@ pub struct Batch {
     pub max_records: u64,
     /// Uncompressed bytes.
     pub max_bytes: u64,
-    /// After this time without an answer a slot is run elsewhere as well.
+    /// A slot that has no result after this time gets a second attempt on another executor.
     pub slot_timeout: Duration,
 }
 
@@ -253,7 +255,7 @@ pub struct BackPressure {
     pub target: Duration,
     /// Batches are never made smaller than this.
     pub min_records: u64,
-    /// Gains of the controller in `batch/pressure.rs`: how much the present error counts, those before it, and the trend.
+    /// Proportional, integral and derivative gains of the PID controller in `batch/pressure.rs`.
     pub proportional: f64,
     pub integral: f64,
     pub derivative: f64,

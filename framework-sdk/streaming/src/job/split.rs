@@ -1,17 +1,17 @@
-//! Making several records of one: the checked form, and the rules that lead to it.
+//! The `split` operator, which turns one record into several: its type and validation.
 
 use super::expr;
 use super::section::Section;
 use crate::value::{Column, Type};
 
-/// Makes a record of each part of a text.
+/// Splits a text column and emits one record per non-empty part.
 #[derive(Clone, Debug)]
 pub struct Split {
-    /// Column of the text.
+    /// The text column to split.
     pub column: String,
-    /// What takes its place: a part that is not empty.
+    /// Name of the output column, which replaces the input column.
     pub into: String,
-    /// Stands between the parts; blanks do without it.
+    /// Separator between parts. Defaults to whitespace.
     pub separator: Option<String>,
 }
 
@@ -30,7 +30,7 @@ impl Split {
             _ => {}
         }
         if into != column && columns.iter().any(|known| known.name == into) {
-            section.problem("into", format!("column `{into}` is there already"));
+            section.problem("into", format!("column `{into}` already exists"));
         }
         Self { column, into, separator }
     }

@@ -1,4 +1,4 @@
-//! A job in words, step by step: what `tepui stream plan` shows.
+//! Human-readable plan of a job, as shown by `tepui stream plan`.
 
 use serde::Serialize;
 use tokio_postgres::config::Host;
@@ -18,7 +18,7 @@ pub struct Step {
 }
 
 impl Job {
-    /// Returns what happens to a record, from its source to its sink, and how.
+    /// Returns the processing steps from source to sink, followed by the execution settings.
     pub fn steps(&self) -> Vec<Step> {
         let mut steps = Vec::new();
         let mut add = |part, text| steps.push(Step { part, text });
@@ -26,7 +26,10 @@ impl Job {
         add("columns", columns(&self.source.columns));
         if let Some(event_time) = &self.source.event_time {
             let delay = seconds(event_time.watermark_delay.as_millis());
-            add("event time", format!("column {}, watermark {delay} behind the newest", event_time.column));
+            add(
+                "event time",
+                format!("column {}, watermark {delay} behind the latest event time", event_time.column),
+            );
         }
         for (index, operator) in self.operators.iter().enumerate() {
             match operator {
@@ -44,10 +47,7 @@ impl Job {
                 }
                 Operator::Call(call) => {
                     let returned = columns(&call.columns);
-                    add(
-                        "call",
-                        format!("{}, a function of its own program, returns {returned}", call.function),
-                    );
+                    add("call", format!("user-defined function {}, returns {returned}", call.function));
                 }
                 Operator::Project(projections) => {
                     let name = |p: &Projection| match p.input == p.output.name {
@@ -58,7 +58,7 @@ impl Job {
                 }
                 Operator::Join(join) => {
                     let (table, only) = (&join.table, join.missing == Missing::Drop);
-                    let only = if only { "; rows without a match are left out" } else { "" };
+                    let only = if only { "; rows without a match are dropped" } else { "" };
                     let path = table.path.display();
                     add("join", format!("{} of {path} by {}{only}", columns(&table.columns), join.on.name));
                 }
@@ -75,7 +75,7 @@ impl Job {
             }
             if let Some(top) = aggregate.selection.top {
                 let by = &self.output_columns()[top.by].name;
-                add("top", format!("{} of each window, greatest {by} first", top.groups));
+                add("top", format!("{} per window, largest {by} first", top.groups));
             }
         }
         add("sink", sink(&self.sink));
@@ -90,12 +90,12 @@ impl Job {
         steps
     }
 
-    /// What an operator was written as.
+    /// Returns an operator's expression as written in the job file.
     fn operator_text(&self, index: usize, key: &str) -> String {
         self.text_of(|job| job.get("operators")?.get(index)?.get(key))
     }
 
-    /// A text as it was written.
+    /// Returns a string value as written in the job file.
     fn text_of(&self, find: impl FnOnce(&Table) -> Option<&Value>) -> String {
         let job: Table = toml::from_str(&self.text).unwrap_or_default();
         find(&job).and_then(Value::as_str).unwrap_or_default().to_owned()
@@ -111,7 +111,7 @@ fn source(source: &Source) -> String {
                 MessageFormat::Json => "JSON",
                 MessageFormat::Csv => "CSV",
             };
-            let from = if topic.from == Begin::Latest { ", from its end" } else { "" };
+            let from = if topic.from == Begin::Latest { ", from the latest offset" } else { "" };
             format!("{format} in Kafka topic {}{from}, {}", topic.topic, cluster(&topic.cluster))
         }
         Input::Received(receiver) => {
@@ -124,11 +124,11 @@ fn source(source: &Source) -> String {
                 Protocol::Tcp => "TCP",
             };
             let disks = if receiver.copies == 1 { "one disk" } else { "the disks of two agents" };
-            format!("{format} lines received over {protocol} at {}, on {disks} first", receiver.listen)
+            format!("{format} lines received over {protocol} at {}, persisted on {disks}", receiver.listen)
         }
     };
     if source.finite {
-        text.push_str("; ends with them");
+        text.push_str("; finite");
     }
     text
 }
@@ -136,11 +136,11 @@ fn source(source: &Source) -> String {
 fn generated(generator: &Generator) -> String {
     let (rate, partitions) = (generator.records_per_second, generator.partitions);
     let mut text = match generator.nexmark_seed {
-        Some(_) => format!("generated events of an auction house, {rate} a second"),
-        None => format!("generated records, {rate} a second in each of {partitions} partitions"),
+        Some(_) => format!("generated NEXMark auction events, {rate} per second"),
+        None => format!("generated records, {rate} per second in each of {partitions} partitions"),
     };
     if !generator.paced {
-        text.push_str(" of their own time, as fast as they are taken");
+        text.push_str(" in event time, unthrottled");
     }
     text
 }
@@ -165,7 +165,7 @@ fn window(window: Window) -> String {
         Window::Hopping { size_ms, every_ms, offset_ms } => {
             format!("{}, one every {}{}", time(size_ms), time(every_ms), with(offset_ms))
         }
-        Window::Session { session_gap_ms } => format!("sessions, which end after {}", time(session_gap_ms)),
+        Window::Session { session_gap_ms } => format!("sessions with a gap of {}", time(session_gap_ms)),
     }
 }
 
@@ -218,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_examples_in_words() {
+    fn plans_describe_the_example_jobs() {
         let text = |text: &str| {
             let steps = Job::from_toml_str(text).unwrap().steps();
             steps.iter().map(|step| format!("{}: {}\n", step.part, step.text)).collect::<String>()
@@ -227,7 +227,9 @@ mod tests {
         assert!(flights.contains("window: 1 d\naggregate: count(records) as flights, "), "{flights}");
         let events = text(include_str!("../../../../examples/events.toml"));
         assert!(
-            events.contains("JSON lines received over HTTP at 0.0.0.0:8088, on the disks of two agents"),
+            events.contains(
+                "JSON lines received over HTTP at 0.0.0.0:8088, persisted on the disks of two agents"
+            ),
             "{events}"
         );
         let clicks = text(include_str!("../../../../examples/clicks.toml"));
@@ -243,7 +245,7 @@ mod tests {
         let currency = text(include_str!("../../../../examples/nexmark/q1.toml"));
         assert!(currency.contains("map: price * 908 / 1000 as price int"), "{currency}");
         let hottest = text(include_str!("../../../../examples/nexmark/q5.toml"));
-        assert!(hottest.contains("top: 1 of each window, greatest bids first"), "{hottest}");
+        assert!(hottest.contains("top: 1 per window, largest bids first"), "{hottest}");
         let new = text(include_str!("../../../../examples/nexmark/q8.toml"));
         assert!(new.contains("having: registered > 0 and auctions > 0"), "{new}");
     }

@@ -1,14 +1,14 @@
-//! Values that are computed from a row: columns and literals, and exact arithmetic over numbers.
+//! Value expressions over a row: columns, literals and exact arithmetic.
 //!
-//! | | whole numbers | with a decimal |
+//! | | integers | with a decimal operand |
 //! |---|---|---|
 //! | `+` `-` | exact | exact |
-//! | `*` | exact | six digits after the point, halves go away from zero |
-//! | `/` | without the fraction | the same |
-//! | `%` | has the sign of what is divided | the same |
+//! | `*` | exact | six decimal places, rounded half away from zero |
+//! | `/` | truncated | six decimal places, rounded half away from zero |
+//! | `%` | has the sign of the dividend | has the sign of the dividend |
 //!
-//! With an absent value the result is absent. A result out of range, and a division by zero, have none: what becomes of the
-//! row is its user's to decide. No floating point, for the reason that `value.rs` gives.
+//! A null operand gives null. Overflow and division by zero are errors, and the caller decides what happens to the row.
+//! There is no floating point; `value.rs` explains why.
 
 use std::borrow::Cow;
 
@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use crate::value::{self, DECIMAL_LIMIT, Type, Value};
 
-/// A checked value over the columns it was parsed for.
+/// A type-checked value expression over the columns it was parsed for.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Term {
@@ -35,7 +35,7 @@ pub enum Arithmetic {
     Remainder,
 }
 
-/// Why there is no result.
+/// An arithmetic error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Uncomputable {
     #[error("a result is out of range")]
@@ -70,7 +70,7 @@ impl Arithmetic {
         })
     }
 
-    /// Returns the type of the result, `None` if there is no arithmetic of these types.
+    /// Returns the result type, or `None` if the operand types do not support arithmetic.
     pub(super) fn output(left: Type, right: Type) -> Option<Type> {
         match (left, right) {
             (Type::Int, Type::Int) => Some(Type::Int),
@@ -85,7 +85,7 @@ impl Arithmetic {
         }
         match (left.millionths(), right.millionths()) {
             (Some(left), Some(right)) => self.decimal(left, right).map(Value::Decimal),
-            // Anything but numbers was refused with the job, so one of them is absent.
+            // Validation rejects non-numeric operands, so one of them is null.
             _ => Ok(Value::Null),
         }
     }
@@ -102,7 +102,7 @@ impl Arithmetic {
         result.ok_or(Uncomputable::OutOfRange)
     }
 
-    /// The same in millionths.
+    /// Applies the operation to decimals, given in millionths.
     fn decimal(self, left: i128, right: i128) -> Result<i128, Uncomputable> {
         let one = value::scale_of(Type::Decimal);
         let result = match self {
@@ -134,7 +134,7 @@ mod tests {
     ];
 
     #[test]
-    fn results_are_exact_or_none() {
+    fn results_are_exact_or_errors() {
         let decimal = |text: &str| Type::Decimal.parse(text).unwrap();
         for (left, symbol, right, result) in [
             (Value::Int(7), "/", Value::Int(-2), Ok(Value::Int(-3))),

@@ -1,4 +1,4 @@
-//! What a description may say, and how it is told that it says something else.
+//! Tests of job file validation, its error messages, and the topology hash.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::value::{Column, Type};
 
 const GOOD: &str = include_str!("../../../../examples/flights.toml");
 
-/// For expressions: one of each type.
+/// Returns one column of each type, for expression tests.
 pub(super) fn columns() -> Vec<Column> {
     [("carrier", Type::Text), ("delay", Type::Int), ("fare", Type::Decimal), ("late", Type::Bool)]
         .map(|(name, kind)| Column { name: name.to_owned(), kind })
@@ -22,7 +22,7 @@ fn problems(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_example_is_understood() {
+fn the_example_job_is_parsed() {
     let job = Job::from_toml_str(GOOD).unwrap();
     assert_eq!((job.name.as_str(), job.slots, job.role.as_str()), ("flights", 4, "*"));
     assert!(job.source.finite);
@@ -38,7 +38,7 @@ fn the_example_is_understood() {
 fn every_problem_names_its_key() {
     let text = |v: &str| Value::String(v.to_owned());
     let cases: Vec<(&str, Value, &str)> = vec![
-        ("name", text("Flights!"), "name: must be 1 to 63 of a-z"),
+        ("name", text("Flights!"), "name: must be 1 to 63 characters from a-z"),
         ("name", Value::Integer(1), "name: expected a string, found integer"),
         ("nmae", text("x"), "nmae: unknown key"),
         ("slots", Value::Integer(0), "slots: must be between 1 and 32"),
@@ -47,8 +47,8 @@ fn every_problem_names_its_key() {
         ("source.kind", text("pulsar"), "source.kind: unknown value `pulsar`, expected one of `files`"),
         ("source.kind", text("generator"), "source.path: unknown key"),
         ("source.path", text(""), "source.path: must not be empty"),
-        ("source.path", text("s3://bucket"), "source.path: only folders and file:// URIs"),
-        ("source.path", text("file://bucket"), "source.path: a file URI has the form"),
+        ("source.path", text("s3://bucket"), "source.path: only local paths and file:// URIs"),
+        ("source.path", text("file://bucket"), "source.path: a file URI needs an absolute path"),
         ("source.pth", text("x"), "source.pth: unknown key"),
         ("source.finite", text("yes"), "source.finite: expected true or false, found string"),
         (
@@ -56,7 +56,7 @@ fn every_problem_names_its_key() {
             text("zip"),
             "source.compression: unknown value `zip`, expected one of `auto`",
         ),
-        ("source.columns", Value::Array(vec![]), "source.columns: must name at least one column"),
+        ("source.columns", Value::Array(vec![]), "source.columns: must list at least one column"),
         ("source.columns", Value::Array(vec![Value::Integer(1)]), "source.columns[0]: expected a table"),
         (
             "source.null_values",
@@ -66,12 +66,12 @@ fn every_problem_names_its_key() {
         (
             "source.event_time.column",
             text("when"),
-            "source.event_time.column: unknown column `when`, known are carrier",
+            "source.event_time.column: unknown column `when`; available columns: carrier",
         ),
         (
             "source.event_time.column",
             text("dep_delay"),
-            "column `dep_delay` of type int does not fit the format",
+            "column `dep_delay` of type int does not match `format`",
         ),
         (
             "source.event_time.watermark_delay",
@@ -87,15 +87,15 @@ fn every_problem_names_its_key() {
         ("window.size", text("0ms"), "window.size: must be between"),
         ("window.kind", text("hopping"), "window.kind: unknown value `hopping`, expected `tumbling`"),
         ("window.every", text("2d"), "window.every: must be between"),
-        ("window.every", text("1m"), "window.every: a record would be in 1440 windows, at most 1000"),
+        ("window.every", text("1m"), "window.every: each record would be in 1440 windows, at most 1000"),
         ("window.session_gap", text("0ms"), "window.session_gap: must be between"),
-        ("window.session_gap", text("5m"), "window.size: does not go with `session_gap`"),
+        ("window.session_gap", text("5m"), "window.size: cannot be combined with `session_gap`"),
         (
             "aggregate.keys",
             Value::Array(vec![text("airline")]),
             "aggregate.keys[0]: unknown column `airline`",
         ),
-        ("aggregate.values", Value::Array(vec![]), "aggregate.values: must name at least one value"),
+        ("aggregate.values", Value::Array(vec![]), "aggregate.values: must list at least one value"),
         (
             "sink.format",
             text("parquet"),
@@ -120,17 +120,17 @@ fn every_problem_names_its_key() {
 }
 
 #[test]
-fn receivers_are_checked_and_say_what_they_promise() {
+fn receivers_are_validated_and_report_their_guarantee() {
     let events = include_str!("../../../../examples/events.toml");
     let job = Job::from_toml_str(events).unwrap();
     assert_eq!(job.guarantee(), Guarantee::ExactlyOnce);
-    let Input::Received(receiver) = &job.source.input else { panic!("another input") };
+    let Input::Received(receiver) = &job.source.input else { panic!("unexpected input kind") };
     assert_eq!(receiver.wal_of("a1").display().to_string(), "/var/lib/tepui/received/a1");
     assert_eq!((receiver.copies, receiver.restarts.max_restarts), (2, 10));
     let text = |v: &str| Value::String(v.to_owned());
     for (key, value, expected) in [
-        ("source.listen", text("8088"), "source.listen: expected an address and a port"),
-        ("source.finite", Value::Boolean(true), "source.finite: nobody can say"),
+        ("source.listen", text("8088"), "source.listen: expected an IP address and a port"),
+        ("source.finite", Value::Boolean(true), "source.finite: not supported for http and tcp"),
         ("source.copies", Value::Integer(3), "source.copies: must be between 1 and 2"),
         (
             "source.supervision.on_exhausted",
@@ -149,7 +149,7 @@ fn receivers_are_checked_and_say_what_they_promise() {
 }
 
 #[test]
-fn operators_and_aggregates_are_checked_against_the_columns_they_get() {
+fn operators_and_aggregates_are_validated_against_their_input_columns() {
     let with = |old: &str, new: &str| {
         assert!(GOOD.contains(old), "{old}");
         GOOD.replace(old, new)
@@ -161,7 +161,7 @@ fn operators_and_aggregates_are_checked_against_the_columns_they_get() {
         ),
         (
             with("as = \"delay\" }", "as = \"carrier\" }"),
-            "operators[0].project: column `carrier` is made twice",
+            "operators[0].project: column `carrier` is defined twice",
         ),
         (
             with("as = \"delay\" }", "as = \"delay\", cast = \"float\" }"),
@@ -169,7 +169,7 @@ fn operators_and_aggregates_are_checked_against_the_columns_they_get() {
         ),
         (
             with("as = \"delay\" }", "as = \"delay\", cast = \"text\" }"),
-            "aggregate.values[2].column: a column of type text cannot be added up",
+            "aggregate.values[2].column: `sum` and `avg` need an int or decimal column, not text",
         ),
         (
             with("function = \"sum\"", "function = \"median\""),
@@ -177,7 +177,7 @@ fn operators_and_aggregates_are_checked_against_the_columns_they_get() {
         ),
         (
             with("as = \"flights\"", "as = \"carrier\""),
-            "aggregate.values: output column `carrier` is made twice",
+            "aggregate.values: output column `carrier` is defined twice",
         ),
         (
             with("[[operators]]", "[[operators]]\nfilter = \"x == 1\""),
@@ -193,7 +193,7 @@ fn operators_and_aggregates_are_checked_against_the_columns_they_get() {
         ),
         (
             with("[[operators]]", "[[operators]]\nmap = \"dep_delay * carrier\"\nas = \"x\"\n[[operators]]"),
-            "operators[0].map: `*` takes int and decimal, not int and text",
+            "operators[0].map: `*` needs int or decimal operands, not int and text",
         ),
         (
             with("[[operators]]", "[[operators]]\nsplit = { column = \"dep_delay\" }\n[[operators]]"),
@@ -201,13 +201,13 @@ fn operators_and_aggregates_are_checked_against_the_columns_they_get() {
         ),
         (
             with("[aggregate]", "[aggregate]\nhaving = \"delay > 5\""),
-            "aggregate.having: unknown column `delay`, known are window_start",
+            "aggregate.having: unknown column `delay`; available columns: window_start",
         ),
         (
             with("[aggregate]", "[aggregate]\ntop = { by = \"delay\" }"),
             "aggregate.top.by: unknown column `delay`",
         ),
-        (with("[window]\nkind = \"tumbling\"\nsize = \"1d\"", ""), "window: missing: an aggregation"),
+        (with("[window]\nkind = \"tumbling\"\nsize = \"1d\"", ""), "window: missing: a job with [aggregate]"),
     ] {
         let found = problems(&text);
         assert!(found.iter().any(|problem| problem.contains(expected)), "{expected}: {found:?}");
@@ -215,38 +215,38 @@ fn operators_and_aggregates_are_checked_against_the_columns_they_get() {
 }
 
 #[test]
-fn sinks_elsewhere_are_checked_and_say_what_they_guarantee() {
+fn external_sinks_are_validated_and_report_their_guarantee() {
     let (head, tail) = GOOD.split_once("[sink]").unwrap();
     let (_, tail) = tail.split_once("[checkpoint]").unwrap();
     let with = |sink: &str| format!("{head}[sink]\n{sink}\n[checkpoint]{tail}");
     let postgres = "kind = 'postgres'\ntable = 't'\nurl = ";
     for (sink, expected) in [
         ("kind = 'postgres'\nurl = 'postgres://u@h/d'", "sink.table: missing"),
-        ("kind = 'postgres'\ntable = 'a.b.c'", "sink.table: expected a name, or schema and name"),
-        ("kind = 'postgres'\ntable = 's.tepui_stream_rows'", "sink.table: the sink keeps a table of its own"),
+        ("kind = 'postgres'\ntable = 'a.b.c'", "sink.table: expected `table` or `schema.table`"),
+        ("kind = 'postgres'\ntable = 's.tepui_stream_rows'", "sink.table: this name is reserved"),
         (
             &format!("{postgres}'host=h colour=red'"),
             "sink.url: expected `host=… user=… dbname=…` or postgres://",
         ),
-        (&format!("{postgres}'dbname=d user=u'"), "sink.url: names no host"),
-        (&format!("{postgres}'host=h'"), "sink.url: names no user"),
-        (&format!("{postgres}'postgres://u@h'"), "sink.url: names no database"),
+        (&format!("{postgres}'dbname=d user=u'"), "sink.url: does not specify a host"),
+        (&format!("{postgres}'host=h'"), "sink.url: does not specify a user"),
+        (&format!("{postgres}'postgres://u@h'"), "sink.url: does not specify a database"),
         (
             &format!("{postgres}'postgres://u@h/d?sslmode=require'\ntls = false"),
-            "sink.tls: does not go with `ca_file`",
+            "sink.tls: cannot be false with `ca_file`",
         ),
         (
             &format!("{postgres}'postgres://u:p@h/d'\npassword_file = 'p'"),
-            "sink.password_file: there is a password",
+            "sink.password_file: cannot be combined with a password",
         ),
         (
             &format!("{postgres}'postgres://u@h/d'\nkey = ['delay']"),
-            "sink.key[0]: unknown column `delay`, known are win",
+            "sink.key[0]: unknown column `delay`; available columns: win",
         ),
         (&format!("{postgres}'postgres://u@h/d'\npath = 'out'"), "sink.path: unknown key"),
-        ("kind = 'webhook'\nurl = 'ftp://h'", "sink.url: expected an address that starts with http"),
+        ("kind = 'webhook'\nurl = 'ftp://h'", "sink.url: expected a URL that starts with http"),
         ("kind = 'kafka'\nbrokers = 'h'\ntopic = 't'", "sink.brokers: expected `host:port`"),
-        ("kind = 'kafka'\nbrokers = 'h:1, g:2'\ntopic = 'a b'", "sink.topic: must be 1 to 249 of a-z"),
+        ("kind = 'kafka'\nbrokers = 'h:1, g:2'\ntopic = 'a b'", "sink.topic: must be 1 to 249 characters"),
         ("kind = 'kafka'\nbrokers = 'h:1'\ntopic = 't'\nkey = ['x']", "sink.key[0]: unknown column `x`"),
         ("kind = 'kafka'\nbrokers = 'h:1'\ntopic = 't'\nuser = 'u'", "sink.password_file: missing"),
     ] {
@@ -263,16 +263,16 @@ fn sinks_elsewhere_are_checked_and_say_what_they_guarantee() {
     assert_eq!(files.guarantee(), Guarantee::ExactlyOnce);
     assert!(hook.guarantee().to_string().starts_with("at-least-once, because "));
     let hashes = [&table, &hook, &files].map(Job::topology_hash);
-    assert!(hashes[0] != hashes[1] && hashes[1] != hashes[2], "no sink continues the output of another");
+    assert!(hashes[0] != hashes[1] && hashes[1] != hashes[2], "the sink kind must be part of the hash");
     let moved = table.with_base(std::path::Path::new("/base")).unwrap();
     assert_eq!(moved.relative_path(), None);
     assert_eq!(moved.sink.path, std::path::Path::new("/base/checkpoint/flights/output"));
-    let SinkTarget::Postgres(target) = moved.sink.target else { panic!("another target") };
+    let SinkTarget::Postgres(target) = moved.sink.target else { panic!("unexpected sink kind") };
     assert_eq!(target.password_file, Some("/base/p".into()));
 }
 
 #[test]
-fn topics_are_checked_and_their_files_moved() {
+fn kafka_settings_are_validated_and_their_paths_resolved() {
     let with = |more: &str, column: &str| {
         format!(
             "name = 'a'\n[source]\nkind = 'kafka'\nbrokers = 'h:1'\ntopic = 't'\n{more}\ncolumns = [{{ name = 'x', {column} }}]\n\
@@ -280,12 +280,16 @@ fn topics_are_checked_and_their_files_moved() {
         )
     };
     for (more, column, expected) in [
-        ("finite = true\nfrom = 'latest'", "type = 'int'", "source.from: a finite source"),
-        ("tls = false\nca_file = 'x'", "type = 'int'", "source.ca_file: does not go with"),
+        (
+            "finite = true\nfrom = 'latest'",
+            "type = 'int'",
+            "source.from: `latest` cannot be combined with `finite",
+        ),
+        ("tls = false\nca_file = 'x'", "type = 'int'", "source.ca_file: cannot be combined with"),
         (
             "",
             "from = 'offset', type = 'text'",
-            "source.columns[0].type: what this column is taken from is int",
+            "source.columns[0].type: must be int for this value of `from`",
         ),
         ("", "from = 'header'", "source.columns[0].from: unknown value `header`"),
         ("path = 'in'", "type = 'int'", "source.path: unknown key"),
@@ -298,12 +302,12 @@ fn topics_are_checked_and_their_files_moved() {
     let moved = job.with_base(std::path::Path::new("/base")).unwrap();
     assert_eq!((moved.relative_path(), moved.topology_hash()), (None, job.topology_hash()));
     assert_eq!(moved.guarantee(), Guarantee::ExactlyOnce);
-    let SinkTarget::Kafka(target) = moved.sink.target else { panic!("another target") };
+    let SinkTarget::Kafka(target) = moved.sink.target else { panic!("unexpected sink kind") };
     assert!(target.cluster.tls && target.cluster.ca_file == Some("/base/ca".into()));
 }
 
 #[test]
-fn all_problems_are_told_at_once() {
+fn all_problems_are_reported_together() {
     let found = problems("");
     for key in
         ["name", "source.kind", "source.path", "source.columns", "sink.kind", "sink.path", "checkpoint.path"]
@@ -313,7 +317,7 @@ fn all_problems_are_told_at_once() {
             "{key}: {found:?}"
         );
     }
-    assert!(problems("name = ").len() == 1, "no TOML at all");
+    assert!(problems("name = ").len() == 1, "invalid TOML is a single problem");
 }
 
 /// The example as it was released, before one of its output columns was renamed.
@@ -322,19 +326,19 @@ fn released() -> String {
 }
 
 #[test]
-fn only_what_gives_state_its_meaning_is_in_the_topology() {
+fn the_topology_hash_covers_only_settings_that_affect_state() {
     let hash = |key: &str, value: Value| {
         Job::from_toml_str(&edit(&released(), &[(key, value)]).unwrap()).unwrap().topology_hash()
     };
     let original = Job::from_toml_str(&released()).unwrap().topology_hash();
-    // Registers of jobs in service hold it.
+    // The registers of running jobs store this hash.
     assert_eq!(original, "28421789b129607936b37e9935b6417434631df1ce232b8f4af6a1a2f4a1a427");
     for (key, value) in [
         ("source.path", Value::String("/elsewhere".into())),
         ("batch.max_records", Value::Integer(1000)),
         ("executors.count", Value::Integer(7)),
         ("slots", Value::Integer(9)),
-        // State holds all groups, whichever are written.
+        // State holds all groups, regardless of which are emitted.
         ("aggregate.having", Value::String("flights > 5".into())),
         ("aggregate.top.by", Value::String("flights".into())),
     ] {
@@ -351,7 +355,7 @@ fn only_what_gives_state_its_meaning_is_in_the_topology() {
 }
 
 #[test]
-fn the_topology_of_jobs_in_service_stays_the_same() {
+fn the_topology_hash_of_released_jobs_is_stable() {
     let hash = Job::from_toml_str(&released()).unwrap().topology_hash();
     assert_eq!(hash, "28421789b129607936b37e9935b6417434631df1ce232b8f4af6a1a2f4a1a427");
     let skips = edit(&released(), &[("source.on_bad_record", Value::String("skip".into()))]).unwrap();
@@ -370,7 +374,7 @@ proptest! {
 }
 
 #[test]
-fn a_bucket_is_no_folder_and_has_keys_of_its_own() {
+fn s3_checkpoints_are_validated_and_not_resolved_as_paths() {
     let with = |job: &str, key: &str, value: &str| {
         edit(job, &[("checkpoint.path", "s3://b/jobs/".into()), (key, value.into())]).unwrap()
     };

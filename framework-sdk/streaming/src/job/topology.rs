@@ -1,4 +1,4 @@
-//! The hash that ties committed state to the job that gives it its meaning.
+//! The topology hash: a fingerprint of the job settings that determine the meaning of committed state.
 
 use serde::Serialize;
 
@@ -7,19 +7,19 @@ use super::{Generator, Input, Missing, OnBadRecord, SinkFormat, SinkTarget, Take
 use crate::files::hex_sha256;
 use crate::value::Column;
 
-/// Raised when the meaning of state or positions changes between versions of this package.
+/// Incremented when the meaning of state or positions changes between versions of this crate.
 const FORMAT: u32 = 1;
 
 #[derive(Serialize)]
 struct Topology<'a> {
     format: u32,
-    /// Left out where there is none: the hashes of jobs in service must not change.
+    /// Omitted if `None`, so that the hashes of running jobs do not change.
     #[serde(skip_serializing_if = "Option::is_none")]
     generator: Option<Generator>,
-    /// Topic, and what columns are taken from. The cluster may move, if it takes its offsets along.
+    /// The topic, and the message part of each column. The cluster may change if it preserves the offsets.
     #[serde(skip_serializing_if = "Option::is_none")]
     kafka: Option<(&'a str, &'a [Taken])>,
-    /// Positions in files and in receivers' logs have nothing in common.
+    /// Positions in files and in receiver WALs are incompatible.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     received: bool,
     columns: &'a [Column],
@@ -31,7 +31,7 @@ struct Topology<'a> {
     keys: Option<&'a [String]>,
     values: Option<&'a [AggregateValue]>,
     sink_format: SinkFormat,
-    /// Absent for files: jobs were in service before there were others.
+    /// Omitted for the file sink, so that the hashes of running jobs do not change.
     #[serde(skip_serializing_if = "Option::is_none")]
     sink: Option<&'static str>,
 }
@@ -41,28 +41,29 @@ struct Topology<'a> {
 enum Step<'a> {
     Filter(&'a super::Expr),
     Map(&'a Column, &'a super::Term),
-    /// Column, what takes its place, and what stands between the parts.
+    /// Input column, output column and separator.
     Split(&'a str, &'a str, Option<&'a str>),
-    /// Name and columns. What the function does may change.
+    /// Function name and output columns. The implementation may change.
     Call(&'a str, &'a [Column]),
     Project(&'a [Projection]),
-    /// Column of the stream, key and columns of the table; its file may change.
+    /// Stream column, table key and table columns. The table's file may change.
     Join(&'a str, &'a str, &'a [Column], Missing),
 }
 
-/// What happens to bad records says nothing about those that have been read: a job that stopped at one may go on by skipping it.
+/// Returns the topology hash. It ignores `on_bad_record`, which does not affect records already read: a job that
+/// stopped at a bad record can resume by skipping it.
 pub(super) fn hash(job: &Job) -> String {
     hash_with(job, OnBadRecord::Fail)
 }
 
-/// Whether state under this hash is that of `job`. Older builds had the way of bad records in it.
+/// Returns whether state written under `hash` belongs to `job`. Older builds included `on_bad_record` in the hash.
 pub(super) fn is_known(job: &Job, hash: &str) -> bool {
     [OnBadRecord::Fail, OnBadRecord::Skip, OnBadRecord::DeadLetter]
         .into_iter()
         .any(|way| hash_with(job, way) == hash)
 }
 
-/// Returns the keys that give the state of the two jobs another meaning.
+/// Returns the job file keys that make the state of the two jobs incompatible.
 pub(super) fn differences(one: &Job, other: &Job) -> Vec<&'static str> {
     let parts = |job: &Job| -> serde_json::Value {
         serde_json::from_slice(&bytes(job, OnBadRecord::Fail)).unwrap_or_default()
@@ -71,7 +72,7 @@ pub(super) fn differences(one: &Job, other: &Job) -> Vec<&'static str> {
     KEYS.iter().filter(|(part, _)| one.get(part) != other.get(part)).map(|(_, key)| *key).collect()
 }
 
-/// Fields of [`Topology`], and where they stand in a description.
+/// Fields of [`Topology`], and the corresponding job file keys.
 const KEYS: [(&str, &str); 12] = [
     ("generator", "source"),
     ("kafka", "source.topic"),
@@ -138,5 +139,5 @@ fn bytes(job: &Job, on_bad_record: OnBadRecord) -> Vec<u8> {
             SinkTarget::Kafka(_) => Some("kafka"),
         },
     };
-    serde_json::to_vec(&topology).expect("plain data with text keys always has a JSON form")
+    serde_json::to_vec(&topology).expect("plain data with string keys always serializes to JSON")
 }

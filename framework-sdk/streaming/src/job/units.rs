@@ -1,4 +1,4 @@
-//! Durations and sizes as people write them.
+//! Parsers for the durations and byte sizes in job files.
 
 use std::time::Duration;
 

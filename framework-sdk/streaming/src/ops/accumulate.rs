@@ -1,11 +1,11 @@
-//! Partial results of one aggregate function: exact, and the same whatever the order in which they are merged.
+//! Accumulators for the aggregate functions. They are exact, and independent of the order of merging.
 
 use serde::{Deserialize, Serialize};
 
 use crate::job::{AggregateFunction, AggregateValue};
 use crate::value::{self, Type, Value};
 
-/// A sum left the range of 128 bits.
+/// A sum overflowed 128 bits.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a sum is out of range")]
 pub struct Overflow;
@@ -14,7 +14,7 @@ pub struct Overflow;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Accumulator {
     Count(u64),
-    /// In units of the column: ones, or millionths for decimals.
+    /// In the column's unit: ones for integers, millionths for decimals.
     Sum(i128),
     Min(Value),
     Max(Value),
@@ -25,7 +25,7 @@ pub(crate) enum Accumulator {
 }
 
 impl Accumulator {
-    /// The result of no values.
+    /// Returns the accumulator for no values.
     pub(crate) fn empty(function: AggregateFunction) -> Self {
         match function {
             AggregateFunction::Count => Self::Count(0),
@@ -36,7 +36,7 @@ impl Accumulator {
         }
     }
 
-    /// Adds one value; an absent one changes nothing. `None` stands for the record itself.
+    /// Adds one value; nulls are ignored. `None` stands for the record itself, as in a plain count.
     pub(crate) fn add(&mut self, value: Option<&Value>) -> Result<(), Overflow> {
         if value.is_some_and(Value::is_null) {
             return Ok(());
@@ -59,7 +59,7 @@ impl Accumulator {
         Ok(())
     }
 
-    /// Adds another partial result of the same function.
+    /// Merges another accumulator of the same function.
     pub(crate) fn merge(&mut self, other: &Self) -> Result<(), Overflow> {
         match (self, other) {
             (Self::Count(a), Self::Count(b)) => *a = a.checked_add(*b).ok_or(Overflow)?,
@@ -70,7 +70,8 @@ impl Accumulator {
             }
             (Self::Min(a), Self::Min(b)) => lower(a, Some(b)),
             (Self::Max(a), Self::Max(b)) => raise(a, Some(b)),
-            // The topology hash keeps state of another aggregation away; should it slip through, it must not pass silently.
+            // The topology hash rules out state from a different aggregation. If some gets through, fail rather than
+            // ignore it.
             _ => return Err(Overflow),
         }
         Ok(())
@@ -84,7 +85,7 @@ impl Accumulator {
             Self::Sum(sum) if kind == Type::Decimal => Value::Decimal(*sum),
             Self::Sum(sum) => match i64::try_from(*sum) {
                 Ok(sum) => Value::Int(sum),
-                // Beyond 64 bits the same digits are written by way of a decimal.
+                // A sum beyond 64 bits is returned as a decimal, which prints the same digits.
                 Err(_) => sum.checked_mul(value::scale_of(Type::Decimal)).map_or(Value::Null, Value::Decimal),
             },
             Self::Min(value) | Self::Max(value) => value.clone(),

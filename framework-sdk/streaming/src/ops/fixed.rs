@@ -1,9 +1,9 @@
-//! Windows of one size that start at regular times: tumbling ones beside each other, hopping ones over each other.
+//! Window assignment for fixed-size windows: tumbling (adjacent) and hopping (overlapping).
 
 use std::iter;
 
-/// Windows `[k·every + offset, k·every + offset + size)` since 1970, UTC. `every` is at most `size`, so that each instant is in
-/// at least one.
+/// Windows `[k·every + offset, k·every + offset + size)` from the Unix epoch. `every` is at most `size`, so every
+/// instant is in at least one window.
 #[derive(Clone, Copy)]
 pub(super) struct FixedWindows {
     pub(super) size_ms: i64,

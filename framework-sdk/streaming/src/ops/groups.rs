@@ -1,7 +1,8 @@
-//! Keyed partial results within windows of event time, and when a window is complete.
+//! Windowed aggregation: keyed state per event-time window, and the watermark that closes windows.
 //!
-//! The *watermark* stands still within a batch: it moves when a batch is committed. A record whose windows had all ended at
-//! the watermark of the batch it is in is late: it is counted and left out. So is one of a session from behind the watermark.
+//! The watermark is constant within a batch and advances when the batch is committed. A record is late if all its
+//! windows had ended at its batch's watermark; with session windows, if it is older than the watermark. Late records
+//! are counted and dropped.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -15,36 +16,36 @@ use crate::job::{Aggregate, Input, Job, Uncomputable, Window};
 use crate::source::Position;
 use crate::value::{Column, Value};
 
-/// A window and the keys within it. `sessions.rs` says how sessions are written as one.
+/// Identifies a group: a window and the key values. `sessions.rs` describes how sessions are encoded.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct GroupKey {
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     pub(crate) window_start: i64,
     pub(crate) keys: Vec<Value>,
 }
 
-/// Partial results of all open groups.
+/// Keyed state: the accumulators of all open groups.
 pub(crate) type Groups = BTreeMap<GroupKey, Vec<Accumulator>>;
 
-/// Partial results that records are being added to.
+/// The partial aggregates that a slot adds its records to.
 #[derive(Default)]
 pub(crate) struct Tally {
-    /// By hash, because each record looks for its groups.
+    /// A hash map, because every record looks up its groups.
     windows: HashMap<GroupKey, Vec<Accumulator>>,
-    /// Found by their order.
+    /// Ordered, because sessions are found through their neighbors.
     sessions: Groups,
-    /// What is looked for. Kept, so that not every record needs memory for its keys.
+    /// Reusable lookup key, which avoids an allocation per record.
     wanted: GroupKey,
 }
 
 impl Tally {
-    /// Returns all groups, in their order.
+    /// Returns all groups, sorted.
     pub(crate) fn into_groups(self) -> Groups {
         self.windows.into_iter().chain(self.sessions).collect()
     }
 }
 
-/// What became of a record.
+/// Whether a record was aggregated or dropped as late.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Observed {
     Added,
@@ -85,14 +86,15 @@ impl Aggregator {
     pub(crate) fn new(job: &Job) -> Option<Self> {
         let spec = job.aggregate.clone()?;
         let columns = job.pipeline_columns();
-        let index_of =
-            |name: &str| columns.iter().position(|c: &Column| c.name == name).expect("checked with the job");
+        let index_of = |name: &str| {
+            columns.iter().position(|c: &Column| c.name == name).expect("validated with the job")
+        };
         let keys = spec.keys.iter().map(|key| index_of(key)).collect();
         let inputs = spec.values.iter().map(|v| v.column.as_ref().map(|c| index_of(&c.name))).collect();
         Some(Self { windows: spec.window.into(), spec, keys, inputs })
     }
 
-    /// Returns which columns of a row it looks at.
+    /// Returns the indices of the columns that the aggregation reads.
     pub(crate) fn used(&self) -> impl Iterator<Item = usize> {
         self.keys.iter().copied().chain(self.inputs.iter().flatten().copied())
     }
@@ -140,12 +142,12 @@ impl Aggregator {
         Ok(observed)
     }
 
-    /// Returns the values that a group is grouped by, without what tells its window or session.
+    /// Returns a group's key values, without the window or session start.
     pub(crate) fn keys_of<'a>(&self, group: &'a GroupKey) -> &'a [Value] {
         group.keys.get(..self.keys.len()).unwrap_or(&group.keys)
     }
 
-    /// Adds `delta` to `groups`.
+    /// Merges `delta` into `groups`.
     pub(crate) fn merge(
         &self,
         groups: &mut Groups,
@@ -165,7 +167,7 @@ impl Aggregator {
         Ok(())
     }
 
-    /// Takes the groups whose window has ended at `watermark_ms` out of `groups`, in their order.
+    /// Removes and returns the groups whose window has ended at `watermark_ms`, sorted.
     pub(crate) fn close(&self, groups: &mut Groups, watermark_ms: i64) -> Groups {
         let windows = match self.windows {
             Windows::Fixed(windows) => windows,
@@ -181,7 +183,7 @@ impl Aggregator {
         }
     }
 
-    /// Returns how many windows `groups` are of; each session is one of its own.
+    /// Returns the number of distinct windows in `groups`. Each session counts as one.
     pub(crate) fn count_windows(&self, groups: &Groups) -> u64 {
         let count = match self.windows {
             Windows::Fixed(_) => groups.keys().map(|key| key.window_start).collect::<BTreeSet<_>>().len(),
@@ -190,10 +192,10 @@ impl Aggregator {
         count as u64
     }
 
-    /// Returns the output rows of closed groups, without those that the job does not want.
+    /// Returns the output rows of closed groups, after applying `having` and `top`.
     ///
     /// # Errors
-    /// If `aggregate.having` cannot be computed.
+    /// If `aggregate.having` cannot be evaluated.
     pub(crate) fn rows(&self, closed: &Groups) -> Result<Vec<Vec<Value>>, Uncomputable> {
         self.spec.selection.choose(closed.iter().map(|(key, results)| self.row(key, results)))
     }
@@ -222,7 +224,7 @@ impl Aggregator {
     }
 }
 
-/// Adds partial results of the same functions.
+/// Merges accumulators of the same functions.
 pub(super) fn merge_results(results: &mut [Accumulator], others: &[Accumulator]) -> Result<(), Overflow> {
     if results.len() != others.len() {
         return Err(Overflow);
@@ -230,8 +232,10 @@ pub(super) fn merge_results(results: &mut [Accumulator], others: &[Accumulator])
     results.iter_mut().zip(others).try_for_each(|(a, b)| a.merge(b))
 }
 
-/// Returns the event time that the watermark follows: the newest one. But partitions are read side by side, and one that has much to
-/// read may be far behind: as long as there is more in some, it is the newest time of the one that is furthest behind.
+/// Returns the event time that drives the watermark, normally the latest one seen.
+///
+/// Partitions are read in parallel, and one with a large backlog may lag far behind. While any partition has unread
+/// input, this is the minimum of the latest event times of those partitions.
 pub(crate) fn followed_ms(job: &Job, position: &Position, newest_ms: Option<i64>) -> Option<i64> {
     if !matches!(job.source.input, Input::Kafka(_) | Input::Received(_)) {
         return newest_ms;
@@ -240,7 +244,7 @@ pub(crate) fn followed_ms(job: &Job, position: &Position, newest_ms: Option<i64>
     behind.min().unwrap_or(newest_ms)
 }
 
-/// Returns the watermark after the highest event time `max_event_ms` has been seen; the end of input closes everything.
+/// Returns the watermark for the highest event time seen, `max_event_ms`. The end of input closes all windows.
 pub(crate) fn watermark_ms(job: &Job, max_event_ms: Option<i64>, end_of_input: bool) -> Option<i64> {
     if end_of_input {
         return Some(i64::MAX);
@@ -324,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn no_values_give_zero_sums_and_absent_extremes() {
+    fn no_values_give_a_zero_sum_and_null_min_and_max() {
         let job = Job::from_toml_str(JOB).unwrap();
         let aggregator = Aggregator::new(&job).unwrap();
         let mut tally = Tally::default();
@@ -340,7 +344,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn however_the_rows_are_cut_the_result_is_the_same(
+        fn the_result_is_independent_of_how_rows_are_partitioned(
             rows in prop::collection::vec((0u8..4, prop::option::of(any::<i64>()), -500i64..500), 0..60),
             cuts in prop::collection::vec(0usize..60, 0..6),
         ) {

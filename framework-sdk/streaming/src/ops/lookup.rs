@@ -1,5 +1,6 @@
-//! A table that rows are joined with, as an executor holds it. It is read again when its file is another one: a slot sees one state of it
-//! from beginning to end, and whichever attempt counts, each record counts once.
+//! An executor's in-memory copy of a lookup table, reloaded when its file changes.
+//!
+//! A slot sees one version of the table from start to end, and each record counts once, whichever attempt is committed.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -9,21 +10,21 @@ use std::time::SystemTime;
 use crate::job::{Executors, Join, LookupTable};
 use crate::value::{Type, Value};
 
-/// Of an executor's memory, the file of one table may have this part: it takes some times as much when it is read.
+/// A table file may be at most the executor's memory divided by this. Loaded, it takes several times its file size.
 const MEMORY_SHARE: u64 = 8;
 
-/// A table that cannot be used.
+/// An error loading a lookup table.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct TableFault {
     pub(crate) message: String,
-    /// The file may be there again in a moment.
+    /// The file may become readable again shortly.
     pub(crate) transient: bool,
 }
 
-/// Tells one state of a file from another.
+/// Identifies a version of a file: modification time, length and inode.
 type Seen = (Option<SystemTime>, u64, u64);
 
-/// The rows of one table by their keys.
+/// The rows of one table, by key.
 pub(super) struct Lookup {
     table: LookupTable,
     max_bytes: u64,
@@ -48,11 +49,13 @@ impl Lookup {
         self.rows.get(key).map(Vec::as_slice)
     }
 
-    /// Reads the file, unless it is the one that was read last.
+    /// Reloads the file if it has changed since the last load.
     pub(super) fn refresh(&mut self) -> Result<(), TableFault> {
         let shown = self.table.path.display().to_string();
-        let io =
-            |error: std::io::Error| TableFault { message: format!("read {shown}: {error}"), transient: true };
+        let io = |error: std::io::Error| TableFault {
+            message: format!("failed to read {shown}: {error}"),
+            transient: true,
+        };
         let found = fs::metadata(&self.table.path).map_err(io)?;
         let seen = (found.modified().ok(), found.len(), found.ino());
         if self.seen == Some(seen) {
@@ -62,10 +65,10 @@ impl Lookup {
         if found.len() > self.max_bytes {
             let (is, may) = (found.len(), self.max_bytes);
             return Err(wrong(format!(
-                "it has {is} bytes; with this `executors.mem` a table may have {may}"
+                "the table has {is} bytes, but the limit is {may}; raise `executors.mem`"
             )));
         }
-        // Not beside the new ones.
+        // Free the old rows before loading the new ones.
         (self.rows, self.seen) = (HashMap::new(), None);
         let mut reader = csv::Reader::from_reader(File::open(&self.table.path).map_err(io)?);
         let header = reader.headers().map_err(|error| wrong(error.to_string()))?.clone();
@@ -73,7 +76,7 @@ impl Lookup {
             header
                 .iter()
                 .position(|column| column == name)
-                .ok_or_else(|| wrong(format!("it has no column `{name}`")))
+                .ok_or_else(|| wrong(format!("the header has no column `{name}`")))
         };
         let key = place(&self.table.key)?;
         let columns = self.table.columns.iter().map(|column| Ok((place(&column.name)?, column.kind)));
@@ -84,14 +87,16 @@ impl Lookup {
             let line = record.position().map_or(0, csv::Position::line);
             let value = |index: usize, kind: Type| match record.get(index).unwrap_or_default() {
                 "" => Ok(Value::Null),
-                text => kind.parse(text).ok_or_else(|| wrong(format!("line {line}: `{text}` is no {kind}"))),
+                text => kind
+                    .parse(text)
+                    .ok_or_else(|| wrong(format!("line {line}: `{text}` is not a valid {kind}"))),
             };
             let row =
                 columns.iter().map(|(index, kind)| value(*index, *kind)).collect::<Result<Vec<_>, _>>()?;
             let key = value(key, self.key_type)?;
-            // An absent key is that of no row.
+            // A null key matches no row.
             if !key.is_null() && rows.insert(key, row).is_some() {
-                return Err(wrong(format!("line {line}: its key is there already")));
+                return Err(wrong(format!("line {line}: duplicate key")));
             }
         }
         (self.rows, self.seen) = (rows, Some(seen));

@@ -1,7 +1,7 @@
-//! The operators, compiled from a checked job: filter, map, split, call, project, join, window, aggregate.
+//! Stream operators, compiled from a validated job: filter, map, split, call, project, join, window, aggregate.
 //!
-//! Pure: rows in, rows or mergeable partial results out. Everything is exact and ordered, so that a slot gives the same
-//! result wherever and however often it runs.
+//! They are pure: rows in, rows or mergeable partial aggregates out. All results are exact and ordered, so a slot is
+//! deterministic wherever and however often it runs.
 
 mod accumulate;
 mod fixed;

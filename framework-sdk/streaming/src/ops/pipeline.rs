@@ -1,26 +1,26 @@
-//! What is done row by row: filter, map, split, call, project and join.
+//! The pipeline of stateless, per-row operators: filter, map, split, call, project and join.
 
 use super::lookup::{Lookup, TableFault};
 use crate::job::{Call, Expr, Job, Missing, Operator, Term};
 use crate::program::Function;
 use crate::value::{Column, Type, Value};
 
-/// Memory for the rows that a split or a function makes of one record. A part costs as much as all that is copied for it.
+/// Memory limit for the rows that splits and functions produce from one record. Copied columns count for every row.
 const MAX_SPLIT_BYTES: usize = 64 << 20;
 
 enum Step {
     Filter(Expr),
     Map {
         term: Term,
-        /// Index and name of the column that it makes.
+        /// Index and name of the output column.
         to: usize,
         name: String,
     },
-    /// Index of the text.
+    /// Index of the text column, and the separator.
     Split(usize, Option<String>),
     Call {
         function: Function,
-        /// What it is given.
+        /// The function's input columns.
         columns: Vec<Column>,
         call: Call,
     },
@@ -55,7 +55,7 @@ impl Pipeline {
                     steps.push(Step::Split(index_of(&columns, &split.column), split.separator.clone()));
                 }
                 Operator::Call(call) => steps.push(Step::Call {
-                    function: job.program.get(&call.function).expect("checked with the job").clone(),
+                    function: job.program.get(&call.function).expect("validated with the job").clone(),
                     columns: columns.clone(),
                     call: call.clone(),
                 }),
@@ -76,7 +76,7 @@ impl Pipeline {
         Self { steps }
     }
 
-    /// Reads the tables that have changed. Comes before the rows of a slot.
+    /// Reloads the lookup tables that have changed. Called before each slot.
     pub(crate) fn refresh(&mut self) -> Result<(), TableFault> {
         self.steps.iter_mut().try_for_each(|step| match step {
             Step::Join { lookup, .. } => lookup.refresh(),
@@ -84,10 +84,10 @@ impl Pipeline {
         })
     }
 
-    /// Adds what becomes of a row to `rows`: nothing if a filter holds it back, one for each part if it is split.
+    /// Runs `row` through the operators and appends the results to `rows`: none if filtered, several if split.
     ///
     /// # Errors
-    /// Says which column cannot be converted or computed. What was added does not count then.
+    /// Names the column that cannot be converted or computed. The caller must then discard the appended rows.
     pub(crate) fn apply(&self, row: Vec<Value>, rows: &mut Vec<Vec<Value>>) -> Result<(), String> {
         let mut bytes_left = MAX_SPLIT_BYTES;
         run(&self.steps, row, rows, &mut bytes_left)
@@ -116,7 +116,7 @@ fn run(
                 }
             }
             Step::Split(column, separator) => {
-                // An absent text has no parts.
+                // A null text has no parts.
                 let Value::Text(text) = std::mem::replace(&mut row[*column], Value::Null) else {
                     return Ok(());
                 };
@@ -163,10 +163,10 @@ fn run(
 }
 
 fn index_of(columns: &[Column], name: &str) -> usize {
-    columns.iter().position(|column| column.name == name).expect("checked with the job")
+    columns.iter().position(|column| column.name == name).expect("validated with the job")
 }
 
-/// Returns how many bytes a value takes, at least.
+/// Returns a lower bound on the memory that a value occupies, in bytes.
 fn memory(value: &Value) -> usize {
     size_of::<Value>() + if let Value::Text(text) = value { text.len() } else { 0 }
 }
@@ -183,7 +183,7 @@ fn cannot_cast(value: &Value, column: &Column) -> String {
 mod tests {
     use super::*;
 
-    /// Returns the rows that a row becomes, as texts.
+    /// Applies `operators` to a row and returns the resulting rows as text.
     fn apply(operators: &str, row: [Value; 3]) -> Result<Vec<String>, String> {
         let job = Job::from_toml_str(&format!(
             "name = 'a'\noperators = [{operators}]\n[source]\nkind = 'files'\npath = '/in'\ncolumns = [{{ name = 'key' }}, \
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_becomes_one_for_each_part() {
+    fn split_emits_one_record_per_part() {
         let words = "{ split = { column = 'text', into = 'word' } }";
         assert_eq!(apply(words, row(" a  b\ta ")).unwrap(), ["k|7|a|", "k|7|b|", "k|7|a|"]);
         assert_eq!(apply(words, row(" ")).unwrap(), [""; 0]);
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_becomes_too_much_is_refused() {
+    fn a_split_that_exceeds_the_memory_limit_is_rejected() {
         let words = "{ split = { column = 'text' } }";
         assert_eq!(apply(words, row(&"a ".repeat(100_000))).unwrap().len(), 100_000);
         let mut wide = row(&"a ".repeat(1_000));
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn computed_columns_stand_behind_the_others_or_in_the_place_of_one() {
+    fn map_appends_or_replaces_a_column() {
         let both =
             "{ map = 'n * 2.5', as = 'more' }, { map = 'n / 2', as = 'n' }, { map = \"'eu'\", as = 'key' }";
         assert_eq!(apply(both, row("x")).unwrap(), ["eu|3|x|17.5|"]);

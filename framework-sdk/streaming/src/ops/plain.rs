@@ -1,4 +1,4 @@
-//! Counts and sums by window and key, computed from all records at once and by definition: what tests compare results with.
+//! Reference implementation of windowed counts and sums, computed from all records at once. Tests use it as an oracle.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use crate::job::Window;
 /// A record's key, time and amount.
 pub(crate) type Record = (u8, i64, i64);
 
-/// Count and sum by start, end and key of the window.
+/// Count and sum, by window start, window end and key.
 pub(crate) type Answer = BTreeMap<(i64, i64, u8), (i64, i64)>;
 
 pub(crate) fn answer(window: Window, records: &[Record]) -> Answer {

@@ -1,12 +1,12 @@
-//! Sessions: for each key, records that are less than a gap apart from the next.
+//! Session windows: per key, runs of records that are less than a gap apart.
 //!
-//! They stand in [`Groups`] as windows do, so that state has one form. But a record may join two of them, so those of a key
-//! have to be found from each other: they are ordered by key first. `window_start` is 0 for all, a session's start follows its
-//! keys, and the time of its last record follows its results.
+//! Sessions are stored in [`Groups`] like fixed windows, so state has a single format. A record can merge two sessions,
+//! so the sessions of a key must be adjacent, and they are sorted by key first: `window_start` is always 0, the session
+//! start is appended to the keys, and the time of the last record is appended to the accumulators.
 //!
-//! A session is complete when the watermark is a gap behind its last record, and no record from behind the watermark is
-//! taken. So what comes later never touches a session that was written, and state that is put together again from all files
-//! since the last base falls into the same sessions.
+//! A session closes when the watermark is a full gap past its last record, and records older than the watermark are
+//! dropped. So a later record never touches an emitted session, and replaying all deltas since the last base yields the
+//! same sessions.
 
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -14,14 +14,14 @@ use super::accumulate::{Accumulator, Overflow};
 use super::groups::{GroupKey, Groups, merge_results};
 use crate::value::Value;
 
-/// Sessions that end when no record has followed for `gap_ms`.
+/// Session windows that end after `gap_ms` without a record.
 #[derive(Clone, Copy)]
 pub(super) struct Sessions {
     pub(super) gap_ms: i64,
 }
 
 impl Sessions {
-    /// Adds the results of one record.
+    /// Adds the accumulators of one record.
     pub(super) fn add(
         self,
         groups: &mut Groups,
@@ -34,7 +34,7 @@ impl Sessions {
         self.join(groups, GroupKey { window_start: 0, keys }, results)
     }
 
-    /// Adds a session, made one with those that it touches. Sessions may come in any order.
+    /// Inserts a session and merges it with those it overlaps. Sessions may arrive in any order.
     pub(super) fn join(
         self,
         groups: &mut Groups,
@@ -50,12 +50,12 @@ impl Sessions {
         Ok(())
     }
 
-    /// Takes the sessions that are complete at `watermark_ms` out of `groups`.
+    /// Removes and returns the sessions that are complete at `watermark_ms`.
     pub(super) fn close(self, groups: &mut Groups, watermark_ms: i64) -> Groups {
         groups.extract_if(.., |key, results| self.span(key, results).1 <= watermark_ms).collect()
     }
 
-    /// Returns where a session starts, and where it ends: a gap behind its last record.
+    /// Returns a session's start and end. It ends one gap after its last record.
     pub(super) fn span(self, key: &GroupKey, results: &[Accumulator]) -> (i64, i64) {
         let start = start(key);
         let last = match results.last() {
@@ -65,7 +65,7 @@ impl Sessions {
         (start, last.saturating_add(self.gap_ms))
     }
 
-    /// Returns a session of the same keys that is less than the gap apart. Only neighbours can be: the others are further away.
+    /// Returns a session with the same keys that is less than the gap away. Only the two neighbors can qualify.
     fn touching(self, groups: &Groups, key: &GroupKey, results: &[Accumulator]) -> Option<GroupKey> {
         let same_keys = |other: &GroupKey| {
             other.keys.split_last().map(|(_, keys)| keys) == key.keys.split_last().map(|(_, keys)| keys)

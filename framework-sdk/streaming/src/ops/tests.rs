@@ -1,5 +1,5 @@
-//! However records are cut into slots and batches, and whoever puts the state together again, windows come out as if all
-//! records had been there at once.
+//! Tests that window results equal those computed from all records at once, however records are divided into slots and
+//! batches, and whenever a new driver reloads the state.
 
 use proptest::prelude::*;
 
@@ -53,14 +53,14 @@ fn collect(aggregator: &Aggregator, closed: &Groups, seen: &mut Answer) {
             panic!("{row:?}")
         };
         let before = seen.insert((*start, *end, key.parse().unwrap()), (*count, *sum));
-        assert_eq!(before, None, "{row:?} is written twice");
+        assert_eq!(before, None, "{row:?} was emitted twice");
     }
 }
 
-/// One batch: its slots, each with its records, and whether the driver is another one afterwards.
+/// One batch: the records of each slot, and whether the driver is replaced afterwards.
 type Batch = (Vec<Vec<Record>>, bool);
 
-/// Does what slots and drivers do with the batches.
+/// Processes the batches as slots and drivers would.
 fn run(job: &Job, batches: &[Batch]) -> Answer {
     let aggregator = Aggregator::new(job).unwrap();
     let (mut groups, mut deltas, mut seen) = (Groups::new(), Vec::new(), Answer::new());
@@ -82,7 +82,7 @@ fn run(job: &Job, batches: &[Batch]) -> Answer {
             |groups: &mut Groups| watermark.map(|at| aggregator.close(groups, at)).unwrap_or_default();
         collect(&aggregator, &close(&mut groups), &mut seen);
         if *replaced {
-            // As `Shards::load` does: everything since the last base, closed windows included.
+            // Like `Shards::load`: replay every delta since the last base, including closed windows.
             let mut loaded = Groups::new();
             deltas.iter().for_each(|delta| aggregator.merge(&mut loaded, delta.clone()).unwrap());
             close(&mut loaded);
@@ -108,7 +108,7 @@ fn windows() -> impl Strategy<Value = Window> {
     ]
 }
 
-/// Batches of records, no record further behind the newest one before it than the watermark's delay.
+/// Generates batches in which no record is out of order by more than the watermark delay.
 fn batches() -> impl Strategy<Value = Vec<Batch>> {
     let record = (0u8..3, 0i64..60, 0..=DELAY_MS, -9i64..99);
     let slot = prop::collection::vec(record, 0..6);
@@ -129,24 +129,25 @@ fn batches() -> impl Strategy<Value = Vec<Batch>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
     #[test]
-    fn windows_come_out_as_if_all_records_had_been_there_at_once(window in windows(), batches in batches()) {
+    fn incremental_windows_match_the_reference_implementation(window in windows(), batches in batches()) {
         let records: Vec<Record> = batches.iter().flat_map(|(slots, _)| slots.iter().flatten()).copied().collect();
         prop_assert_eq!(run(&job(window), &batches), answer(window, &records));
     }
 }
 
 #[test]
-fn a_record_joins_two_sessions_of_its_key() {
+fn a_record_merges_two_sessions_of_its_key() {
     let job = job(Window::Session { session_gap_ms: 100 });
     let slots = |records: &[Record]| (vec![records.to_vec()], true);
-    // The last but one lies between the first two; 350 is a gap behind 250, and another key's records join nothing.
+    // The record at 115 merges the first two sessions. The one at 250 is a full gap after 150 and starts a new session.
+    // Records of another key merge nothing.
     let batches = [slots(&[(1, 20, 1), (1, 150, 2), (2, 60, 8)]), slots(&[(1, 115, 4), (1, 250, 16)])];
     let expected = Answer::from([((20, 250, 1), (3, 7)), ((60, 160, 2), (1, 8)), ((250, 350, 1), (1, 16))]);
     assert_eq!(run(&job, &batches), expected);
 }
 
 #[test]
-fn what_comes_from_behind_the_watermark() {
+fn records_behind_the_watermark_count_only_in_open_windows() {
     let add = |window, at, watermark| {
         let mut tally = Tally::default();
         let row = [Value::Text("1".into()), Value::Int(1), Value::Int(at)];
@@ -154,8 +155,8 @@ fn what_comes_from_behind_the_watermark() {
         (observed.unwrap(), tally.into_groups().len())
     };
     let hopping = Window::Hopping { size_ms: 100, every_ms: 30, offset_ms: 0 };
-    assert_eq!(add(hopping, 100, 100), (Observed::Added, 3), "the windows of 30, 60 and 90");
-    assert_eq!(add(hopping, 100, 150), (Observed::Added, 2), "that of 30 has ended");
+    assert_eq!(add(hopping, 100, 100), (Observed::Added, 3), "the windows starting at 30, 60 and 90");
+    assert_eq!(add(hopping, 100, 150), (Observed::Added, 2), "the window starting at 30 has ended");
     assert_eq!(add(hopping, 100, 190), (Observed::Late, 0));
     let session = Window::Session { session_gap_ms: 100 };
     assert_eq!(add(session, 100, 100), (Observed::Added, 1));

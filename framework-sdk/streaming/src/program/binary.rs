@@ -1,4 +1,4 @@
-//! How a program gets to where its jobs run: agents fetch it into the sandboxes of driver and executors, and compare its checksum.
+//! Distribution of a user program: agents fetch it into the driver and executor sandboxes and verify its checksum.
 
 use std::fs::File;
 use std::io;
@@ -10,15 +10,15 @@ use tepui_sdk::v1;
 use crate::files::hex;
 use crate::job::Job;
 
-/// Its name in the sandbox.
+/// File name of the program in the sandbox.
 const FILE: &str = "program";
-/// Begins the part of an address by which agents compare what they have fetched.
+/// Prefix of the URI fragment with the checksum that agents verify.
 const DIGEST: &str = "#sha256=";
 
-/// Returns the address of this very program, with its checksum: what checks a job is what runs it. One that has a checksum already may be
-/// another build, for agents of another kind.
+/// Returns the URI of the running program with its checksum, so that the build that validates a job also runs it. A URI
+/// that already has a checksum is kept: it may point to a build for another platform.
 pub(super) fn address(given: Option<&str>) -> anyhow::Result<String> {
-    let own = std::env::current_exe().context("find this program")?;
+    let own = std::env::current_exe().context("locate the running executable")?;
     let address = given.map_or_else(|| format!("file://{}", own.display()), str::to_owned);
     if address.contains(DIGEST) {
         return Ok(address);
@@ -29,18 +29,18 @@ pub(super) fn address(given: Option<&str>) -> anyhow::Result<String> {
     Ok(format!("{address}{DIGEST}{}", hex(&digest.finalize())))
 }
 
-/// Makes a command that runs the agent's executable run the program of the job, if it has one.
+/// Changes `command` to run the job's program, if it has one, instead of the agent's executable.
 pub(crate) fn ship(job: &Job, mut command: v1::CommandInfo) -> v1::CommandInfo {
     let Some(address) = &job.binary else { return command };
     command.uris.push(v1::command_info::Uri {
         value: Some(address.clone()),
         executable: Some(true),
         extract: Some(false),
-        // Without a checksum another program may be there tomorrow.
+        // Without a checksum the content may change, so it must not be cached.
         cache: Some(address.contains(DIGEST)),
         output_file: Some(FILE.to_owned()),
     });
-    // Of two variables with one name the command's own wins over the agent's.
+    // The command's variable overrides the agent's variable of the same name.
     command.environment.get_or_insert_default().variables.push(v1::environment::Variable {
         name: Some("TEPUI_BIN".to_owned()),
         value: Some(format!("./{FILE}")),

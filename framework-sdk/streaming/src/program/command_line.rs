@@ -1,4 +1,4 @@
-//! The command line of a program with functions of its own.
+//! Command-line interface of a program with user-defined functions.
 
 use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
@@ -18,10 +18,10 @@ use crate::executor::executor_main;
 use crate::job::{Job, edit};
 use crate::submit::{begin_as_before, begin_from, can_go_on, driver_spec, has_no_position};
 
-/// How long a leading master is looked for.
+/// How long to look for a leading master.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// A program whose functions streaming jobs call.
+/// Submit and run streaming jobs that call this program's functions.
 #[derive(Debug, Parser)]
 #[command(max_term_width = 110)]
 struct Arguments {
@@ -31,33 +31,35 @@ struct Arguments {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Check a job that calls functions of this program, and hand it to the masters.
+    /// Validate a job that calls this program's functions and submit it to the masters.
     Submit(SubmitArgs),
-    /// Drive a job (started by the masters' supervisor).
+    /// Run a job's driver (started by the masters' supervisor).
     #[command(hide = true)]
     StreamDriver,
-    /// Execute slots of a job (started by its driver).
+    /// Run a job's executor (started by its driver).
     #[command(hide = true)]
     StreamExecutor,
 }
 
 #[derive(Debug, clap::Args)]
 struct SubmitArgs {
-    /// Description of the job. Relative paths in it start at its own folder.
+    /// Job file. Relative paths in it are resolved against its directory.
     job: PathBuf,
-    /// Where agents fetch this program, with http, https or file [`binary` of the job, or else the file that runs now].
+    /// URI (http, https or file) from which agents fetch this program. Defaults to the job's `binary`, or else the
+    /// running executable.
     #[arg(long, value_name = "URI")]
     binary: Option<String>,
-    /// Check the job, say what it guarantees, and submit nothing.
+    /// Validate the job and print its processing guarantee, without submitting it.
     #[arg(long)]
     check: bool,
-    /// If a driver of this name has not ended, end its run and go on with this description and this program.
+    /// If a driver with this name is still active, restart it with this job file and this program.
     #[arg(long)]
     replace: bool,
-    /// Let the job begin from a savepoint; every agent has to see this folder. Only for a job that has no position yet.
-    #[arg(long, conflicts_with = "replace", value_name = "FOLDER")]
+    /// Start the job from this savepoint directory, which every agent must be able to read. Only for a job that has no
+    /// position yet.
+    #[arg(long, conflicts_with = "replace", value_name = "DIR")]
     from: Option<PathBuf>,
-    /// Masters, any of which may be asked.
+    /// Master addresses; any of them may be contacted.
     #[arg(long, env = MASTERS, default_value = "127.0.0.1:5050", value_name = "HOST:PORT,…")]
     masters: String,
 }
@@ -73,20 +75,20 @@ pub(super) fn main(program: &Program) -> ExitCode {
 }
 
 fn say(text: &str) {
-    // Without a standard error there is nobody to tell.
+    // If stderr is closed, there is nowhere to report the failure.
     let _ = writeln!(io::stderr(), "{text}");
 }
 
 fn run(command: Command, program: &Program) -> anyhow::Result<u8> {
     let level = if matches!(command, Command::Submit(_)) { "warn" } else { "info" };
     let filter = std::env::var("TEPUI_LOG").unwrap_or_else(|_| level.to_owned());
-    let filter = EnvFilter::try_new(&filter).with_context(|| format!("read the log filter {filter:?}"))?;
+    let filter = EnvFilter::try_new(&filter).with_context(|| format!("parse the log filter {filter:?}"))?;
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr);
-    // An author who wants another log has begun it before.
+    // Keep a subscriber that the program's author has already installed.
     let _ = log.with_ansi(io::stderr().is_terminal()).try_init();
     tepui_sdk::transport::install_crypto();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime.context("start the asynchronous runtime")?;
+    let runtime = runtime.context("start the async runtime")?;
     let result = runtime.block_on(async {
         match command {
             Command::Submit(args) => Box::pin(submit(&args, program)).await.map(|()| 0),
@@ -94,7 +96,7 @@ fn run(command: Command, program: &Program) -> anyhow::Result<u8> {
             Command::StreamExecutor => Box::pin(executor_main(program)).await,
         }
     });
-    // A function may never end.
+    // A user-defined function may never return.
     runtime.shutdown_timeout(Duration::from_secs(1));
     result
 }
@@ -105,14 +107,14 @@ async fn submit(args: &SubmitArgs, program: &Program) -> anyhow::Result<()> {
     let (name, mut spec) = (&job.name, driver_spec(&job)?);
     let client = || Ok::<_, anyhow::Error>(Client::new(parse_masters(&args.masters))?.patience(PATIENCE));
     if let Some(folder) = &args.from {
-        // With --check no cluster is asked.
+        // --check does not contact the cluster.
         if !args.check {
             has_no_position(&client()?, name).await?;
         }
         begin_from(&mut spec, &job, folder)?;
     }
     if args.check {
-        say(&format!("{name} is a good job, {}", job.guarantee()));
+        say(&format!("{name} is a valid job, {}", job.guarantee()));
         return Ok(());
     }
     let client = client()?;
@@ -120,19 +122,19 @@ async fn submit(args: &SubmitArgs, program: &Program) -> anyhow::Result<()> {
     if args.from.is_none()
         && let Some(folder) = begin_as_before(&client, &mut spec).await?
     {
-        say(&format!("{name} has not begun yet, and still begins from {folder}"));
+        say(&format!("{name} has no position yet and still starts from savepoint {folder}"));
     }
     if args.replace {
-        let known = client.get_drivers(Some(name)).await.context("look for the driver")?;
+        let known = client.get_drivers(Some(name)).await.context("look up the driver")?;
         let ended = |driver: &Driver| matches!(driver.state(), DriverFinished | DriverFailed | DriverKilled);
         if known.first().is_some_and(|driver| !ended(driver)) {
             client.update_driver(spec, None).await.context("update the driver")?;
-            say(&format!("driver {name} goes on with the new description"));
+            say(&format!("driver {name} continues with the new job file"));
             return Ok(());
         }
     }
     let answer = client.submit_driver(spec).await.context("submit the driver")?;
-    let verb = if answer.created() { "submitted" } else { "had been submitted before" };
+    let verb = if answer.created() { "submitted" } else { "was already submitted" };
     say(&format!("driver {name} {verb}"));
     Ok(())
 }
@@ -140,9 +142,9 @@ async fn submit(args: &SubmitArgs, program: &Program) -> anyhow::Result<()> {
 fn read_job(args: &SubmitArgs, program: &Program) -> anyhow::Result<Job> {
     let shown = args.job.display();
     let text = std::fs::read_to_string(&args.job).with_context(|| format!("read {shown}"))?;
-    let path = std::path::absolute(&args.job).with_context(|| format!("find the folder of {shown}"))?;
+    let path = std::path::absolute(&args.job).with_context(|| format!("resolve the directory of {shown}"))?;
     let job = program.job(&text).and_then(|job| job.with_base(path.parent().unwrap_or(&path)));
-    let job = job.with_context(|| format!("{shown} is not a job for this program"))?;
+    let job = job.with_context(|| format!("{shown} is not a valid job for this program"))?;
     let binary = binary::address(args.binary.as_deref().or(job.binary.as_deref()))?;
     Ok(program.job(&edit(job.as_toml(), &[("binary", binary.into())])?)?)
 }

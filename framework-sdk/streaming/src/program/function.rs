@@ -1,4 +1,4 @@
-//! Functions without their types, so that a pipeline can call them with rows.
+//! Type-erased user-defined functions, which the pipeline calls with rows.
 
 use std::fmt::Display;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -10,21 +10,22 @@ use serde::de::DeserializeOwned;
 use super::record;
 use crate::value::{Column, Value};
 
-/// The rows that a function makes of one, or why there are none.
+/// The rows that a function returns for one input row, or an error message.
 type Made = Result<Vec<Vec<Value>>, String>;
-/// Columns and values that come in, and columns that go out.
+/// Takes the input columns, the input values and the output columns.
 type Call = dyn Fn(&[Column], Vec<Value>, &[Column]) -> Made + Send + Sync;
 
-/// What a function may return for a record: `Option` and `Vec` of records, and `Result` of these, whose error makes the record that came in
-/// a bad one.
+/// Return type of a user-defined function: an `Option` or `Vec` of records, or a `Result` of either. An error makes the
+/// input a bad record.
 pub trait Returned {
-    /// Has a field for each column. It is read as well, because only so its fields are known before there is one.
+    /// The output record, with one field per column. It must be deserializable too, because that is the only way to
+    /// learn its fields without an instance.
     type Record: Serialize + DeserializeOwned;
 
-    /// Returns the records in their order.
+    /// Returns the records in order.
     ///
     /// # Errors
-    /// The reason why there are none.
+    /// The function's error message.
     fn records(self) -> Result<Vec<Self::Record>, String>;
 }
 
@@ -52,12 +53,12 @@ impl<R: Returned, E: Display> Returned for Result<R, E> {
     }
 }
 
-/// One function of a program.
+/// One user-defined function of a program.
 #[derive(Clone)]
 pub(crate) struct Function {
-    /// Says why records of these columns cannot be given to it.
+    /// Returns the mismatches between these columns and the function's input type.
     pub(crate) takes: fn(&[Column]) -> Vec<String>,
-    /// Says why what it returns does not have these columns.
+    /// Returns the mismatches between these columns and the function's output type.
     pub(crate) returns: fn(&[Column]) -> Vec<String>,
     pub(crate) call: Arc<Call>,
 }
@@ -69,8 +70,8 @@ impl Function {
         R: Returned + 'static,
     {
         let call = move |input: &[Column], row: Vec<Value>, output: &[Column]| -> Made {
-            // What a panic leaves behind is in the hands of the function's author, as are the ways of his records through serde. Without this
-            // nobody would learn which record it was.
+            // Catch panics in the function and in its records' serde code, so that the error identifies the record.
+            // Unwind safety is the responsibility of the function's author.
             let made = catch_unwind(AssertUnwindSafe(|| -> Made {
                 let record: I = record::read(input, row)?;
                 let records = function(record).records()?;
@@ -105,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_on_the_way_out_is_that_of_a_record_as_well() {
+    fn a_panic_during_serialization_is_a_bad_record() {
         let columns = [Column { name: "n".to_owned(), kind: Type::Int }];
         let function = Function::new(|record: Fragile| vec![record]);
         let made = (function.call)(&columns, vec![Value::Int(7)], &columns);

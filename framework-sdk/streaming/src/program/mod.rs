@@ -1,13 +1,13 @@
-//! Programs with functions of their own: one executable submits a job, drives it and runs its slots.
+//! Programs with user-defined functions. One executable submits the job and runs as its driver and its executors.
 //!
-//! Owns how a function gets its records, and how the executable gets to the agents. What is done around the function is the same as in any
-//! other job.
+//! This module passes records to the functions and distributes the executable to the agents. Everything else works as
+//! in any other job.
 //!
 //! ```text
-//! function.rs      a function without its types, and what it may return
+//! function.rs      type-erased functions and their return types
 //! record.rs        rows ⇄ records
-//! binary.rs        where agents fetch the executable, and how it runs there
-//! command_line.rs  what people and masters start it with
+//! binary.rs        how agents fetch and run the executable
+//! command_line.rs  the command-line interface, for users and masters
 //! ```
 
 mod binary;
@@ -27,27 +27,27 @@ pub(crate) use binary::ship;
 pub(crate) use function::Function;
 pub use function::Returned;
 
-/// A program whose functions jobs can call: `[[operators]]` with `call` and `columns`.
+/// A program whose functions jobs can call, using `[[operators]]` with `call` and `columns`.
 ///
-/// Whatever fails, a record counts once. But its function may run more than once for that, on several hosts, so it has to depend on nothing
-/// but the record: not on the time, chance, or what it has seen before.
+/// Each record counts exactly once under any failure, but a function may run for it more than once, on several hosts.
+/// It must therefore be deterministic: it must not depend on the time, on randomness, or on earlier records.
 #[derive(Clone, Default)]
 pub struct Program {
     functions: BTreeMap<String, Function>,
 }
 
 impl Program {
-    /// Begins without any function, as `tepui` itself.
+    /// Creates a program without functions, like `tepui` itself.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds a function. The fields of `I` are columns that reach it, those of the records that it returns are the columns which the job
-    /// declares. Several threads may be in it at once.
+    /// Registers a function. The fields of `I` are input columns, and the fields of the returned records are the
+    /// columns that the job declares. The function may be called from several threads at once.
     ///
     /// # Panics
-    /// If there is a function of this name already.
+    /// If a function with this name is already registered.
     #[must_use]
     pub fn function<I, R>(mut self, name: &str, function: impl Fn(I) -> R + Send + Sync + 'static) -> Self
     where
@@ -55,19 +55,19 @@ impl Program {
         R: Returned + 'static,
     {
         let other = self.functions.insert(name.to_owned(), Function::new(function));
-        assert!(other.is_none(), "the program has two functions `{name}`");
+        assert!(other.is_none(), "duplicate function `{name}`");
         self
     }
 
-    /// Checks a job description whose functions are in this program. [`crate::local::run`] runs the job in this process, for tests.
+    /// Validates a job file against this program's functions. In tests, [`crate::local::run`] runs the job in process.
     ///
     /// # Errors
-    /// All problems found, each naming its key.
+    /// All problems found, each with its key.
     pub fn job(&self, text: &str) -> Result<Job, JobError> {
         Job::from_toml_str(text)?.with_program(self)
     }
 
-    /// Does what the command line says; `submit --help` tells what people may say.
+    /// Parses the command line and runs the subcommand. See `submit --help` for the options.
     #[must_use]
     pub fn main(&self) -> ExitCode {
         command_line::main(self)
@@ -77,12 +77,13 @@ impl Program {
         self.functions.get(name)
     }
 
-    /// Says that there is no such function, and what there is.
+    /// Returns the error message for an unknown function, listing the known ones.
     pub(crate) fn lacks(&self, name: &str) -> String {
         let known: Vec<String> = self.functions.keys().map(|name| format!("`{name}`")).collect();
         match known.as_slice() {
             [] => format!(
-                "this program has no function `{name}`: submit the job with the one that has it (`./program submit job.toml`)"
+                "this program has no function `{name}`; submit the job with the program that defines it \
+                 (`./program submit job.toml`)"
             ),
             known => format!("this program has no function `{name}`, only {}", known.join(", ")),
         }
@@ -127,7 +128,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_function_makes_none_or_several_records_of_one_or_refuses_it() {
+    async fn a_function_returns_zero_or_more_records_or_rejects_its_input() {
         let folder = tempfile::tempdir().unwrap();
         std::fs::create_dir(folder.path().join("in")).unwrap();
         let lines: String = (0..10).map(|n| format!("{n},x\n")).collect();
@@ -140,7 +141,7 @@ mod tests {
         for file in published_files(&job.sink.path).unwrap() {
             let text = std::fs::read_to_string(file).unwrap();
             let mut lines = text.lines().map(str::to_owned);
-            assert_eq!(lines.next().unwrap(), "of,part", "in the order of their names");
+            assert_eq!(lines.next().unwrap(), "of,part", "columns are sorted by name");
             rows.extend(lines);
         }
         rows.sort();
@@ -150,7 +151,7 @@ mod tests {
     #[tokio::test]
     async fn a_job_runs_only_with_its_program() {
         let job = Job::from_toml_str(JOB).unwrap();
-        assert_eq!(job.steps()[2].text, "parts, a function of its own program, returns of int, part int");
+        assert_eq!(job.steps()[2].text, "user-defined function parts, returns of int, part int");
         let expected = "operators[0].call: this program has no function `parts`";
         assert!(run(&job).await.unwrap_err().to_string().contains(expected));
         assert!(crate::submit::driver_spec(&job.with_base("/".as_ref()).unwrap()).is_err());
@@ -159,9 +160,9 @@ mod tests {
     }
 
     #[test]
-    fn records_that_do_not_fit_are_named_before_anything_runs() {
+    fn mismatched_record_types_are_reported_during_validation() {
         #[derive(Deserialize)]
-        #[expect(dead_code, reason = "only their names and types are looked at")]
+        #[expect(dead_code, reason = "only field names and types are inspected")]
         struct Other {
             n: String,
             less: Option<i64>,
@@ -170,16 +171,16 @@ mod tests {
         let text =
             JOB.replace("part = 'int'", "part = 'text', some = 'bool'").replace("part != 3", "of != 3");
         let problems = program.job(&text).unwrap_err().to_string();
-        let expected = "operators[0].call: the record's field `less` is no column\n\
+        let expected = "operators[0].call: record field `less` has no matching column\n\
                         operators[0].call: column `n` (int): expected a string\n\
                         operators[0].columns: column `part` (text): expected i64\n\
-                        operators[0].columns: column `some` is no field of the record";
+                        operators[0].columns: column `some` has no matching record field";
         assert_eq!(problems, expected);
     }
 
     #[test]
-    #[should_panic(expected = "two functions `parts`")]
-    fn a_name_stands_for_one_function() {
+    #[should_panic(expected = "duplicate function `parts`")]
+    fn duplicate_function_names_panic() {
         let _ = Program::new().function("parts", parts).function("parts", parts);
     }
 }

@@ -1,14 +1,14 @@
-//! Rows as records of an author's types, and back. Owns which type of a field goes with which type of a column:
+//! Conversion between rows and user-defined record types, through serde. Column types map to field types as follows:
 //!
 //! | column | field |
 //! |---|---|
-//! | `text` | `String`, or whatever serde writes as text, such as an enum without contents |
+//! | `text` | `String`, or any type that serde writes as a string, such as a fieldless enum |
 //! | `int` | any integer |
 //! | `decimal` | `f64`, or text: a `String`, or a type that keeps all digits |
 //! | `bool` | `bool` |
-//! | `time` | `i64` or `u64`: milliseconds since 1970, UTC; or text as in RFC 3339 |
+//! | `time` | `i64` or `u64` (milliseconds since the Unix epoch), or RFC 3339 text |
 //!
-//! A value that may be absent is an `Option`.
+//! A nullable value is an `Option`.
 
 use std::fmt::Display;
 use std::slice;
@@ -23,12 +23,12 @@ use serde_json::Value as Json;
 
 use crate::value::{Column, Type, Value, parse_decimal};
 
-/// Reads a row as a record; columns that it has no field for are left out.
+/// Deserializes a row into a record. Columns without a matching field are ignored.
 pub(super) fn read<T: DeserializeOwned>(columns: &[Column], row: Vec<Value>) -> Result<T, String> {
     T::deserialize(&mut Row::new(columns, row)).map_err(|fault| fault.to_string())
 }
 
-/// Writes a record as a row. A number that is none, which JSON does not have, is an absent value.
+/// Serializes a record into a row. NaN, which JSON cannot represent, becomes null.
 pub(super) fn write<T: Serialize>(record: &T, columns: &[Column]) -> Result<Vec<Value>, String> {
     let mut fields = match serde_json::to_value(record) {
         Ok(Json::Object(fields)) => fields,
@@ -63,27 +63,27 @@ fn typed(field: Json, kind: Type) -> Option<Value> {
     }
 }
 
-/// Says why records of type `T` do not go with these columns. With `all`, each column has to be a field.
+/// Returns the mismatches between record type `T` and `columns`. With `all`, every column must have a field.
 pub(super) fn misfits<T: DeserializeOwned>(columns: &[Column], all: bool) -> Vec<String> {
     let mut nothing = Row::new(&[], Vec::new());
     let read = T::deserialize(&mut nothing).map(drop);
     if let Err(fault) = read
         && fault.is_final
     {
-        return vec![format!("its records have no named fields: {fault}")];
+        return vec![format!("the record type has no named fields: {fault}")];
     }
-    // A record that takes any names does not tell them.
+    // `None` for a type that accepts arbitrary field names, such as a map.
     let fields = nothing.fields;
     let missing = fields.unwrap_or_default().iter().filter(|field| columns.iter().all(|c| c.name != **field));
     let mut misfits: Vec<String> =
-        missing.map(|field| format!("the record's field `{field}` is no column")).collect();
+        missing.map(|field| format!("record field `{field}` has no matching column")).collect();
     for column in columns {
-        // One column at a time, so that each is heard of. That the others are missing then is no fault of types.
+        // Try one column at a time, so that every mismatch is reported. The missing fields are not type errors.
         let mut row = Row::new(slice::from_ref(column), vec![sample(column.kind)]);
         match T::deserialize(&mut row).map(drop) {
             Err(fault) if fault.is_final => misfits.push(fault.to_string()),
             _ if all && fields.is_some_and(|fields| fields.iter().all(|field| *field != column.name)) => {
-                misfits.push(format!("column `{}` is no field of the record", column.name));
+                misfits.push(format!("column `{}` has no matching record field", column.name));
             }
             _ => {}
         }
@@ -101,12 +101,12 @@ fn sample(kind: Type) -> Value {
     }
 }
 
-/// Why a row is no record of a type.
+/// An error converting a row into a record.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 struct Fault {
     message: String,
-    /// Names or types do not fit, so no other value would.
+    /// The names or types do not match, so every other value would fail too.
     is_final: bool,
 }
 
@@ -121,17 +121,17 @@ impl de::Error for Fault {
     }
 
     fn unknown_field(name: &str, _known: &'static [&'static str]) -> Self {
-        Self { message: format!("column `{name}` is no field of the record"), is_final: true }
+        Self { message: format!("column `{name}` has no matching record field"), is_final: true }
     }
 }
 
-/// A row as serde reads it.
+/// Serde deserializer for a row.
 struct Row<'a> {
     columns: slice::Iter<'a, Column>,
     values: std::vec::IntoIter<Value>,
-    /// The one whose value comes next.
+    /// The column whose value is read next.
     column: Option<&'a Column>,
-    /// What the record has, once it has been asked for.
+    /// The record type's field names, once serde has provided them.
     fields: Option<&'static [&'static str]>,
 }
 
@@ -184,7 +184,7 @@ impl<'de> MapAccess<'de> for Row<'_> {
     }
 }
 
-/// One value of a row.
+/// Serde deserializer for one value of a row.
 struct Field(Value);
 
 impl Field {
@@ -226,7 +226,7 @@ impl<'de> Deserializer<'de> for Field {
     fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
         match self.0 {
             Value::Decimal(_) => visitor.visit_f64(self.text().parse::<f64>().map_err(Fault::custom)?),
-            // It would go in, and not come out again.
+            // An `f64` could be read from an int column, but not written back to one.
             Value::Int(value) => Err(Fault::invalid_type(Unexpected::Signed(value), &visitor)),
             _ => self.deserialize_any(visitor),
         }
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn every_type_goes_in_and_comes_out() {
+    fn every_type_round_trips() {
         let (columns, row) = every();
         assert_eq!(misfits::<Every>(&columns, true), [""; 0]);
         let record: Every = read(&columns, row.clone()).unwrap();
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_does_not_fit_is_named_with_its_column() {
+    fn a_conversion_error_names_its_column() {
         let (columns, row) = every();
         let with = |index: usize, value: Value| {
             let mut row = row.clone();
@@ -360,9 +360,9 @@ mod tests {
     }
 
     #[test]
-    fn types_that_do_not_go_together_are_found_without_a_value() {
+    fn type_mismatches_are_detected_without_data() {
         #[derive(Deserialize)]
-        #[expect(dead_code, reason = "only their names and types are looked at")]
+        #[expect(dead_code, reason = "only field names and types are inspected")]
         struct Wrong {
             text: i64,
             int: f64,
@@ -391,8 +391,8 @@ mod tests {
             "column `light` (int): expected enum Light",
         ];
         assert_eq!(misfits::<Wrong>(&columns, true), expected);
-        assert_eq!(misfits::<Strict>(&columns[..2], false), ["column `int` is no field of the record"]);
-        assert!(misfits::<String>(&columns, false)[0].starts_with("its records have no named fields"));
+        assert_eq!(misfits::<Strict>(&columns[..2], false), ["column `int` has no matching record field"]);
+        assert!(misfits::<String>(&columns, false)[0].starts_with("the record type has no named fields"));
         assert_eq!(misfits::<std::collections::BTreeMap<String, Json>>(&columns, true), [""; 0]);
     }
 

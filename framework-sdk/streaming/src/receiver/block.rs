@@ -1,32 +1,33 @@
-//! One request of a sender as it lies in a log: a line that says what follows, then its records, a line each.
+//! WAL block format. A block holds one request: a header line, then one line per record.
 //!
-//! A range of a log may begin and end at any record. What is read from a place that is no beginning belongs to the block before it.
+//! A range of a WAL may start and end at any record. Records before the first header of a range belong to the preceding
+//! block.
 
 use serde::{Deserialize, Serialize};
 
-/// The first byte of the line that begins a block. No record begins with it.
+/// First byte of a header line. No record may start with it.
 const MARK: u8 = 1;
 
-/// What the first line of a block says.
+/// The header line of a block.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Header {
-    /// Who sent it, and its how manieth request this is, from 1; absent if the sender does not count.
+    /// Sender name and the request's sequence number, from 1. `None` if the sender does not number its requests.
     #[serde(rename = "p", default, skip_serializing_if = "Option::is_none")]
     pub(crate) sender: Option<(String, u64)>,
     #[serde(rename = "n")]
     pub(crate) records: u32,
-    /// Bytes of the records with the ends of their lines.
+    /// Size of the records in bytes, including newlines.
     #[serde(rename = "b")]
     pub(crate) bytes: u64,
-    /// CRC-32 of them.
+    /// CRC-32 of those bytes.
     #[serde(rename = "c")]
     pub(crate) crc: u32,
 }
 
-/// Makes a block of what a sender has sent: lines, of which empty ones do not count.
+/// Encodes a request body as a block. Each non-empty line is a record.
 ///
 /// # Errors
-/// If a record could be taken for the beginning of a block.
+/// If a record could be mistaken for a block header.
 pub(crate) fn encode(sender: Option<(String, u64)>, body: &[u8]) -> Result<(Vec<u8>, u32), &'static str> {
     let mut lines = Vec::with_capacity(body.len() + 1);
     let mut records = 0;
@@ -36,7 +37,7 @@ pub(crate) fn encode(sender: Option<(String, u64)>, body: &[u8]) -> Result<(Vec<
             continue;
         }
         if line[0] == MARK {
-            return Err("a record begins with the byte 1");
+            return Err("a record must not start with the byte 0x01");
         }
         lines.extend_from_slice(line);
         lines.push(b'\n');
@@ -46,38 +47,38 @@ pub(crate) fn encode(sender: Option<(String, u64)>, body: &[u8]) -> Result<(Vec<
     crc.update(&lines);
     let header = Header { sender, records, bytes: lines.len() as u64, crc: crc.sum() };
     let mut block = vec![MARK];
-    block.extend(serde_json::to_vec(&header).expect("plain data always has a JSON form"));
+    block.extend(serde_json::to_vec(&header).expect("plain data always serializes to JSON"));
     block.push(b'\n');
     block.extend(lines);
     Ok((block, records))
 }
 
-/// A line of a log.
+/// One line of a WAL.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Item<'a> {
-    /// A block begins; the length is that of its first line.
+    /// A block header, and the length of its line.
     Block(Header, usize),
-    /// A record, without the end of its line.
+    /// A record, without its newline.
     Record(&'a [u8]),
 }
 
-/// Walks over the whole lines of a piece of a log.
+/// Iterates over the complete lines in a slice of a WAL.
 ///
 /// # Errors
-/// Each item may be a line that begins a block and cannot be read.
+/// An item is an error if it is a header line that cannot be parsed.
 pub(crate) fn items(bytes: &[u8]) -> impl Iterator<Item = Result<Item<'_>, String>> {
     let whole = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
     bytes[..whole].split_inclusive(|byte| *byte == b'\n').map(|line| match line {
         [MARK, header @ ..] => {
             let header =
-                serde_json::from_slice(header).map_err(|error| format!("no block begins: {error}"))?;
+                serde_json::from_slice(header).map_err(|error| format!("invalid block header: {error}"))?;
             Ok(Item::Block(header, line.len()))
         }
         _ => Ok(Item::Record(&line[..line.len() - 1])),
     })
 }
 
-/// Returns how many of these bytes are whole blocks whose records are what was written: the rest was torn off by a crash.
+/// Returns the length of the prefix that consists of complete blocks with valid checksums. The rest is a torn write.
 pub(super) fn whole(bytes: &[u8]) -> usize {
     let mut at = 0;
     while let Some(length) = bytes[at..].iter().position(|byte| *byte == b'\n') {
@@ -111,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_crash_has_torn_does_not_count() {
+    fn torn_and_corrupt_blocks_are_discarded() {
         let mut log = encode(None, b"one\ntwo").unwrap().0;
         let first = log.len();
         log.extend(encode(Some(("p".into(), 1)), b"three").unwrap().0);

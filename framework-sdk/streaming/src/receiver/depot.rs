@@ -1,5 +1,7 @@
-//! The logs of one disk, for other processes of the job: the driver looks what there is, executors read it, receivers elsewhere leave their
-//! copies here. Whoever shows the job's token may do everything.
+//! WAL server: the HTTP endpoint that exposes one disk's WALs to the job's other processes.
+//!
+//! The driver lists WALs, executors read them, and other receivers replicate to them. The job's token grants full
+//! access.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -17,7 +19,7 @@ use super::shelf::{Shelf, ShelfError};
 use super::{MAX_APPEND_BYTES, MAX_READ_BYTES};
 use crate::files::hex_sha256;
 
-/// The name of the log that this process adds to, if any.
+/// Name of the WAL that this process is appending to, if any.
 pub(super) type Current = Arc<Mutex<Option<String>>>;
 
 #[derive(Clone)]
@@ -26,11 +28,11 @@ struct Door {
     depots: Depots,
     current: Current,
     address: String,
-    /// Copies are refused beyond this, bytes.
+    /// Replica appends are rejected once the disk holds this many bytes.
     max_backlog: u64,
 }
 
-/// Returns what answers at a depot's address. The disk's id stands in each path, so that an address that somebody else has now is noticed.
+/// Builds the router. Every path contains the disk ID, which detects an address that now belongs to another server.
 pub(super) fn router(
     shelf: &Arc<Shelf>,
     depots: &Depots,
@@ -55,12 +57,12 @@ async fn admit(State(door): State<Door>, request: Request, next: Next) -> Respon
         Ok(token) => format!("Bearer {token}"),
         Err(error) => return (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response(),
     };
-    // Hashes, so that the time of the comparison says nothing.
+    // Compare hashes, so that timing reveals nothing about the token.
     if hex_sha256(shown.unwrap_or_default().as_bytes()) != hex_sha256(token.as_bytes()) {
-        return (StatusCode::UNAUTHORIZED, "this is for processes of the job").into_response();
+        return (StatusCode::UNAUTHORIZED, "missing or invalid job token").into_response();
     }
     if request.uri().path().split('/').nth(1) != Some(door.shelf.id()) {
-        return (StatusCode::MISDIRECTED_REQUEST, "this is another disk").into_response();
+        return (StatusCode::MISDIRECTED_REQUEST, "this server has a different disk ID").into_response();
     }
     next.run(request).await
 }
@@ -92,10 +94,10 @@ async fn read(
 #[derive(Deserialize)]
 struct Place {
     at: u64,
-    /// It is the driver who mends a copy, and not the writer.
+    /// The request comes from the driver repairing a replica, not from the writer.
     #[serde(default)]
     complete: bool,
-    /// The driver copies the whole log, which has this size.
+    /// Set when the driver copies a whole WAL: its total size.
     size: Option<u64>,
 }
 
@@ -108,7 +110,7 @@ async fn append(
 ) -> Response {
     let told = headers.get("tepui-sha256").and_then(|value| value.to_str().ok());
     if told != Some(hex_sha256(&blocks).as_str()) {
-        return (StatusCode::BAD_REQUEST, "the blocks are not those that were sent").into_response();
+        return (StatusCode::BAD_REQUEST, "the body does not match its checksum").into_response();
     }
     blocking(move || {
         let Place { at, complete, size } = place;
@@ -145,6 +147,6 @@ async fn blocking(work: impl FnOnce() -> Result<Vec<u8>, ShelfError> + Send + 's
 }
 
 pub(super) fn json(value: &impl serde::Serialize) -> Response {
-    let text = serde_json::to_vec(value).expect("plain data always has a JSON form");
+    let text = serde_json::to_vec(value).expect("plain data always serializes to JSON");
     ([(header::CONTENT_TYPE, "application/json")], text).into_response()
 }

@@ -1,5 +1,7 @@
-//! Where the logs of a job are, for whoever reads or copies them. Each process that has some leaves a card in the checkpoint folder, which all
-//! of them see; the job's key, which lies there as well, opens their doors.
+//! Discovery of a job's WAL servers, and the HTTP client that reads and replicates their WALs.
+//!
+//! Each WAL server writes an endpoint file to the shared checkpoint directory. Requests are authenticated with the job
+//! key, which is stored there too.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -14,47 +16,47 @@ use crate::job::Job;
 use crate::place::Place;
 use crate::wire::auth::JobKey;
 
-/// The folder of the cards, below that of the checkpoint.
+/// Subdirectory of the checkpoint directory that holds the endpoint files.
 const CARDS: &str = "receivers";
-/// A depot that does not answer for this long is away.
+/// A WAL server that does not accept a connection within this time is unreachable.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Says where a depot is.
+/// The endpoint of a WAL server, as stored in its endpoint file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Depot {
-    /// Of its disk, which may be served by one process after the other.
+    /// Disk ID. Successive processes may serve the same disk.
     pub(crate) id: String,
     /// `host:port`.
     pub(crate) address: String,
-    /// The agent on whose disk the logs are.
+    /// The agent whose disk holds the WALs.
     pub(crate) agent: String,
-    /// Where senders reach it, if they do.
+    /// The address on which it accepts senders, if it does.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) listens: Option<String>,
 }
 
-/// What a depot says of one log.
+/// Status of one WAL, as listed by a WAL server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LogInfo {
     pub(crate) name: String,
     pub(crate) size: u64,
     pub(crate) closed: bool,
-    /// This very process adds to it.
+    /// The responding process is appending to it.
     pub(crate) writing: bool,
 }
 
-/// What came of asking a depot.
+/// A failed request to a WAL server.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DepotError {
-    #[error("{address} does not answer: {reason}")]
+    #[error("{address} is unreachable: {reason}")]
     Away { address: String, reason: String },
-    #[error("{address} says {status}: {reason}")]
+    #[error("{address} returned status {status}: {reason}")]
     Refused { address: String, status: u16, reason: String },
 }
 
-/// All depots of one job.
+/// Client for all WAL servers of one job.
 #[derive(Clone)]
 pub(crate) struct Depots {
     checkpoint: PathBuf,
@@ -63,12 +65,14 @@ pub(crate) struct Depots {
 }
 
 impl Depots {
+    /// Creates the client.
+    ///
     /// # Errors
-    /// If no HTTP client can be made.
+    /// If the HTTP client cannot be built.
     pub(crate) fn new(job: &Job) -> Result<Self, reqwest::Error> {
         install_crypto();
         let http = reqwest::Client::builder()
-            // It speaks no TLS, and could otherwise not be made on a host without certificates.
+            // The client uses no TLS. Without this, building it fails on a host that has no CA certificates.
             .tls_certs_only([])
             .no_proxy()
             .retry(reqwest::retry::never())
@@ -79,24 +83,25 @@ impl Depots {
         Ok(Self { checkpoint: job.checkpoint.path.clone(), job: job.name.clone(), http })
     }
 
-    /// Returns what has to be shown to a depot. It opens no other one, and none once the address is somebody else's.
+    /// Returns the bearer token for one WAL server. It is valid only for this disk ID at this address.
     ///
     /// # Errors
-    /// If the job's key cannot be read.
+    /// If the job key cannot be read.
     pub(super) fn token(&self, id: &str, address: &str) -> Result<String, FileFault> {
         Ok(JobKey::load(&Place::local(&self.checkpoint))?.mac(&["depot", &self.job, id, address]))
     }
 
-    /// Leaves a card, in the place of an older one of the same agent: it has another disk now, or another process serves it.
+    /// Writes an endpoint file and replaces older ones of the same agent, which has a new disk or a new serving
+    /// process.
     ///
     /// # Errors
-    /// If it cannot be written.
+    /// If the file cannot be written.
     pub(super) fn announce(&self, depot: &Depot) -> Result<(), FileFault> {
         let folder = self.checkpoint.join(CARDS);
-        std::fs::create_dir_all(&folder).map_err(FileFault::io("create folder", &folder))?;
+        std::fs::create_dir_all(&folder).map_err(FileFault::io("create directory", &folder))?;
         let path = folder.join(format!("{}.json", depot.id));
         let draft = folder.join(format!(".{}-{}", depot.id, uuid::Uuid::new_v4().simple()));
-        let text = serde_json::to_vec(depot).expect("plain data always has a JSON form");
+        let text = serde_json::to_vec(depot).expect("plain data always serializes to JSON");
         std::fs::write(&draft, text)
             .and_then(|()| std::fs::rename(&draft, &path))
             .map_err(FileFault::io("write", &path))?;
@@ -106,21 +111,21 @@ impl Depots {
         Ok(())
     }
 
-    /// Returns all cards, those of depots that are away included. Blocking, but short.
+    /// Returns all endpoints, including those of unreachable servers. Blocks briefly.
     ///
     /// # Errors
-    /// If the folder cannot be read.
+    /// If the directory cannot be read.
     pub(crate) fn known(&self) -> Result<Vec<Depot>, FileFault> {
         known(&self.checkpoint)
     }
 
     pub(crate) async fn list(&self, depot: &Depot) -> Result<Vec<LogInfo>, DepotError> {
-        // Whoever is only slow is away for now.
+        // A slow server counts as unreachable for now.
         let answer = self.ask(depot, self.http.get(self.url(depot, "")).timeout(LIST_TIMEOUT)).await?;
         serde_json::from_slice(&answer).map_err(|error| away(depot, &error))
     }
 
-    /// Returns bytes `from` to `to` of a log; fewer if it is shorter there.
+    /// Returns bytes `from` to `to` of a WAL, or fewer if this replica is shorter.
     pub(crate) async fn read(
         &self,
         depot: &Depot,
@@ -142,7 +147,7 @@ impl Depots {
         self.post(depot, format!("{}?at={at}", self.url(depot, log)), blocks).await
     }
 
-    /// Adds what another depot has of a log, beyond the `at` bytes that this one has.
+    /// Completes a replica that has `at` bytes with the rest, read from another replica.
     pub(crate) async fn complete(
         &self,
         depot: &Depot,
@@ -153,7 +158,7 @@ impl Depots {
         self.post(depot, format!("{}?at={at}&complete=true", self.url(depot, log)), bytes).await
     }
 
-    /// Adds a piece of a copy of a whole log, which has `size` bytes.
+    /// Uploads one piece of a full copy of a WAL of `size` bytes.
     pub(crate) async fn copy(
         &self,
         depot: &Depot,
@@ -170,13 +175,13 @@ impl Depots {
         self.ask(depot, self.http.post(url).header("tepui-sha256", hash).body(bytes)).await.map(drop)
     }
 
-    /// Closes a log for good; returns its size.
+    /// Closes a WAL permanently and returns its size.
     pub(crate) async fn close(&self, depot: &Depot, log: &str) -> Result<u64, DepotError> {
         let answer = self.ask(depot, self.http.post(format!("{}/close", self.url(depot, log)))).await?;
         serde_json::from_slice(&answer).map_err(|error| away(depot, &error))
     }
 
-    /// Removes a log.
+    /// Deletes a WAL.
     pub(crate) async fn forget(&self, depot: &Depot, log: &str) -> Result<(), DepotError> {
         self.ask(depot, self.http.delete(self.url(depot, log))).await.map(drop)
     }
@@ -199,10 +204,10 @@ impl Depots {
     }
 }
 
-/// Returns the cards that lie in a checkpoint folder: one for each disk that has something of the job, or had it.
+/// Returns the endpoints in a checkpoint directory: one per disk that holds or has held WALs of the job.
 ///
 /// # Errors
-/// If the folder cannot be read.
+/// If the directory cannot be read.
 pub(crate) fn known(checkpoint: &Path) -> Result<Vec<Depot>, FileFault> {
     let folder = checkpoint.join(CARDS);
     let entries = match std::fs::read_dir(&folder) {
@@ -215,7 +220,7 @@ pub(crate) fn known(checkpoint: &Path) -> Result<Vec<Depot>, FileFault> {
         if path.extension().is_none_or(|extension| extension != "json") {
             continue;
         }
-        // One that is being replaced is there again in a moment.
+        // Skip a file that is being replaced; it reappears shortly.
         let depot = std::fs::read(&path).ok().and_then(|text| serde_json::from_slice::<Depot>(&text).ok());
         if let Some(depot) = depot {
             depots.insert(depot.id.clone(), depot);

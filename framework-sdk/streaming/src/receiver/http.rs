@@ -1,5 +1,7 @@
-//! Senders over HTTP: a POST is answered with 200 once its records are on the disks that they have to be on. Anything else means that
-//! nothing counts, or that nobody knows; then the same request is sent again.
+//! HTTP ingestion endpoint of a receiver.
+//!
+//! A POST returns 200 once its records are durable on the required number of disks. Any other outcome means that they
+//! were not stored, or may not have been, and the sender must repeat the request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +24,7 @@ use super::journal::Journal;
 use crate::driver::fail_point;
 use crate::files::hex_sha256;
 
-/// Requests at one time: more are asked to come again.
+/// Maximum number of concurrent requests. Further ones get 503 with `Retry-After`.
 const MAX_REQUESTS: usize = 64;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_SENDER_BYTES: usize = 128;
@@ -35,7 +37,7 @@ struct Counter {
     room: Arc<Semaphore>,
 }
 
-/// Returns what answers to senders. With `numbered` a request without a number is refused.
+/// Builds the router. With `numbered`, requests without a sequence number are rejected.
 pub(super) fn router(journal: Journal, numbered: bool, token: Option<String>) -> Router {
     let counter = Counter { journal, numbered, token, room: Arc::new(Semaphore::new(MAX_REQUESTS)) };
     Router::new()
@@ -52,13 +54,13 @@ async fn admit(State(counter): State<Counter>, request: Request, next: Next) -> 
         if hex_sha256(shown.unwrap_or_default().as_bytes())
             != hex_sha256(format!("Bearer {token}").as_bytes())
         {
-            return (StatusCode::UNAUTHORIZED, "the token is missing or wrong\n").into_response();
+            return (StatusCode::UNAUTHORIZED, "missing or invalid bearer token\n").into_response();
         }
     }
-    let Ok(_room) = counter.room.try_acquire() else { return busy("too many requests at one time") };
+    let Ok(_room) = counter.room.try_acquire() else { return busy("too many concurrent requests") };
     match timeout(REQUEST_TIMEOUT, next.run(request)).await {
         Ok(answer) => answer,
-        Err(_) => (StatusCode::REQUEST_TIMEOUT, "it took too long; send it again\n").into_response(),
+        Err(_) => (StatusCode::REQUEST_TIMEOUT, "the request timed out; send it again\n").into_response(),
     }
 }
 
@@ -71,7 +73,7 @@ async fn records(State(counter): State<Counter>, headers: HeaderMap, body: Bytes
     let sender = match sender(&headers) {
         Ok(None) if counter.numbered => {
             return refuse(
-                "this job takes numbered requests only: headers `Tepui-Sender` and `Tepui-Number`",
+                "this job accepts only numbered requests; set the `Tepui-Sender` and `Tepui-Number` headers",
             );
         }
         Ok(sender) => sender,
@@ -81,7 +83,7 @@ async fn records(State(counter): State<Counter>, headers: HeaderMap, body: Bytes
         Ok(encoded) => encoded,
         Err(reason) => return refuse(reason),
     };
-    // An empty request has a number like any other.
+    // An empty request still consumes its sequence number.
     if (count > 0 || sender.is_some())
         && let Err(reason) = counter.journal.write(block).await
     {
@@ -93,20 +95,20 @@ async fn records(State(counter): State<Counter>, headers: HeaderMap, body: Bytes
     json(&json!({ "records": count }))
 }
 
-/// Reads who sends, and its how manieth request it is.
+/// Reads the sender name and sequence number from the headers.
 fn sender(headers: &HeaderMap) -> Result<Option<(String, u64)>, &'static str> {
     let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let (name, number) = match (text("tepui-sender"), text("tepui-number")) {
         (None, None) => return Ok(None),
         (Some(name), Some(number)) => (name, number),
-        _ => return Err("`Tepui-Sender` and `Tepui-Number` go together"),
+        _ => return Err("`Tepui-Sender` and `Tepui-Number` must be set together"),
     };
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._:-".contains(&byte);
     if name.is_empty() || name.len() > MAX_SENDER_BYTES || !name.bytes().all(allowed) {
-        return Err("`Tepui-Sender` must be 1 to 128 of A-Z, a-z, 0-9, `.`, `_`, `:` and `-`");
+        return Err("`Tepui-Sender` must be 1 to 128 characters from A-Z, a-z, 0-9, `.`, `_`, `:` and `-`");
     }
     match number.parse() {
         Ok(number) if number > 0 => Ok(Some((name.to_owned(), number))),
-        _ => Err("`Tepui-Number` must be a whole number from 1"),
+        _ => Err("`Tepui-Number` must be a positive integer"),
     }
 }

@@ -1,7 +1,9 @@
-//! Writes requests down, many at a time: first on the disk of another agent, then on this one, and only then does any sender hear of it.
+//! WAL writer with group commit. It writes requests to another agent's disk, then to the local disk, and only then
+//! acknowledges them.
 //!
-//! The copy comes first, so that this disk never has what the other one lacks. When a copy fails the log ends, and another one begins with
-//! whoever takes copies then: what was on its way may be in both, and is told apart by the senders' numbers, if they count.
+//! The replica is written first, so the local disk never has data that the replica lacks. If a replica write fails, the
+//! WAL ends and a new one starts with another available replica. In-flight requests may then be in both WALs; sequence
+//! numbers deduplicate them, if the sender uses any.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError};
@@ -16,21 +18,21 @@ use super::depot::Current;
 use super::depots::{Depot, Depots};
 use super::shelf::Shelf;
 
-/// Requests that wait to be written.
+/// Capacity of the queue of requests waiting to be written.
 const QUEUE: usize = 256;
-/// A log of this size makes room for the next one: only a whole log can be thrown away, bytes.
+/// Size in bytes at which a new WAL is started. Only whole WALs can be deleted.
 const FULL: u64 = 64 << 20;
 
-/// Why a request was not written down. Nothing of it counts, and it may be sent again.
+/// Why a request was not persisted. It is not acknowledged and may be sent again.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(super) enum Busy {
-    #[error("no other agent takes a copy: {0}")]
+    #[error("no other agent accepts a replica: {0}")]
     NoCopy(String),
-    #[error("{0} bytes wait to be processed already")]
+    #[error("the backlog of {0} bytes has reached `source.max_backlog`")]
     Full(u64),
-    #[error("this agent's disk takes nothing: {0}")]
+    #[error("failed to write to this agent's disk: {0}")]
     Disk(String),
-    #[error("the receiver is ending")]
+    #[error("the receiver is shutting down")]
     Ending,
 }
 
@@ -39,14 +41,14 @@ struct Entry {
     written: oneshot::Sender<Result<(), Busy>>,
 }
 
-/// Takes requests.
+/// Handle for submitting requests to the writer.
 #[derive(Clone)]
 pub(super) struct Journal {
     entries: mpsc::Sender<Entry>,
 }
 
 impl Journal {
-    /// Returns once the block is on as many disks as it has to be.
+    /// Returns once the block is durable on the required number of disks.
     pub(super) async fn write(&self, block: Vec<u8>) -> Result<(), Busy> {
         let (written, wait) = oneshot::channel();
         self.entries.send(Entry { block, written }).await.map_err(|_| Busy::Ending)?;
@@ -54,19 +56,19 @@ impl Journal {
     }
 }
 
-/// The log that is being written.
+/// The WAL being written.
 struct Open {
     name: String,
     size: u64,
     copy: Option<Depot>,
 }
 
-/// Does the writing.
+/// The task that writes queued requests.
 pub(super) struct Writer {
     shelf: Arc<Shelf>,
     depots: Depots,
     current: Current,
-    /// The own disk included.
+    /// Number of replicas, including the local disk.
     copies: u64,
     max_backlog: u64,
     entries: mpsc::Receiver<Entry>,
@@ -96,7 +98,7 @@ impl Writer {
         (writer, Journal { entries: sender })
     }
 
-    /// Writes for as long as somebody may send something.
+    /// Writes requests until every handle has been dropped.
     pub(super) async fn run(mut self) {
         while let Some(first) = self.entries.recv().await {
             let (mut blocks, mut waiting) = (first.block, vec![first.written]);
@@ -108,7 +110,7 @@ impl Writer {
             }
             let written = self.write(blocks.into()).await;
             for sender in waiting {
-                // One that has hung up sends it again.
+                // A sender that has disconnected will retry.
                 let _ = sender.send(written.clone());
             }
         }
@@ -118,7 +120,7 @@ impl Writer {
     async fn write(&mut self, blocks: Bytes) -> Result<(), Busy> {
         let backlog = self.shelf.bytes();
         if backlog >= self.max_backlog {
-            // Only what has ended can be thrown away.
+            // End the WAL, because only ended WALs can be deleted.
             self.end();
             return Err(Busy::Full(backlog));
         }
@@ -135,13 +137,13 @@ impl Writer {
                     return Ok(());
                 }
                 Err(fault) => {
-                    warn!(log = log.name, %fault, "the log ends here");
+                    warn!(log = log.name, %fault, "WAL write failed; ending this WAL");
                     let copy = log.copy.as_ref().map(|copy| copy.id.clone());
                     self.end();
                     match fault {
-                        // It is tried with somebody else, and each of them once.
+                        // Try the other replicas, each once.
                         Fault::Copy(_) => refused.extend(copy),
-                        // Another copy elsewhere would not help, and be one more.
+                        // Another replica would not help, and would add a duplicate.
                         Fault::Own(reason) => return Err(Busy::Disk(reason)),
                     }
                 }
@@ -149,7 +151,7 @@ impl Writer {
         }
     }
 
-    /// Begins a log, with the first depot of another disk that answers.
+    /// Starts a WAL, replicated to the first other WAL server that responds.
     async fn begin(&mut self, refused: &BTreeSet<String>) -> Result<(), Busy> {
         let mut copy = None;
         if self.copies > 1 {
@@ -158,9 +160,9 @@ impl Writer {
                 .into_iter()
                 .filter(|one| one.id != self.shelf.id() && !refused.contains(&one.id))
                 .collect();
-            // Those that write themselves each begin elsewhere.
+            // Each writer starts with the disk ID after its own, which spreads the replicas.
             others.sort_by_key(|one| (one.id.as_str() < self.shelf.id(), one.id.clone()));
-            let mut reason = "there is none that runs".to_owned();
+            let mut reason = "no other receiver is running".to_owned();
             for other in others {
                 match self.depots.list(&other).await {
                     Ok(_) => {
@@ -178,25 +180,25 @@ impl Writer {
         self.last_ms = now_ms.max(self.last_ms + 1);
         let other = copy.as_ref().map_or("alone", |copy| copy.id.as_str());
         let name = format!("{:013}-{}-{other}", self.last_ms, self.shelf.id());
-        info!(log = name, "a log begins");
+        info!(log = name, "started a new WAL");
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(name.clone());
         self.log = Some(Open { name, size: 0, copy });
         Ok(())
     }
 
-    /// Ends the log; the driver sees to its copies.
+    /// Ends the WAL. The driver repairs and closes its replicas.
     fn end(&mut self) {
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = None;
         self.log = None;
     }
 }
 
-/// Which disk has failed, and why.
+/// Which disk failed, and why.
 #[derive(Debug, thiserror::Error)]
 enum Fault {
-    #[error("the copy: {0}")]
+    #[error("replica: {0}")]
     Copy(String),
-    #[error("the own disk: {0}")]
+    #[error("local disk: {0}")]
     Own(String),
 }
 

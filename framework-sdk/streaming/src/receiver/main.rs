@@ -1,4 +1,5 @@
-//! The receiver of one agent, beside the slots of its executor: the disk, the door for others, and the one for senders.
+//! Entry point of an agent's receiver, which runs inside an executor. Opens the WAL store and supervises the WAL server
+//! and the ingestion endpoint.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -17,10 +18,10 @@ use super::{http, tcp};
 use crate::files::Disk;
 use crate::job::{Job, Protocol, Receiver};
 
-/// How often somebody who has the disk or the port is looked for.
+/// Retry interval while another process holds the WAL directory or the port.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Everything that the parts share.
+/// State shared by the receiver's components.
 #[derive(Clone)]
 struct Place {
     receiver: Receiver,
@@ -31,7 +32,7 @@ struct Place {
     own: IpAddr,
 }
 
-/// Receives for as long as it is polled; returns why the executor has to end.
+/// Runs the receiver while polled. Returns the reason why the executor must exit.
 pub(crate) async fn receive(job: &Job, receiver: &Receiver, agent: &str, own: IpAddr, disk: Disk) -> String {
     let folder = receiver.wal_of(agent).join(&job.name);
     let shelf = match open(&folder, disk).await {
@@ -42,7 +43,7 @@ pub(crate) async fn receive(job: &Job, receiver: &Receiver, agent: &str, own: Ip
         Ok(depots) => depots,
         Err(error) => return error.to_string(),
     };
-    info!(disk = shelf.id(), folder = %folder.display(), bytes = shelf.bytes(), "this agent receives");
+    info!(disk = shelf.id(), folder = %folder.display(), bytes = shelf.bytes(), "receiver started");
     let card =
         Depot { id: shelf.id().to_owned(), address: String::new(), agent: agent.to_owned(), listens: None };
     let place = Place {
@@ -62,19 +63,19 @@ pub(crate) async fn receive(job: &Job, receiver: &Receiver, agent: &str, own: Ip
         ("senders", part(|place| Box::pin(serve_senders(place)))),
     ];
     let stopped = |_: &str, _: &str| {
-        // Senders need not try.
+        // Withdraw the ingestion address, so that senders do not try it.
         drop(place.announce(|card| card.listens = None));
     };
     supervise(receiver.restarts, parts, stopped).await
 }
 
-/// Opens the agent's disk, or waits for it: another executor of this agent may have it.
+/// Opens the agent's WAL store, waiting while another executor on this agent holds its lock.
 async fn open(folder: &Path, disk: Disk) -> Result<Shelf, String> {
     loop {
         let path = folder.to_owned();
         match tokio::task::spawn_blocking(move || Shelf::open(&path, disk)).await {
             Ok(Ok(Some(shelf))) => return Ok(shelf),
-            Ok(Ok(None)) => debug!("another executor of this agent receives"),
+            Ok(Ok(None)) => debug!("another executor on this agent holds the WAL directory"),
             Ok(Err(error)) => return Err(error.to_string()),
             Err(error) => return Err(error.to_string()),
         }
@@ -100,7 +101,7 @@ async fn serve_others(place: Place) -> Fault {
     };
     let address = match listener.local_addr() {
         Ok(address) => address.to_string(),
-        Err(error) => return Fault::of("read the own address", &error),
+        Err(error) => return Fault::of("get the listen address", &error),
     };
     if let Err(fault) = place.announce(|card| card.address.clone_from(&address)) {
         return fault;
@@ -108,14 +109,14 @@ async fn serve_others(place: Place) -> Fault {
     let Place { shelf, depots, current, receiver, .. } = &place;
     let router = depot::router(shelf, depots, current, address, receiver.max_backlog);
     match axum::serve(listener, router).await {
-        Ok(()) => Fault::Passing("it has stopped listening".to_owned()),
+        Ok(()) => Fault::Passing("the server stopped listening".to_owned()),
         Err(error) => Fault::of("serve other agents", &error),
     }
 }
 
 async fn serve_senders(place: Place) -> Fault {
     let receiver = &place.receiver;
-    // Nobody adds to the last log any more.
+    // After a restart, the previous WAL has no writer.
     *place.current.lock().unwrap_or_else(PoisonError::into_inner) = None;
     let token = match receiver.token_file.as_ref().map(std::fs::read_to_string).transpose() {
         Ok(token) => token.map(|token| token.trim().to_owned()),
@@ -124,9 +125,9 @@ async fn serve_senders(place: Place) -> Fault {
     let listener = loop {
         match TcpListener::bind(receiver.listen).await {
             Ok(listener) => break listener,
-            // Another receiver of this host has it, and this one is there if that ends.
+            // Another receiver on this host has the port. This one takes over if that one exits.
             Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
-                debug!(address = %receiver.listen, "somebody else listens");
+                debug!(address = %receiver.listen, "address is in use; retrying");
                 tokio::time::sleep(LOOK).await;
             }
             Err(error) => return Fault::of(&format!("listen on {}", receiver.listen), &error),
@@ -134,7 +135,7 @@ async fn serve_senders(place: Place) -> Fault {
     };
     let address =
         listener.local_addr().map_or_else(|_| receiver.listen.to_string(), |address| address.to_string());
-    info!(address, "senders may come");
+    info!(address, "listening for senders");
     if let Err(fault) = place.announce(|card| card.listens = Some(address)) {
         return fault;
     }
@@ -145,7 +146,7 @@ async fn serve_senders(place: Place) -> Fault {
             Protocol::Http => {
                 let router = http::router(journal, receiver.numbered, token);
                 match axum::serve(listener, router).await {
-                    Ok(()) => Fault::Passing("it has stopped listening".to_owned()),
+                    Ok(()) => Fault::Passing("the server stopped listening".to_owned()),
                     Err(error) => Fault::of("serve senders", &error),
                 }
             }
@@ -154,6 +155,6 @@ async fn serve_senders(place: Place) -> Fault {
     };
     tokio::select! {
         fault = served => fault,
-        () = writer.run() => Fault::Passing("nobody writes any more".to_owned()),
+        () = writer.run() => Fault::Passing("the WAL writer stopped".to_owned()),
     }
 }

@@ -1,24 +1,25 @@
-//! Receivers: inputs that cannot be read again are written down on the disks of two agents before their sender hears that they are.
+//! Receivers: HTTP and TCP sources. Their input cannot be replayed, so it is written to a write-ahead log (WAL) on two
+//! agents before it is acknowledged.
 //!
-//! Executors do it beside their slots, at most one on each agent. What a receiver writes down is a *log*; the driver plans from logs as
-//! it does from files, and executors read planned ranges from whichever disk has them.
+//! A receiver runs inside an executor, at most one per agent. The driver plans batches from WALs as it does from files,
+//! and executors read the planned ranges from any replica.
 //!
 //! ```text
 //!  sender ── POST ──▶ http.rs ─▶ journal.rs ── copy ──▶ depot.rs of another agent ─▶ shelf.rs
 //!    ▲                              │                        ▲
-//!    └── 200 ◀── on both disks ─────┴─▶ shelf.rs             └── depots.rs ◀── driver (scout), executors (ranges)
+//!    └── 200 ◀── on both disks ─────┴─▶ shelf.rs             └── depots.rs ◀── driver (listing), executors (ranges)
 //!
-//! block.rs       one request as it lies in a log, and the walk over a log
-//! shelf.rs       logs on one disk
-//! journal.rs     many requests, one copy and one fsync
-//! depot.rs       the disk, for other processes of the job
-//! depots.rs      where all of them are, and how to ask them
-//! http.rs tcp.rs what senders speak
-//! supervision.rs what happens to a part that fails
+//! block.rs       WAL block format: one block per request
+//! shelf.rs       WAL store: the WALs on one disk
+//! journal.rs     WAL writer: many requests share one replica write and one fsync
+//! depot.rs       WAL server, for the job's other processes
+//! depots.rs      discovery of WAL servers, and their client
+//! http.rs tcp.rs ingestion protocols
+//! supervision.rs restarts of failed components
 //! ```
 //!
-//! A log is written through one connection of trust: as long as nobody has closed it on either disk. Whoever closes one copy knows that nothing
-//! more will be acknowledged, because that takes both; so what it holds then is all.
+//! A WAL accepts writes only while neither replica is closed. An acknowledgment needs both replicas, so closing one
+//! fences the writer: that replica then holds everything that will ever be acknowledged.
 
 mod block;
 mod depot;
@@ -40,9 +41,9 @@ pub(crate) use main::receive;
 pub(crate) use supervision::{Directive, Fault, Intensity};
 pub use supervision::{OnExhausted, RestartPolicy, Strategy};
 
-/// Most that one sender may send at once, bytes.
+/// Maximum size of one request from a sender, in bytes.
 pub(crate) const MAX_REQUEST_BYTES: usize = 1 << 20;
-/// Most that is read from a log at once, bytes.
+/// Maximum size of one WAL read, in bytes.
 pub(crate) const MAX_READ_BYTES: u64 = 8 << 20;
-/// Most that is added to a log at once, bytes.
+/// Maximum size of one WAL append, in bytes.
 pub(crate) const MAX_APPEND_BYTES: u64 = 4 << 20;

@@ -1,11 +1,11 @@
-//! The logs on the disk of one agent. One process at a time has them.
+//! WAL store: the write-ahead logs on one agent's disk, locked by one process at a time.
 //!
 //! ```text
-//! <wal>/<job>/id            names the disk, for as long as it lives
-//!             lock          held by the process that serves it
+//! <wal>/<job>/id            disk ID, stable for the life of the directory
+//!             lock          held by the serving process
 //!             <log>.log     blocks
-//!             <log>.closed  nothing may be added any more
-//!             <log>.part    is being copied from another disk, and counts once it is whole
+//!             <log>.closed  marks a WAL that accepts no more appends
+//!             <log>.part    copy from another disk in progress; ignored until complete
 //! ```
 
 use std::collections::BTreeMap;
@@ -21,16 +21,16 @@ use nix::fcntl::{Flock, FlockArg};
 use super::block;
 use crate::files::{Disk, FileFault, is_plain_name, remove_if_present};
 
-/// Why a log does not take or give something.
+/// A failed WAL operation.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ShelfError {
-    #[error("there is no log {0} here")]
+    #[error("WAL {0} does not exist on this disk")]
     Unknown(String),
-    #[error("log {0} is closed")]
+    #[error("WAL {0} is closed")]
     Closed(String),
-    #[error("log {log} has {has} bytes, not {expected}")]
+    #[error("WAL {log} has {has} bytes, expected {expected}")]
     Elsewhere { log: String, has: u64, expected: u64 },
-    #[error("too much waits here to be processed")]
+    #[error("the backlog on this disk has reached `source.max_backlog`")]
     Full,
     #[error(transparent)]
     File(#[from] FileFault),
@@ -43,24 +43,24 @@ struct Log {
     closed: bool,
 }
 
-/// All logs of one job on one disk.
+/// All WALs of one job on one disk.
 #[derive(Debug)]
 pub(crate) struct Shelf {
     folder: PathBuf,
     id: String,
     disk: Disk,
     logs: Mutex<BTreeMap<String, Log>>,
-    /// Held for its lock.
+    /// Dropping it releases the lock.
     _lock: Flock<File>,
 }
 
 impl Shelf {
-    /// Opens the logs below `folder`, without what a crash has left half written. Returns nothing if another process has them.
+    /// Opens the WALs in `folder` and discards torn writes. Returns `None` if another process holds the lock.
     ///
     /// # Errors
-    /// If the folder cannot be used.
+    /// If the directory cannot be used.
     pub(crate) fn open(folder: &Path, disk: Disk) -> Result<Option<Self>, FileFault> {
-        fs::create_dir_all(folder).map_err(FileFault::io("create folder", folder))?;
+        fs::create_dir_all(folder).map_err(FileFault::io("create directory", folder))?;
         let path = folder.join("lock");
         let lock = File::create(&path).map_err(FileFault::io("create", &path))?;
         let lock = match Flock::lock(lock, FlockArg::LockExclusiveNonblock) {
@@ -81,34 +81,34 @@ impl Shelf {
         Ok(Some(Self { folder: folder.to_owned(), id, disk, logs: Mutex::new(logs), _lock: lock }))
     }
 
-    /// Names the disk.
+    /// Returns the disk ID.
     pub(crate) fn id(&self) -> &str {
         &self.id
     }
 
-    /// Name, size and whether it is closed, of each log.
+    /// Returns the name, size and closed flag of each WAL.
     pub(crate) fn list(&self) -> Vec<(String, u64, bool)> {
         self.lock().iter().map(|(name, log)| (name.clone(), log.size, log.closed)).collect()
     }
 
-    /// Bytes of all logs.
+    /// Returns the total size of all WALs in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.lock().values().map(|log| log.size).sum()
     }
 
-    /// Adds blocks to a log that has `at` bytes, and makes them durable; a log begins with its first blocks. Blocking.
+    /// Durably appends blocks to a WAL of `at` bytes. The first append creates the WAL. Blocking.
     ///
     /// # Errors
-    /// If the log is closed, or is not where the writer thinks. Nothing is added then.
+    /// If the WAL is closed or its size is not `at`. Nothing is appended in that case.
     pub(crate) fn append(&self, name: &str, at: u64, blocks: &[u8]) -> Result<(), ShelfError> {
         self.add(name, at, blocks, false)
     }
 
-    /// Takes a piece of a copy of a whole log, which has `size` bytes and is closed. With its last piece it is there, in the place of what was here of
-    /// it: half a copy would be taken for all that there is.
+    /// Writes one piece of a full copy of a closed WAL of `size` bytes. The copy replaces any local replica only with
+    /// its last piece, because a partial copy would be mistaken for the whole WAL.
     ///
     /// # Errors
-    /// If pieces are missing before this one, or the disk fails.
+    /// If earlier pieces are missing, or on an I/O error.
     pub(crate) fn copy(&self, name: &str, at: u64, size: u64, bytes: &[u8]) -> Result<(), ShelfError> {
         let mut logs = self.lock();
         let (path, part) = (self.path(name)?, self.folder.join(format!("{name}.part")));
@@ -130,10 +130,10 @@ impl Shelf {
         Ok(())
     }
 
-    /// Completes a log by what another disk has beyond it, whether it is closed or not; after that it is.
+    /// Appends the tail that another replica has, even if this one is closed, and then closes it.
     ///
     /// # Errors
-    /// If it does not have `at` bytes, or the disk fails.
+    /// If its size is not `at`, or on an I/O error.
     pub(crate) fn complete(&self, name: &str, at: u64, bytes: &[u8]) -> Result<(), ShelfError> {
         self.add(name, at, bytes, true)?;
         self.close(name).map(drop)
@@ -158,7 +158,7 @@ impl Shelf {
         }
         let written = log.file.write_all_at(blocks, at).and_then(|()| self.disk.sync_file(&log.file));
         if let Err(error) = written {
-            // Whether any of it is on the disk, nobody can say: the log ends before it.
+            // It is unknown how much reached the disk, so end the WAL before this write.
             log.closed = true;
             drop(log.file.set_len(at));
             return Err(FileFault::io("write", &path)(error).into());
@@ -167,10 +167,10 @@ impl Shelf {
         Ok(())
     }
 
-    /// Returns the bytes of a log from `from` up to `to`; fewer if it ends before that.
+    /// Returns bytes `from` to `to` of a WAL, or fewer if it is shorter.
     ///
     /// # Errors
-    /// If it is not here, or cannot be read.
+    /// If the WAL does not exist here, or cannot be read.
     pub(crate) fn read(&self, name: &str, from: u64, to: u64) -> Result<Vec<u8>, ShelfError> {
         let (file, size) = {
             let logs = self.lock();
@@ -183,10 +183,10 @@ impl Shelf {
         Ok(bytes)
     }
 
-    /// Lets nobody add anything any more; returns the size.
+    /// Closes a WAL to further appends and returns its size.
     ///
     /// # Errors
-    /// If it is not here, or that cannot be written down.
+    /// If the WAL does not exist here, or the `.closed` file cannot be written.
     pub(crate) fn close(&self, name: &str) -> Result<u64, ShelfError> {
         let mut logs = self.lock();
         let log = logs.get_mut(name).ok_or_else(|| ShelfError::Unknown(name.to_owned()))?;
@@ -204,7 +204,7 @@ impl Shelf {
         self.disk.sync_folder(&self.folder)
     }
 
-    /// Removes a log that has been consumed.
+    /// Deletes a WAL that has been consumed.
     ///
     /// # Errors
     /// If its files cannot be removed.
@@ -212,7 +212,7 @@ impl Shelf {
         let path = self.path(name)?;
         let mut logs = self.lock();
         if logs.remove(name).is_some() {
-            // The mark goes last: without it the log could be written again after a crash.
+            // Remove the `.closed` file last. Otherwise a crash could leave the WAL writable again.
             remove_if_present(&path)?;
             remove_if_present(&self.folder.join(format!("{name}.closed")))?;
         }
@@ -238,7 +238,7 @@ fn identity(folder: &Path, disk: Disk) -> Result<String, FileFault> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             return Err(FileFault::io("read", &path)(error));
         }
-        // It was being written when the host lost power, and nobody knows it yet.
+        // A power loss interrupted the write, so this ID was never published.
         _ => {}
     }
     let id = uuid::Uuid::new_v4().simple().to_string()[..12].to_owned();
@@ -257,7 +257,7 @@ fn open_log(folder: &Path, name: &str) -> Result<Log, FileFault> {
     let bytes = fs::read(&path).map_err(FileFault::io("read", &path))?;
     let size = block::whole(&bytes) as u64;
     if size < bytes.len() as u64 {
-        file.set_len(size).map_err(FileFault::io("cut", &path))?;
+        file.set_len(size).map_err(FileFault::io("truncate", &path))?;
     }
     Ok(Log { file, size, closed: folder.join(format!("{name}.closed")).exists() })
 }
@@ -267,11 +267,11 @@ mod tests {
     use super::*;
 
     fn open(folder: &Path) -> Shelf {
-        Shelf::open(folder, Disk::VOLATILE).unwrap().expect("nobody else has it")
+        Shelf::open(folder, Disk::VOLATILE).unwrap().expect("the lock is free")
     }
 
     #[test]
-    fn logs_survive_their_process_up_to_the_last_whole_block() {
+    fn wals_are_recovered_up_to_the_last_complete_block() {
         let folder = tempfile::tempdir().unwrap();
         let shelf = open(folder.path());
         let (id, block) = (shelf.id().to_owned(), block::encode(None, b"a\nb").unwrap().0);
@@ -296,7 +296,7 @@ mod tests {
         assert!(shelf.complete("x", 0, &block).is_err());
         shelf.complete("x", size, &block).unwrap();
         shelf.copy("y", 0, size, &block[..5]).unwrap();
-        assert!(matches!(shelf.read("y", 0, 1), Err(ShelfError::Unknown(_))), "half a copy is none");
+        assert!(matches!(shelf.read("y", 0, 1), Err(ShelfError::Unknown(_))), "a partial copy is invisible");
         assert!(matches!(shelf.copy("y", 6, size, &block[6..]), Err(ShelfError::Elsewhere { .. })));
         shelf.copy("y", 5, size, &block[5..]).unwrap();
         assert!(matches!(shelf.append("y", size, &block), Err(ShelfError::Closed(_))));

@@ -1,11 +1,11 @@
-//! What happens to a part of a receiver that fails, by the kind of its fault and the job's policy.
+//! Supervision of a receiver's components: restart decisions, by kind of failure and the job's restart policy.
 //!
-//! | Fault | What happens |
+//! | Failure | Action |
 //! |---|---|
-//! | a record that does not fit | not here: `source.on_bad_record` |
-//! | something that may pass: a connection, a disk that is full | it is started again, with growing waits |
-//! | something that somebody has to mend: no right to the port, no such address | it stays down, and says so |
-//! | a panic, or more restarts than the policy allows | the whole executor ends, and the driver launches another one |
+//! | bad record | not handled here; see `source.on_bad_record` |
+//! | transient error, such as a lost connection or a full disk | restart with exponential backoff |
+//! | permanent error, such as a forbidden port or an unavailable address | log an error and leave the component down |
+//! | panic, or more restarts than the policy allows | the executor exits, and the driver launches a new one |
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -18,33 +18,33 @@ use tracing::{error, warn};
 const WAIT_MIN_MS: u64 = 200;
 const WAIT_MAX_MS: u64 = 10_000;
 
-/// How often parts may be started again, and what follows.
+/// Limits how often components are restarted, and sets what happens after that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RestartPolicy {
     pub max_restarts: u64,
-    /// The time in which these count.
+    /// The sliding window in which restarts are counted.
     pub within: Duration,
     pub on_exhausted: OnExhausted,
     pub strategy: Strategy,
 }
 
-/// What follows when all restarts are used up.
+/// What happens when the restart limit is reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnExhausted {
-    /// The executor ends; for a slot, the driver.
+    /// The executor exits. For a slot, the driver exits.
     Escalate,
-    /// The part stays down; for a slot, the job.
+    /// The component stays down. For a slot, the job stops.
     Stop,
 }
 
-/// Who is started again when one part fails.
+/// Which components are restarted when one fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Strategy {
     OneForOne,
     AllForOne,
 }
 
-/// Why a part has ended.
+/// Why a component stopped: a transient (`Passing`) or permanent (`Lasting`) error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
     Passing(String),
@@ -54,7 +54,7 @@ pub(crate) enum Fault {
 impl Fault {
     pub(super) fn of(what: &str, error: &std::io::Error) -> Self {
         use std::io::ErrorKind::{AddrNotAvailable, NotFound, PermissionDenied};
-        let text = format!("{what}: {error}");
+        let text = format!("failed to {what}: {error}");
         match error.kind() {
             PermissionDenied | AddrNotAvailable | NotFound => Self::Lasting(text),
             _ => Self::Passing(text),
@@ -69,7 +69,7 @@ pub(crate) enum Directive {
     Escalate,
 }
 
-/// Counts restarts in a window that slides.
+/// Counts restarts in a sliding window.
 #[derive(Debug)]
 pub(crate) struct Intensity {
     policy: RestartPolicy,
@@ -81,7 +81,7 @@ impl Intensity {
         Self { policy, restarts: VecDeque::new() }
     }
 
-    /// Decides; `random` in `[0, 1)` spreads the waits by a tenth.
+    /// Decides how to handle a failure. `random`, in `[0, 1)`, adds up to 10% jitter to the backoff.
     pub(crate) fn decide(&mut self, now_ms: u64, fault: &Fault, random: f64) -> Directive {
         if matches!(fault, Fault::Lasting(_)) {
             return Directive::Stop;
@@ -105,10 +105,10 @@ impl Intensity {
     }
 }
 
-/// Starts a part.
+/// Starts a component.
 pub(super) type Part = Box<dyn Fn() -> BoxFuture<'static, Fault> + Send + Sync>;
 
-/// Keeps the parts running; returns why all of them have to end. `stopped` hears of each that stays down.
+/// Keeps the components running and returns the reason to escalate. Calls `stopped` for each one that stays down.
 pub(super) async fn supervise(
     policy: RestartPolicy,
     parts: Vec<(&'static str, Part)>,
@@ -130,28 +130,25 @@ pub(super) async fn supervise(
     }
     loop {
         let Some(ended) = running.join_next().await else {
-            // Those that are down stay down; the executor's slots are not concerned.
+            // All components are down for good. The executor's slots are unaffected.
             return std::future::pending().await;
         };
         let (index, fault) = match ended {
             Ok(ended) => ended,
-            Err(error) => return format!("a part of the receiver panicked: {error}"),
+            Err(error) => return format!("a receiver component panicked: {error}"),
         };
         let name = parts[index].0;
         let (Fault::Passing(reason) | Fault::Lasting(reason)) = &fault;
         let now_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
         match intensity.decide(now_ms, &fault, rand::random()) {
-            Directive::Escalate => return format!("{name} has failed too often: {reason}"),
+            Directive::Escalate => return format!("component `{name}` failed too often: {reason}"),
             Directive::Stop => {
-                error!(
-                    part = name,
-                    reason, "it stays down until somebody mends this and starts the job again"
-                );
+                error!(part = name, reason, "receiver component stopped; fix the cause and restart the job");
                 down[index] = true;
                 stopped(name, reason);
             }
             Directive::Restart { after_ms } => {
-                warn!(part = name, reason, after_ms, "it is started again");
+                warn!(part = name, reason, after_ms, "restarting receiver component");
                 let after = Duration::from_millis(after_ms);
                 if policy.strategy == Strategy::AllForOne {
                     running.shutdown().await;
@@ -181,7 +178,7 @@ mod tests {
     };
 
     #[test]
-    fn restarts_count_in_a_window_that_slides() {
+    fn restarts_are_counted_in_a_sliding_window() {
         let mut intensity = Intensity::new(POLICY);
         let fault = Fault::Passing("x".into());
         for (now_ms, expected) in [
@@ -198,7 +195,7 @@ mod tests {
         assert_eq!(intensity.decide(60_002, &fault, 0.0), Directive::Stop);
     }
 
-    /// Counts how often it is started; each start but the last ends with a fault, the last one goes on.
+    /// Returns a component that counts its starts, fails with each of `faults` in turn, and then keeps running.
     fn part(starts: &Arc<AtomicU32>, faults: Vec<Fault>) -> Part {
         let starts = Arc::clone(starts);
         Box::new(move || {
@@ -213,22 +210,25 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_or_all_are_started_again_and_what_lasts_stays_down() {
+    async fn transient_failures_restart_one_or_all_and_permanent_ones_stay_down() {
         let passing = || Fault::Passing("away".into());
         for (strategy, others) in [(Strategy::OneForOne, 1), (Strategy::AllForOne, 3)] {
             let (first, second, third) = (Arc::default(), Arc::default(), Arc::default());
             let parts = vec![
                 ("first", part(&first, vec![passing(), passing()])),
                 ("second", part(&second, Vec::new())),
-                ("third", part(&third, vec![Fault::Lasting("no right".into()); 3])),
+                ("third", part(&third, vec![Fault::Lasting("permission denied".into()); 3])),
             ];
             let told = Mutex::new(Vec::new());
             let all = supervise(RestartPolicy { strategy, ..POLICY }, parts, |name, reason| {
                 told.lock().unwrap().push(format!("{name}: {reason}"));
             });
-            assert!(tokio::time::timeout(Duration::from_secs(3), all).await.is_err(), "it goes on");
+            assert!(
+                tokio::time::timeout(Duration::from_secs(3), all).await.is_err(),
+                "supervision continues"
+            );
             assert_eq!((first.load(SeqCst), second.load(SeqCst)), (3, others), "{strategy:?}");
-            assert_eq!(*told.lock().unwrap(), ["third: no right"]);
+            assert_eq!(*told.lock().unwrap(), ["third: permission denied"]);
         }
         let always = Arc::default();
         let parts = vec![("it", part(&always, vec![passing(); 9]))];

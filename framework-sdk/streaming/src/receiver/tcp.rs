@@ -1,5 +1,7 @@
-//! Senders over plain TCP: each line is a record. Whenever lines have been written down, a line with the number of records of this connection so
-//! far goes back; whoever reads that knows from where to send again. Nobody counts requests here, so a record may come twice.
+//! TCP ingestion endpoint of a receiver. Each line is a record.
+//!
+//! After persisting lines, the receiver replies with a line that holds the connection's record count so far, so the
+//! sender knows where to resume. There are no sequence numbers, so records may be duplicated.
 
 use std::time::Duration;
 
@@ -14,9 +16,9 @@ use super::MAX_REQUEST_BYTES;
 use super::block;
 use super::journal::{Busy, Journal};
 
-/// Senders at one time; more wait in the operating system's queue.
+/// Maximum number of concurrent senders. Further ones wait in the listen backlog.
 const MAX_SENDERS: usize = 64;
-/// A sender that says nothing for this long is hung up on.
+/// Idle timeout of a sender's connection.
 const SILENCE: Duration = Duration::from_secs(10 * 60);
 
 /// Accepts senders for as long as it is polled.
@@ -29,13 +31,13 @@ pub(super) async fn serve(listener: &TcpListener, journal: &Journal) -> std::io:
                     let journal = journal.clone();
                     senders.spawn(async move {
                         let end = listen(stream, &journal).await;
-                        info!(%peer, ?end, "a sender has gone");
+                        info!(%peer, ?end, "sender disconnected");
                     });
                 }
                 Err(error) => return error,
             },
             Some(ended) = senders.join_next() => if let Err(error) = ended {
-                debug!(%error, "a sender's connection ended badly");
+                debug!(%error, "sender connection task failed");
             }
         }
     }
@@ -44,10 +46,10 @@ pub(super) async fn serve(listener: &TcpListener, journal: &Journal) -> std::io:
 async fn listen(mut stream: TcpStream, journal: &Journal) -> std::io::Result<u64> {
     let (mut heard, mut written) = (Vec::new(), 0u64);
     loop {
-        // One whose host is gone never says so.
+        // A sender whose host died never closes the connection.
         let Ok(read) = timeout(SILENCE, stream.read_buf(&mut heard)).await else { return Ok(written) };
         let ended = read? == 0;
-        // Without its end a last line may be half a record.
+        // A last line without a newline may be an incomplete record.
         let whole = heard.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
         if whole > 0 {
             let rest = heard.split_off(whole);
@@ -76,14 +78,14 @@ async fn listen(mut stream: TcpStream, journal: &Journal) -> std::io::Result<u64
     }
 }
 
-/// Nothing more is read from the sender meanwhile, so it waits as well.
+/// Retries until the block is persisted. The socket is not read meanwhile, which applies back-pressure to the sender.
 async fn write(journal: &Journal, block: Vec<u8>) {
     let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
     loop {
         match journal.write(block.clone()).await {
             Ok(()) => return,
             Err(Busy::Ending) => std::future::pending().await,
-            Err(reason) => debug!(%reason, "a sender waits"),
+            Err(reason) => debug!(%reason, "write failed; applying back-pressure to the sender"),
         }
         tokio::time::sleep(backoff.next(rand::random())).await;
     }

@@ -1,4 +1,5 @@
-//! Receivers over real connections in one process: agents die and lose their disks while senders send, and every record counts once.
+//! In-process receiver tests over real connections. Agents die and lose their disks under load, and every record must
+//! count exactly once.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -26,13 +27,13 @@ use crate::wire::auth::JobKey;
 const PATIENCE: Duration = Duration::from_secs(120);
 const AGENTS: [&str; 3] = ["a1", "a2", "a3"];
 
-/// A job whose receivers are there, and whose driver is started and stopped at will.
+/// A job with running receivers, and a driver that the test starts and stops.
 struct World {
     folder: TempDir,
     job: Job,
     register: MemoryRegister,
     http: reqwest::Client,
-    /// Each is a process of its own, as far as a runtime can be one.
+    /// One runtime per agent, standing in for a process.
     agents: BTreeMap<&'static str, Runtime>,
 }
 
@@ -63,7 +64,9 @@ impl World {
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let job = self.job.clone();
         runtime.spawn(async move {
-            let Input::Received(receiver) = &job.source.input else { unreachable!("it receives") };
+            let Input::Received(receiver) = &job.source.input else {
+                unreachable!("the job has a receiver source")
+            };
             let own = std::net::Ipv4Addr::LOCALHOST.into();
             panic!("{agent}: {}", receive(&job, receiver, agent, own, Disk::VOLATILE).await);
         });
@@ -78,7 +81,7 @@ impl World {
         self.folder.path().join(agent).join("r")
     }
 
-    /// Runs one driver generation until it has processed so many records, or for a while.
+    /// Runs one driver generation until it has processed `records` records or `at_most` has elapsed.
     async fn drive(&self, records: u64, at_most: Duration) -> u64 {
         let generation = self.register.next_generation();
         let mut engine = Engine::new(Setup {
@@ -93,7 +96,7 @@ impl World {
         });
         engine.claim().await.unwrap();
         let processed = async {
-            // A batch may be committed and not be published yet.
+            // A committed batch may not be published yet.
             let is_through = |register: Register| register.totals.records >= records && register.published;
             while !is_through(self.committed().await) {
                 sleep(Duration::from_millis(20)).await;
@@ -112,7 +115,7 @@ impl World {
         serde_json::from_slice(&found.value).unwrap()
     }
 
-    /// Sends one record to the receiver on this agent, until that has taken it.
+    /// Sends one record to this agent's receiver, retrying until it is acknowledged.
     async fn tell(&self, agent: &str, n: u64) {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -125,12 +128,12 @@ impl World {
                     return;
                 }
             }
-            assert!(Instant::now() < deadline, "{agent} takes nothing");
+            assert!(Instant::now() < deadline, "{agent} did not accept the record");
             sleep(Duration::from_millis(20)).await;
         }
     }
 
-    /// How often each record is in the output.
+    /// Returns how often each record occurs in the output.
     fn output(&self) -> BTreeMap<String, u32> {
         let mut seen = BTreeMap::new();
         for file in published_files(&self.job.sink.path).unwrap() {
@@ -150,7 +153,7 @@ impl Drop for World {
     }
 }
 
-/// Where senders may go to now.
+/// Returns the current ingestion addresses.
 fn doors(job: &Job) -> Vec<String> {
     let known = Depots::new(job).unwrap().known().unwrap();
     known.into_iter().filter_map(|depot| depot.listens).collect()
@@ -162,12 +165,13 @@ async fn door(job: &Job) -> String {
         if let Some(door) = doors(job).pop() {
             return door;
         }
-        assert!(Instant::now() < deadline, "nobody listens");
+        assert!(Instant::now() < deadline, "no receiver is listening");
         sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// Sends requests one after the other, each until somebody has taken it: a hundred, and more until it is `enough`. Returns how many records that were.
+/// Sends requests in sequence, retrying each until it is acknowledged: at least 100, and more until `enough` is
+/// canceled. Returns the number of records sent.
 async fn send(job: Job, http: reqwest::Client, name: String, enough: CancellationToken, seed: u64) -> u64 {
     let mut random = StdRng::seed_from_u64(seed);
     let mut sent = 0;
@@ -177,12 +181,12 @@ async fn send(job: Job, http: reqwest::Client, name: String, enough: Cancellatio
             (0..count).map(|i| format!("{{\"sender\":\"{name}\",\"n\":{}}}\n", sent + i)).collect();
         let deadline = Instant::now() + PATIENCE;
         loop {
-            assert!(Instant::now() < deadline, "request {number} of {name} is not taken");
+            assert!(Instant::now() < deadline, "request {number} of {name} was not acknowledged");
             let doors = doors(&job);
             if let Some(door) = doors.get(random.random_range(0..doors.len().max(1))) {
                 let request = http.post(format!("http://{door}/records")).body(body.clone());
                 let request = request.header("tepui-sender", &name).header("tepui-number", number);
-                // Somebody who is impatient hears nothing, and does not know more than that.
+                // A sender that times out does not know whether its request was stored.
                 let wait = Duration::from_millis(random.random_range(1..300));
                 if let Ok(Ok(answer)) = timeout(wait, request.send()).await
                     && answer.status().is_success()
@@ -198,7 +202,7 @@ async fn send(job: Job, http: reqwest::Client, name: String, enough: Cancellatio
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_record_counts_once_whoever_dies() {
+async fn every_record_counts_once_when_agents_die() {
     let mut world = World::new("kind = 'http'\nnumbered = true");
     for agent in AGENTS {
         world.start(agent);
@@ -218,13 +222,13 @@ async fn every_record_counts_once_whoever_dies() {
         let agent = AGENTS[random.random_range(0..3)];
         world.kill(agent);
         kills += 1;
-        // However fast the machine is, so many meet senders at work.
+        // At least five kills happen while senders are active, however fast the machine is.
         if kills == 5 {
             enough.cancel();
         }
         sleep(Duration::from_millis(random.random_range(0..100))).await;
         if agent == "a3" {
-            // What it had is on another one as well; only nobody else may lose a disk before it was processed.
+            // Its data has a replica elsewhere. No other agent may lose its disk before that data is processed.
             let disk = world.disk(agent);
             let deadline = Instant::now() + PATIENCE;
             while disk.exists() && std::fs::remove_dir_all(&disk).is_err() {
@@ -243,7 +247,7 @@ async fn every_record_counts_once_whoever_dies() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_lies_on_agents_that_are_away_does_not_become_late() {
+async fn records_on_unreachable_agents_do_not_become_late() {
     for away in [&["a1"][..], &["a1", "a2"]] {
         let mut world =
             World::new("kind = 'http'\nnumbered = true\nevent_time = { column = 'n', format = 'unix_ms' }");
@@ -269,7 +273,7 @@ async fn what_lies_on_agents_that_are_away_does_not_become_late() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_not_on_two_disks_is_not_acknowledged_and_strangers_get_nowhere() {
+async fn unreplicated_invalid_and_unauthenticated_requests_are_rejected() {
     let mut world = World::new("kind = 'http'");
     world.start("a1");
     let door = door(&world.job).await;
@@ -286,12 +290,12 @@ async fn what_is_not_on_two_disks_is_not_acknowledged_and_strangers_get_nowhere(
     };
     let record = "{\"sender\":\"x\",\"n\":1}\n";
     let (status, text) = post("/records", &[], record).await;
-    assert!(status == 503 && text.contains("no other agent takes a copy"), "{status} {text}");
+    assert!(status == 503 && text.contains("no other agent accepts a replica"), "{status} {text}");
     for (headers, body, word) in [
-        (&[("tepui-sender", "x")][..], record, "go together"),
+        (&[("tepui-sender", "x")][..], record, "must be set together"),
         (&[("tepui-sender", "x/y"), ("tepui-number", "1")], record, "Tepui-Sender"),
         (&[("tepui-sender", "x"), ("tepui-number", "0")], record, "Tepui-Number"),
-        (&[], "\x01", "byte 1"),
+        (&[], "\x01", "byte 0x01"),
     ] {
         let (status, text) = post("/records", headers, body).await;
         assert!(status == 400 && text.contains(word), "{status} {text}");
@@ -301,7 +305,7 @@ async fn what_is_not_on_two_disks_is_not_acknowledged_and_strangers_get_nowhere(
     world.start("a2");
     let deadline = Instant::now() + PATIENCE;
     while post("/records", &[], record).await.0 != 200 {
-        assert!(Instant::now() < deadline, "nobody takes copies");
+        assert!(Instant::now() < deadline, "no agent accepts replicas");
         sleep(Duration::from_millis(20)).await;
     }
     for agent in ["a1", "a2"] {
@@ -318,7 +322,7 @@ async fn what_is_not_on_two_disks_is_not_acknowledged_and_strangers_get_nowhere(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lines_over_tcp_are_counted_back() {
+async fn tcp_lines_are_acknowledged_with_a_running_count() {
     let mut world = World::new("kind = 'tcp'\ncopies = 1\nformat = 'csv'");
     world.start("a1");
     let mut stream = TcpStream::connect(door(&world.job).await).await.unwrap();
@@ -333,7 +337,7 @@ async fn lines_over_tcp_are_counted_back() {
     }
     assert_eq!(world.drive(3, PATIENCE).await, 3);
     assert_eq!(world.output().into_keys().collect::<Vec<_>>(), ["x-1", "x-2", "x-3"]);
-    // Once its process is gone a log that was read is thrown away, with the next records.
+    // After its writer has exited, a fully read WAL is deleted when the next records arrive.
     world.kill("a1");
     world.start("a1");
     let deadline = Instant::now() + PATIENCE;
@@ -346,7 +350,7 @@ async fn lines_over_tcp_are_counted_back() {
         != 1
         || sent < 5
     {
-        assert!(Instant::now() < deadline, "the old log stays");
+        assert!(Instant::now() < deadline, "the old WAL was not deleted");
         if let Ok(mut stream) = TcpStream::connect(door(&world.job).await).await {
             sent += 1;
             stream.write_all(format!("x,{sent}\n").as_bytes()).await.unwrap();

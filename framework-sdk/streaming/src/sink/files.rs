@@ -1,14 +1,16 @@
 //! The exactly-once file sink.
 //!
 //! ```text
-//! <sink>/.staging/b<batch>-g<generation>-<what>-<uuid>   written by anyone, seen by nobody
-//! <sink>/batch=<batch>/part-<n>.<ext>                     made from it after the commit that names it
+//! <sink>/.staging/b<batch>-g<generation>-<what>-<uuid>   written by any attempt, invisible to readers
+//! <sink>/batch=<batch>/part-<n>.<ext>                     published from it after the commit that references it
 //! ```
 //!
-//! Publishing gives the staged file its published name, which fails if that exists, and drops the staged one. So it can be
-//! repeated by a recovering driver or by a stale one: only one attempt's files are ever named by a committed register, and a
-//! published file is never replaced. Readers look at `batch=*/part-*`. Files of the newest batch must stay where they are; a
-//! driver that recovers expects them.
+//! Publishing gives the staged file its published name, which fails if that name exists, and then removes the staged
+//! name. It is idempotent, so a recovering or stale driver may repeat it: a committed register references the files of
+//! only one attempt, and a published file is never replaced.
+//!
+//! Readers look at `batch=*/part-*`. The files of the newest batch must stay in place, because a recovering driver
+//! expects them.
 
 use std::fs;
 use std::io;
@@ -25,13 +27,14 @@ use crate::value::Value;
 
 const STAGING: &str = ".staging";
 
-/// Held while a published file is read again. Files are published side by side, each is read whole, and a driver has little memory.
+/// Held while a published file is verified. Files are published in parallel, verification reads a whole file, and a
+/// driver has little memory.
 static READING: Mutex<()> = Mutex::new(());
 
 /// Writes and publishes the output files of one job.
 #[derive(Clone, Debug)]
 pub struct FileSink {
-    /// In a bucket only if output is staged for another sink: files are published in folders.
+    /// A bucket only when staging for another sink. The file sink always publishes to a directory.
     root: Place,
     staging: Place,
     encoder: Encoder,
@@ -47,7 +50,7 @@ impl FileSink {
         Self { root, staging, encoder, disk }
     }
 
-    /// Makes the folders.
+    /// Creates the output and staging directories.
     pub fn prepare(&self) -> Result<(), FileFault> {
         self.disk.prepare(&self.root)?;
         self.disk.prepare(&self.staging)
@@ -58,7 +61,7 @@ impl FileSink {
         self.encoder.add(row, rows);
     }
 
-    /// Writes the rows of part `part` of a batch under a staged name; `None` if there are none.
+    /// Stages the rows of part `part` of a batch. Returns `None` if there are no rows.
     pub(crate) fn stage(
         &self,
         batch: u64,
@@ -71,7 +74,7 @@ impl FileSink {
         self.stage_encoded(batch, generation, part, &encoded)
     }
 
-    /// The same with rows that were encoded as they came.
+    /// Stages rows that are already encoded. Returns `None` if there are no rows.
     pub(crate) fn stage_encoded(
         &self,
         batch: u64,
@@ -89,10 +92,10 @@ impl FileSink {
         Ok(Some(OutputFile { staged: name, published, rows: rows.rows, bytes, sha256 }))
     }
 
-    /// Makes sure that files can be published here, before the first one has to be.
+    /// Checks that files can be published here, before the first batch is committed.
     ///
     /// # Errors
-    /// If the file system cannot do it.
+    /// If the file system supports neither hard links nor renaming without replacing.
     pub(crate) fn try_out(&self, generation: u64) -> Result<(), FileFault> {
         let [staged, published] = ["staged", "published"].map(|what| names::unique(0, generation, what));
         self.disk.write_new(&self.staging, &staged, b"")?;
@@ -103,16 +106,19 @@ impl FileSink {
         crate::files::remove_if_present(&published)
     }
 
-    /// Publishes one file of a committed batch; doing it again changes nothing.
+    /// Publishes one file of a committed batch. Idempotent.
     ///
     /// # Errors
-    /// If the file is neither staged nor published, or something else stands under its name.
+    /// If the file is neither staged nor published, or a different file has its name.
     pub(crate) fn publish(&self, file: &OutputFile) -> Result<(), FileFault> {
         let staged = self.staging.path.join(&file.staged);
         let target = self.root.path.join(&file.published);
         let plain = file.published.split('/').all(is_plain_name) && is_plain_name(&file.staged);
         let Some(folder) = target.parent().filter(|_| plain) else {
-            return Err(FileFault::corrupt(&target, "the register names a file outside of the sink"));
+            return Err(FileFault::corrupt(
+                &target,
+                "the register references a file outside the sink directory",
+            ));
         };
         self.disk.make_folder(folder)?;
         if self.disk.replaces() {
@@ -175,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn publishing_twice_is_publishing_once() {
+    fn publishing_is_idempotent() {
         for disk in [Disk::DURABLE, Disk::WITHOUT_LINKS] {
             let folder = tempfile::tempdir().unwrap();
             let sink = sink_on(disk, folder.path());
@@ -210,7 +216,7 @@ mod tests {
         let mut file = sink.stage(1, 1, 0, &rows("a")).unwrap().unwrap();
         fs::remove_file(sink.staging().path.join(&file.staged)).unwrap();
         assert!(matches!(sink.publish(&file), Err(FileFault::Lost { .. })));
-        // Somebody emptied the output folder, and the job is submitted again.
+        // The output directory was emptied, and the job is resubmitted.
         fs::remove_dir_all(folder.path()).unwrap();
         sink.prepare().unwrap();
         let lost = sink.publish(&file).unwrap_err().to_string();

@@ -1,22 +1,22 @@
-//! Output rows as CSV, JSON lines or the text form of PostgreSQL's COPY. The same rows always give the same bytes.
+//! Output encoding: CSV, JSON lines, or the text format of PostgreSQL's COPY. The same rows always give the same bytes.
 
 use crate::job::SinkFormat;
 use crate::value::{Column, Value};
 
-/// The rows of one file, as far as they have come.
+/// The rows of one output file, as encoded so far.
 #[derive(Debug, Default)]
 pub(crate) struct Encoded {
     pub(crate) text: String,
     pub(crate) rows: u64,
 }
 
-/// Encodes rows, one by one; a file of CSV starts with the column names.
+/// Encodes rows one at a time. A CSV file starts with a header line.
 #[derive(Clone, Debug)]
 pub(crate) struct Encoder {
     pub(super) format: SinkFormat,
-    /// What a file starts with.
+    /// The file header.
     head: String,
-    /// What stands before the values of a JSON object.
+    /// The `"name":` prefix of each JSON member.
     names: Vec<String>,
 }
 
@@ -45,11 +45,12 @@ impl Encoder {
     }
 }
 
-/// Times that PostgreSQL reads in the form in which they are written, with a year of room for the edges of windows:
-/// 0002-01-01 to 9998-12-31.
+/// The range of timestamps that PostgreSQL parses as written, less one year at each end for window bounds: 0002-01-01
+/// to 9998-12-31.
 const COPY_TIMES: std::ops::RangeInclusive<i64> = -62_104_060_800_000..=253_370_764_799_999;
 
-/// Returns why `value` can never be written, if so. Asked before anything is committed: later nobody could leave it out.
+/// Returns why `value` cannot be written in `format`, if so. Checked before the commit, after which the record can no
+/// longer be skipped.
 pub(crate) fn refusal(format: SinkFormat, value: &Value) -> Option<&'static str> {
     match (format, value) {
         (SinkFormat::Copy, Value::Text(text)) if text.contains('\0') => {
@@ -62,7 +63,7 @@ pub(crate) fn refusal(format: SinkFormat, value: &Value) -> Option<&'static str>
     }
 }
 
-// As the `csv` library does it, which would look through numbers and times for characters that need quotes.
+// Matches the output of the `csv` crate, but does not scan numbers and times for characters that need quoting.
 fn csv_line(row: &[Value], text: &mut String) {
     let start = text.len();
     for (index, value) in row.iter().enumerate() {
@@ -78,7 +79,7 @@ fn csv_line(row: &[Value], text: &mut String) {
             _ => value.write_text(text),
         }
     }
-    // Readers skip an empty line.
+    // Readers would skip an empty line.
     if text.len() == start {
         text.push_str("\"\"");
     }
@@ -183,7 +184,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn csv_is_that_of_the_library(
+        fn csv_output_matches_the_csv_crate(
             names in prop::collection::vec("[a,\" ]{0,3}", 1..4),
             rows in prop::collection::vec(prop::collection::vec(any_value(), 1..4), 1..5),
         ) {

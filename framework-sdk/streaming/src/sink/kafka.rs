@@ -1,9 +1,10 @@
-//! The exactly-once Kafka sink: each batch is one transaction, in which there is also the job's marker, a message in a topic of
-//! its own that says which batch it was.
+//! The exactly-once Kafka sink. Each batch is one transaction, which also writes the job's commit marker: a message
+//! with the batch number, in a separate topic.
 //!
-//! The transactional id is the same for all drivers of a job. So a driver that takes over first ends what another one has left
-//! open, then reads the last marker, and knows whether the newest batch has arrived. One that comes back late takes the id
-//! away from its successor for a moment, reads the same marker, and has nothing to do; the successor takes it back.
+//! All drivers of a job share one transactional ID. A new driver therefore first aborts any transaction that its
+//! predecessor left open, and then reads the last marker to learn whether the newest batch was published. A stale
+//! driver that wakes up briefly takes the ID from its successor, reads the same marker and finds nothing to do; the
+//! successor then takes the ID back.
 
 use std::time::Duration;
 
@@ -25,28 +26,28 @@ use crate::kafka::{KafkaFault, connect, describe, offsets};
 use crate::place::Place;
 use crate::register::{OutputFile, Register};
 
-/// Begins the name of the topic with a job's markers. Jobs do not share one: the open transaction of a job would hold back the markers of
-/// all others.
+/// Name prefix of a job's marker topic. Jobs do not share the topic, because one job's open transaction would block
+/// reading the markers of all others.
 const MARKERS: &str = "tepui-stream-commit-";
-/// A batch whose driver is gone is given up by the brokers after this time.
+/// The brokers abort the transaction of a dead driver after this time.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2 * 60);
-/// Messages on their way.
+/// Maximum number of messages in flight.
 const WINDOW: usize = 10_000;
 const POLL: Duration = Duration::from_millis(500);
-/// For reading the last marker.
+/// Timeout for reading the last marker.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The way to one topic.
+/// Publishes committed batches to one topic.
 pub(crate) struct KafkaPublisher {
     job: String,
     markers: String,
     target: KafkaTarget,
     staging: Place,
     producer: Option<TransactionalProducer>,
-    /// The newest batch that has arrived, as far as this driver knows.
+    /// The newest batch that this driver knows to be published.
     arrived: u64,
-    /// Off only in tests that have to fail.
+    /// False only in negative-control tests.
     heeds_marker: bool,
 }
 
@@ -69,7 +70,7 @@ impl KafkaPublisher {
         }
     }
 
-    /// Sends the last committed batch, so that only the commit is missing; `false` if there is nothing to send, or it has arrived.
+    /// Sends the last committed batch in an open transaction. Returns `false` if it is empty or already published.
     pub(crate) async fn send(&mut self, register: &Register) -> Result<bool, Trouble> {
         let outputs = &register.committed.outputs;
         if outputs.is_empty() {
@@ -87,7 +88,7 @@ impl KafkaPublisher {
         for file in outputs {
             let sent = self.send_part(&producer, file).await;
             if let Err(Trouble::Refused(_)) = &sent {
-                // Another driver may have published the batch since the marker was read, and have removed the staged files.
+                // Another driver may have published the batch and removed the staged files since the marker was read.
                 drop(self.open(register).await?);
                 if self.arrived >= register.committed.batch {
                     return Ok(false);
@@ -99,14 +100,14 @@ impl KafkaPublisher {
         let marker = serde_json::to_vec(&marker).map_err(|error| Trouble::Passing(error.to_string()))?;
         let marker = Record::new(&self.markers, marker).key(self.job.clone()).partition(0);
         let _written = producer.send(marker).await.map_err(KafkaFault::from)?;
-        // After any failure a producer is built anew, which gives up what was sent.
+        // Keep the producer only on success. After a failure a new one is built, which aborts the transaction.
         self.producer = Some(producer);
         Ok(true)
     }
 
-    /// Lets what was sent take effect.
+    /// Commits the open transaction.
     pub(crate) async fn commit(&mut self, register: &Register) -> Result<(), Trouble> {
-        let lost = || Trouble::Passing("the transaction is gone".to_owned());
+        let lost = || Trouble::Passing("the transaction is no longer open".to_owned());
         let producer = self.producer.take().ok_or_else(lost)?;
         producer.commit().await.map_err(KafkaFault::from)?;
         self.producer = Some(producer);
@@ -133,10 +134,11 @@ impl KafkaPublisher {
         Ok(())
     }
 
-    /// Takes the job's transactional id, which ends what others have left open under it; then reads how far they came.
+    /// Takes over the job's transactional ID, which aborts open transactions of other drivers, and reads the last
+    /// marker.
     async fn open(&mut self, register: &Register) -> Result<TransactionalProducer, Trouble> {
         let kafka = connect(&self.target.cluster, &self.job).await?;
-        // Brokers may make topics on the way, with too few partitions for anybody's taste.
+        // Require the topic to exist: brokers may auto-create it, with too few partitions.
         describe(&kafka.admin(), &self.target.topic).await?;
         make_markers(&kafka, &self.markers).await?;
         let producer = kafka
@@ -153,8 +155,8 @@ impl KafkaPublisher {
                 return Err(Trouble::refused(
                     "sink.brokers",
                     format!(
-                        "the topic {} of this cluster is that of another job `{}`; to begin the job afresh, submit it under \
-                         another `name`, with another `checkpoint.path`",
+                        "marker topic {} belongs to a different job named `{}`; to start from scratch, \
+                         submit the job with a new `name` and a new `checkpoint.path`",
                         self.markers, self.job
                     ),
                 ));
@@ -172,7 +174,7 @@ impl From<KafkaFault> for Trouble {
     }
 }
 
-/// Returns the key of the row that `line` holds.
+/// Returns the message key for the row in `line`.
 fn key(columns: &[String], line: &[u8]) -> Result<Vec<u8>, Trouble> {
     let row: Map<String, Value> = serde_json::from_slice(line)
         .map_err(|error| Trouble::refused("checkpoint.path", error.to_string()))?;
@@ -185,9 +187,9 @@ fn key(columns: &[String], line: &[u8]) -> Result<Vec<u8>, Trouble> {
     })
 }
 
-/// Makes the topic of markers, if it is not there.
+/// Creates the marker topic if it does not exist.
 async fn make_markers(kafka: &Kafka, markers: &str) -> Result<(), Trouble> {
-    // Only the last marker is kept, soon.
+    // Compact aggressively: only the last marker is needed.
     let topic = NewTopic::new(markers, 1, -1)
         .map_err(KafkaFault::from)?
         .with_config("cleanup.policy", "compact")
@@ -195,7 +197,7 @@ async fn make_markers(kafka: &Kafka, markers: &str) -> Result<(), Trouble> {
         .with_config("segment.ms", "3600000");
     let made = kafka.admin().create_topics([topic], CreateTopicsOptions::default()).await;
     match made.map_err(KafkaFault::from)?.remove(markers) {
-        // Whoever may not make topics may use one that somebody else has made.
+        // A user who may not create topics can use one that was created beforehand.
         Some(Err(KrafkaError::Broker {
             code:
                 ErrorCode::TopicAlreadyExists
@@ -219,7 +221,7 @@ async fn read_marker(kafka: &Kafka, markers: &str) -> Result<Option<Marker>, Tro
         .max_buffered_records(20_000)
         .metrics_push(false);
     let read = async {
-        // Up to the very end, open transactions or not: what is behind them may be the newest.
+        // Read up to the high watermark: the newest marker may follow an open transaction.
         let ends = offsets(&kafka.admin(), markers, &[0], OffsetSpec::Latest, false).await?;
         let end = ends.get(&0).copied().unwrap_or_default();
         let consumer = consumer.build().await?;
@@ -233,7 +235,7 @@ async fn read_marker(kafka: &Kafka, markers: &str) -> Result<Option<Marker>, Tro
         Ok::<_, KafkaFault>(newest)
     };
     let silent = |_| {
-        Trouble::Passing(format!("the topic {markers} cannot be read to its end; may this user read it?"))
+        Trouble::Passing(format!("timed out reading marker topic {markers}; check this user's read access"))
     };
     let newest = timeout(PATIENCE, read).await.map_err(silent)??;
     let strange = |error: serde_json::Error| Trouble::refused("sink.brokers", format!("{markers}: {error}"));

@@ -1,17 +1,19 @@
-//! Sinks. Whatever its kind, a sink takes effect after the commit: slots and driver stage rows as files, the register names
-//! them, and only then does a publisher bring them to their target. So what a left-over computes never leaves, and a driver
-//! that takes over publishes the newest batch again; each publisher says why that does no harm.
+//! Sinks. Every sink takes effect only after the commit.
+//!
+//! Slots and the driver stage rows as files, the commit records them in the register, and a publisher then delivers
+//! them to the target. So the output of a stale driver is never published. A new driver publishes the newest batch
+//! again; each publisher documents why that is safe.
 //!
 //! ```text
 //! format.rs    rows → bytes of a staged file
-//! files.rs     staging for all; publishing under a name that must not be taken
-//! staged.rs    reading staged files back, in pieces, verified
-//! postgres/    publishing by one statement that also moves the job's marker
-//! kafka.rs     publishing by transactions that also hold the job's marker
-//! table.rs     publishing in the masters' registers, with the number of the batch
+//! files.rs     staging for all sinks; publishing without replacing a file
+//! staged.rs    streaming, verified reads of staged files
+//! postgres/    publishing in one statement that also advances the commit marker
+//! kafka.rs     publishing in transactions that include the commit marker
+//! table.rs     publishing to the masters' registers, with the batch number
 //! stdout.rs    printing
-//! webhook.rs   publishing by requests that may be repeated
-//! trouble.rs   what keeps output from its target: for a while, or for good
+//! webhook.rs   publishing by HTTP requests, which may be repeated
+//! trouble.rs   transient and permanent publish errors, and retries
 //! ```
 
 pub mod files;

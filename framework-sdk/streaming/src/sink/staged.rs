@@ -1,4 +1,5 @@
-//! Reads staged output in pieces, and verifies it on the way: only after the last piece is it known to be what was committed.
+//! Streaming reader for staged output. The checksum is computed while reading, so the data is verified only after the
+//! last chunk.
 
 use std::io::Read;
 
@@ -15,7 +16,7 @@ const PIECE_BYTES: usize = 128 * 1024;
 pub(super) struct Staged<'a> {
     folder: &'a Place,
     expected: &'a OutputFile,
-    /// Away while it is read.
+    /// `None` while a blocking read is in progress.
     file: Option<Opened>,
     hash: Context,
     read: u64,
@@ -28,10 +29,10 @@ impl<'a> Staged<'a> {
         Ok(Self { folder, expected, file, hash: Context::new(&SHA256), read: 0 })
     }
 
-    /// Returns the next piece, or `None` after the last.
+    /// Returns the next chunk, or `None` after the last.
     ///
     /// # Errors
-    /// If the file cannot be read, or is another one than was committed: then nothing of it may count.
+    /// If the file cannot be read or differs from what was committed. The caller must then discard all of it.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, FileFault> {
         let path = self.folder.path.join(&self.expected.staged);
         let (mut file, failed) = (self.file.take(), FileFault::io("read", &path));
@@ -53,7 +54,7 @@ impl<'a> Staged<'a> {
         }
         let hash = std::mem::replace(&mut self.hash, Context::new(&SHA256)).finish();
         if self.read != self.expected.bytes || hex(hash.as_ref()) != self.expected.sha256 {
-            return Err(FileFault::corrupt(&path, "its length or SHA-256 differs"));
+            return Err(FileFault::corrupt(&path, "length or SHA-256 mismatch"));
         }
         Ok(None)
     }

@@ -1,5 +1,6 @@
-//! Rows as lines on the driver's standard output, for trying things out: `tepui logs NAME -f` shows them. At least once: a driver that takes over
-//! prints the last batch again.
+//! The stdout sink, for experiments: the driver prints rows as lines, which `tepui logs NAME -f` shows.
+//!
+//! It is at-least-once: a new driver prints the last batch again.
 
 use std::io::Write;
 
@@ -8,7 +9,7 @@ use crate::files::fetch_verified;
 use crate::place::Place;
 use crate::register::Register;
 
-/// The way to whoever reads along.
+/// Publishes committed batches to the driver's standard output.
 pub(crate) struct StdoutPublisher {
     staging: Place,
 }
@@ -22,7 +23,7 @@ impl StdoutPublisher {
     pub(crate) async fn print(&self, register: &Register) -> Result<(), Trouble> {
         for file in &register.committed.outputs {
             let text = match fetch_verified(&self.staging, file.reference()).await {
-                // All was printed and swept.
+                // The job has finished: everything was printed and the staged files were swept.
                 Err(fault) if register.finished && fault.is_absent() => return Ok(()),
                 text => text?,
             };

@@ -1,5 +1,7 @@
-//! A small table in the masters' registers: the newest row of each key, for everybody who can reach a master. Exactly once: the table also holds the
-//! number of the batch that it is from, and is written with it or not at all.
+//! The register sink: a small table with the latest row per key, stored in the masters' registers and readable by any
+//! client of a master.
+//!
+//! It is exactly-once, because the rows and the batch number are written atomically.
 
 use std::collections::BTreeMap;
 
@@ -11,18 +13,18 @@ use crate::files::fetch_verified;
 use crate::place::Place;
 use crate::register::{MAX_REGISTER_BYTES, OutputFile, Register, RegisterStore, TABLE_KEY};
 
-/// What the register holds. Its names are read by others.
+/// The register's value. External clients depend on these field names.
 #[derive(Default, Serialize, Deserialize)]
 struct Table {
     format: u32,
-    /// Tells the job from others of its name.
+    /// Distinguishes this job from others with the same name.
     run: String,
     batch: u64,
-    /// As they were written, so that no number is rounded.
+    /// Kept as raw JSON, so that no number is rounded.
     rows: BTreeMap<String, Box<RawValue>>,
 }
 
-/// The way into the masters' registers.
+/// Publishes committed batches to the masters' registers.
 pub(crate) struct TablePublisher {
     key: Vec<String>,
     staging: Place,
@@ -33,7 +35,7 @@ impl TablePublisher {
         Self { key: key.to_vec(), staging }
     }
 
-    /// Writes the rows of the last committed batch, unless they are there.
+    /// Writes the rows of the last committed batch, unless they are already published.
     pub(crate) async fn write(&self, register: &Register, store: &impl RegisterStore) -> Result<(), Trouble> {
         let committed = &register.committed;
         if committed.outputs.is_empty() {
@@ -46,7 +48,7 @@ impl TablePublisher {
             text => Some(serde_json::from_slice(text).map_err(|error| {
                 Trouble::refused(
                     "sink.kind",
-                    format!("the register `{TABLE_KEY}` holds something else: {error}"),
+                    format!("register `{TABLE_KEY}` does not contain an output table: {error}"),
                 )
             })?),
         };
@@ -61,10 +63,10 @@ impl TablePublisher {
                 table.rows.insert(self.key_of(&row), row);
             }
         }
-        let text = serde_json::to_vec(&table).expect("plain data with text keys always has a JSON form");
+        let text = serde_json::to_vec(&table).expect("plain data with string keys always serializes to JSON");
         if text.len() > MAX_REGISTER_BYTES {
             let message = format!(
-                "{} rows are more than the {MAX_REGISTER_BYTES} bytes of a register",
+                "{} rows exceed the register size limit of {MAX_REGISTER_BYTES} bytes",
                 table.rows.len()
             );
             return Err(Trouble::refused("sink.key", message));
@@ -72,7 +74,7 @@ impl TablePublisher {
         store.note(TABLE_KEY, text).await.map_err(passing)
     }
 
-    /// One value as it is, several as a JSON array.
+    /// Returns a row's key: a single value as is, several as a JSON array.
     fn key_of(&self, row: &RawValue) -> String {
         let columns: BTreeMap<String, &RawValue> = serde_json::from_str(row.get()).unwrap_or_default();
         let text = |name: &String| columns.get(name).map_or("null", |value| value.get());
@@ -88,6 +90,6 @@ async fn rows(staging: &Place, file: &OutputFile) -> Result<Vec<Box<RawValue>>, 
     let text = fetch_verified(staging, file.reference()).await?;
     let rows = serde_json::Deserializer::from_slice(&text).into_iter().collect::<Result<_, _>>();
     rows.map_err(|error| {
-        Trouble::refused("checkpoint.path", format!("{} is no output: {error}", file.staged))
+        Trouble::refused("checkpoint.path", format!("staged file {} is not valid JSON: {error}", file.staged))
     })
 }

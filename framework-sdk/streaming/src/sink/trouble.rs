@@ -1,4 +1,4 @@
-//! What keeps committed output from its target, and how long it is waited for.
+//! Publish errors, transient and permanent, and the retry loop for transient ones.
 
 use std::time::Duration;
 
@@ -13,19 +13,19 @@ const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 const TOLD_EVERY: Duration = Duration::from_secs(60);
 
-/// The target will not take the output however often it is tried. What has been committed stays staged.
+/// A permanent publish error: retrying will not help. The committed output stays staged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{key}: {message}")]
 pub struct Refused {
-    /// The key of the job description that is to be looked at.
+    /// The job file key to check.
     pub key: &'static str,
     pub message: String,
 }
 
-/// Why an attempt to publish has failed.
+/// Why a publish attempt failed.
 #[derive(Debug)]
 pub(crate) enum Trouble {
-    /// It may pass.
+    /// A transient error.
     Passing(String),
     Refused(Refused),
 }
@@ -36,21 +36,19 @@ impl Trouble {
     }
 }
 
-/// A folder may be away for a while; a file that is gone or changed does not come back.
+/// A directory may be temporarily unavailable, but a missing or modified file is a permanent error.
 impl From<FileFault> for Trouble {
     fn from(fault: FileFault) -> Self {
         match &fault {
             FileFault::Io { source, .. } if source.kind() != std::io::ErrorKind::NotFound => {
                 Self::Passing(fault.to_string())
             }
-            _ => {
-                Self::refused("checkpoint.path", format!("staged output that was committed is lost: {fault}"))
-            }
+            _ => Self::refused("checkpoint.path", format!("committed output is lost from staging: {fault}")),
         }
     }
 }
 
-/// Waits between attempts for as long as it takes: the stream stands still meanwhile, and its driver lives.
+/// Retries with backoff, without a limit. The stream stalls meanwhile, but the driver stays alive.
 pub(crate) struct Patience {
     backoff: Backoff,
     since: Instant,
@@ -69,10 +67,10 @@ impl Patience {
         }
     }
 
-    /// Returns when it is time for another attempt.
+    /// Waits for the backoff after a failed attempt.
     ///
     /// # Errors
-    /// If there is no use in one.
+    /// If the error is permanent.
     pub(crate) async fn after(&mut self, trouble: Trouble) -> Result<(), Refused> {
         let reason = match trouble {
             Trouble::Refused(refused) => return Err(refused),
@@ -81,18 +79,18 @@ impl Patience {
         self.waits.set(Awaited::Sink, Some(&reason));
         if self.told.is_none_or(|told| told.elapsed() >= TOLD_EVERY) {
             let seconds = self.since.elapsed().as_secs();
-            warn!(reason, seconds, "the sink takes no output; the stream waits for it");
+            warn!(reason, seconds, "failed to publish to the sink; the stream stalls until it recovers");
             self.told = Some(Instant::now());
         }
         tokio::time::sleep(self.backoff.next(rand::random())).await;
         Ok(())
     }
 
-    /// Says that it is over, if it had been said that it began.
+    /// Ends the stall, and logs the recovery if the stall was logged.
     pub(crate) fn ends(&self) {
         self.waits.set(Awaited::Sink, None);
         if self.told.is_some() {
-            info!(seconds = self.since.elapsed().as_secs(), "the sink takes output again");
+            info!(seconds = self.since.elapsed().as_secs(), "the sink has recovered");
         }
     }
 }

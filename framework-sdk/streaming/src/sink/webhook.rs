@@ -1,8 +1,9 @@
-//! The webhook sink: each part of a committed batch is one request. At least once: whoever answers has the part, but an
-//! answer may be lost, and then the same part comes again under the same `Idempotency-Key`.
+//! The webhook sink: each part of a committed batch is one POST request.
 //!
-//! A staged file is emptied once its part was taken, so a driver that takes over sends only what is left. One that is not
-//! there at all is lost, unless the job has finished: then all were sent and swept.
+//! It is at-least-once: if a response is lost, the same part is sent again with the same `Idempotency-Key`.
+//!
+//! A staged file is truncated once its part is accepted, so a new driver sends only the remaining parts. A missing
+//! staged file means lost output, unless the job has finished: then all parts were sent and swept.
 
 use std::time::Duration;
 
@@ -16,11 +17,11 @@ use crate::place::Place;
 use crate::register::Register;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// And a second more for every 100 kB, so that a slow line can take a big part at all.
+/// Request timeout. One second is added per 100 kB, so that a large part can pass over a slow link.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 const SLOWEST_BYTES_PER_SECOND: u64 = 100_000;
 
-/// The way to one address.
+/// Publishes committed batches to one URL.
 pub(crate) struct WebhookPublisher {
     url: reqwest::Url,
     staging: Place,
@@ -32,7 +33,7 @@ impl WebhookPublisher {
         Self { url: target.url.clone(), staging, client: None }
     }
 
-    /// Sends part `part` of the last committed batch, unless it was taken before.
+    /// Sends part `part` of the last committed batch, unless it has already been accepted.
     pub(crate) async fn send(&mut self, register: &Register, part: usize) -> Result<(), Trouble> {
         let file = &register.committed.outputs[part];
         let key = format!("{}/{}/{}/{part}", register.job, register.run(), register.committed.batch);
@@ -40,7 +41,7 @@ impl WebhookPublisher {
         match self.staging.apart(move |staging| staging.length(&name)).await {
             Ok(0) => return Ok(()),
             Err(fault) if register.finished && fault.is_absent() => return Ok(()),
-            // Whatever else is wrong with it is found out by reading it.
+            // The read below reports any other error.
             _ => {}
         }
         let content = fetch_verified(&self.staging, file.reference()).await?;
@@ -58,9 +59,14 @@ impl WebhookPublisher {
             _ if status.is_success() => {}
             StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => return Err(passing(status)),
             _ if status.is_server_error() => return Err(passing(status)),
-            _ => return Err(Trouble::refused("sink.url", format!("{key} is answered with {status}"))),
+            _ => {
+                return Err(Trouble::refused(
+                    "sink.url",
+                    format!("the webhook rejected part {key} with {status}"),
+                ));
+            }
         }
-        // A file that stays as it is will be sent once more by a driver that takes over, no worse.
+        // If truncating fails, a new driver merely sends the part once more.
         let name = file.staged.clone();
         drop(self.staging.apart(move |staging| staging.empty(&name)).await);
         Ok(())
@@ -71,14 +77,14 @@ impl WebhookPublisher {
             Some(client) => client,
             None => {
                 install_crypto();
-                // Where a redirection leads, nobody has agreed to; it is refused with its status.
+                // Redirects lead to a URL that the job did not configure, so they are reported as errors.
                 let builder = || {
                     reqwest::Client::builder()
                         .redirect(reqwest::redirect::Policy::none())
                         .retry(reqwest::retry::never())
                         .connect_timeout(CONNECT_TIMEOUT)
                 };
-                // A host without certificates trusts nobody, and can still speak plain HTTP.
+                // On a host without CA certificates, fall back to trusting none; plain HTTP still works.
                 let client = builder().build().or_else(|_| builder().tls_certs_only([]).build());
                 client.map_err(|error| Trouble::refused("sink.url", chain(&error)))?
             }
@@ -88,7 +94,7 @@ impl WebhookPublisher {
 }
 
 fn passing(status: StatusCode) -> Trouble {
-    Trouble::Passing(format!("the address answers with {status}"))
+    Trouble::Passing(format!("the webhook returned {status}"))
 }
 
 fn chain(error: &dyn std::error::Error) -> String {

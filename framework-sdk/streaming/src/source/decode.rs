@@ -1,20 +1,21 @@
-//! Turns texts into typed values, by the columns that the job declares; and the fields of CSV records into these texts.
+//! Record decoding: parses text fields into typed values according to the job's columns, and maps CSV fields to those
+//! columns.
 
 use super::error::SourceError;
 use crate::job::{Source, TimeFormat};
 use crate::time;
 use crate::value::{Column, Type, Value};
 
-/// One decoded record: the declared columns, and its own time.
+/// One decoded record: the declared columns and its event time.
 pub(crate) struct Row {
     pub(crate) values: Vec<Value>,
     pub(crate) event_ms: Option<i64>,
 }
 
-/// Makes values of texts, by the declared columns.
+/// Parses text fields according to the declared columns.
 pub(crate) struct Typing<'a> {
     source: &'a Source,
-    /// Index among the declared columns, and format, of the event time.
+    /// Column index and format of the event time.
     event_time: Option<(usize, TimeFormat)>,
 }
 
@@ -31,10 +32,10 @@ impl<'a> Typing<'a> {
         &self.source.columns
     }
 
-    /// Returns the value of column number `index`; the error names the column.
+    /// Parses `text` as the value of column `index`. The error names the column.
     pub(crate) fn value(&self, index: usize, text: &str) -> Result<Value, String> {
         let column = &self.source.columns[index];
-        // An empty String has no memory, and some processors take long to find out that `memcmp` wants nothing from there.
+        // An empty `String` has a dangling pointer, and on some CPUs `memcmp` on it is slow even with length 0.
         let is_same = |null: &String| null.len() == text.len() && (text.is_empty() || null == text);
         if self.source.null_values.iter().any(is_same) {
             return Ok(Value::Null);
@@ -43,7 +44,7 @@ impl<'a> Typing<'a> {
         value.ok_or_else(|| format!("column `{}`: `{}` is no {}", column.name, shorten(text), column.kind))
     }
 
-    /// Finds the record's own time in its values.
+    /// Builds a row from `values` and extracts its event time.
     pub(crate) fn row(&self, values: Vec<Value>) -> Result<Row, String> {
         let event_ms = match self.event_time {
             None => None,
@@ -63,7 +64,7 @@ impl<'a> Typing<'a> {
 /// Decodes the records of one file.
 pub(crate) struct Decoder<'a> {
     typing: Typing<'a>,
-    /// Where each declared column stands in the file.
+    /// The field index of each declared column in the file.
     indices: Vec<usize>,
 }
 
@@ -71,7 +72,7 @@ impl<'a> Decoder<'a> {
     /// Finds the declared columns in a file's header.
     ///
     /// # Errors
-    /// If one is not there.
+    /// If a column is missing.
     pub(crate) fn new(source: &'a Source, file: &str, header: &[String]) -> Result<Self, SourceError> {
         let mut indices = Vec::new();
         for column in &source.columns {
@@ -84,9 +85,10 @@ impl<'a> Decoder<'a> {
         Ok(Self { typing: Typing::new(source), indices })
     }
 
-    /// Decodes one record; the error says which column does not fit.
+    /// Decodes one record. The error names the invalid column.
     pub(crate) fn decode(&self, record: &csv::ByteRecord) -> Result<Row, String> {
-        // All at once costs less than each field alone. If one is not UTF-8, it may be one that nobody wants.
+        // Validating UTF-8 once per record is cheaper than per field. On failure, check each field, since the invalid
+        // one may be unused.
         let whole = std::str::from_utf8(record.as_slice()).ok();
         let mut values = Vec::with_capacity(self.indices.len());
         for (number, index) in self.indices.iter().enumerate() {

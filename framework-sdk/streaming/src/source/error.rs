@@ -1,23 +1,23 @@
-//! What can go wrong with an input, always with the file it is about.
+//! Source errors. Each names the file, partition or WAL concerned.
 
 use std::io;
 
 use crate::kafka::KafkaFault;
 
-/// A fault of the input.
+/// An error reading the source.
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
-    #[error("read {file}: {source}")]
+    #[error("failed to read {file}: {source}")]
     Io { file: String, source: io::Error },
-    #[error("source.path: {path} is not there")]
+    #[error("source.path: {path} does not exist")]
     Absent { path: String },
     #[error("{file} has shrunk from {was} to {is} bytes after it was read")]
     Shrunk { file: String, was: u64, is: u64 },
     #[error("{file} has changed after it was read: {detail}")]
     Changed { file: String, detail: String },
-    #[error("{file} is gone although it has not been read to its end")]
+    #[error("{file} was removed before it was fully read")]
     Missing { file: String },
-    #[error("{folder} holds more than {limit} files")]
+    #[error("{folder} contains more than {limit} input files")]
     TooManyFiles { folder: String, limit: usize },
     #[error("{file} has no column `{column}`")]
     MissingColumn { file: String, column: String },
@@ -27,17 +27,18 @@ pub enum SourceError {
     BadMessage { partition: String, offset: u64, detail: String },
     #[error(
         "offsets {from} to {to} of {partition} were deleted before they were read; \
-         with `source.on_gap = \"skip\"` the job goes on without them"
+         set `source.on_gap = \"skip\"` to continue without them"
     )]
     Gap { partition: String, from: u64, to: u64 },
     #[error(
-        "requests {from} to {} of sender {sender} were acknowledged and are on no disk any more, or it has left these numbers out; \
-         with `source.on_gap = \"skip\"` the job goes on without them", to - 1
+        "requests {from} to {} of sender {sender} were acknowledged but are no longer on any disk, \
+         or the sender skipped these numbers; \
+         set `source.on_gap = \"skip\"` to continue without them", to - 1
     )]
     LostRequests { sender: String, from: u64, to: u64 },
     #[error(
-        "bytes {from} to {to} of the received log {log} were acknowledged and are on no disk any more; \
-         with `source.on_gap = \"skip\"` the job goes on without them"
+        "bytes {from} to {to} of WAL {log} were acknowledged but are no longer on any disk; \
+         set `source.on_gap = \"skip\"` to continue without them"
     )]
     LostLog { log: String, from: u64, to: u64 },
     #[error(transparent)]
@@ -52,10 +53,10 @@ impl SourceError {
         move |source| Self::Io { file, source }
     }
 
-    /// Whether trying again, elsewhere or later, may help.
+    /// Returns whether a retry, later or on another host, may succeed.
     pub(crate) fn is_transient(&self) -> bool {
         match self {
-            // Data that does not decompress will not do so elsewhere.
+            // Data that fails to decompress will fail everywhere.
             Self::Io { source, .. } => {
                 !matches!(source.kind(), io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput)
             }

@@ -1,9 +1,12 @@
-//! Numbered records made from nothing but their number, so that a job can be tried without any input, and recounted with
-//! closed forms.
+//! The generator source. Each record is a function of its number, so a job can be tried without input and its output
+//! verified with closed-form sums.
 //!
-//! Record `n`, from 0: `partition` = n mod partitions, `seq` = 1, 2, … within its partition, `key` = seq mod 997, `amount` =
-//! seq, `time` = what it would be if each partition had begun in 1970 and kept the job's pace. The position is the next `n`.
-//! The clock decides how many records there are already, never what they are. The events of `nexmark.rs` are numbered likewise.
+//! For record `n`, from 0: `partition` = n mod partitions; `seq` = 1, 2, … within its partition; `key` = seq mod 997;
+//! `amount` = seq; `time` is as if each partition had started at the Unix epoch at the configured rate. The position is
+//! the next `n`.
+//!
+//! The clock determines how many records are available, never their content. The events of `nexmark.rs` are numbered in
+//! the same way.
 
 use std::fmt::Write as _;
 
@@ -17,13 +20,13 @@ use crate::job::Generator;
 use crate::time::format_rfc3339_ms;
 use crate::value::{Column, Type};
 
-/// Stands where a file's name would.
+/// Used in place of a file name in positions and ranges.
 const NAME: &str = "generator";
 const KEYS: u64 = 997;
-/// No record is longer, as CSV.
+/// Upper bound on the size of a record as CSV.
 const MAX_RECORD_BYTES: u64 = 100;
 
-/// The columns of every record.
+/// Returns the columns of the generated records.
 pub(crate) fn columns(generator: &Generator) -> Vec<Column> {
     if generator.nexmark_seed.is_some() {
         return nexmark::columns();
@@ -38,7 +41,7 @@ pub(crate) fn columns(generator: &Generator) -> Vec<Column> {
     columns.map(|(name, kind)| Column { name: name.to_owned(), kind }).to_vec()
 }
 
-/// Says how many records there are, by the job's pace since it first looked.
+/// Split enumerator for the generator. Makes records available at the configured rate, counted from its first scan.
 pub(crate) struct GeneratorScout {
     generator: Generator,
     began: Option<(Instant, u64)>,
@@ -59,7 +62,7 @@ impl GeneratorScout {
         let last = records.map_or(u64::MAX, |records| records * partitions);
         let count = limits.records.min(limits.bytes.div_ceil(MAX_RECORD_BYTES));
         let end = first.saturating_add(due).min(next.saturating_add(count)).min(last).max(next);
-        // Fewer may be wanted than there have been: `records` can be changed.
+        // The position may be past `last`, because `records` can be lowered.
         let done = end >= last;
         let chunk = Chunk {
             file: NAME.to_owned(),
@@ -76,7 +79,7 @@ impl GeneratorScout {
     }
 }
 
-/// Makes the records of `range`, as the lines of a CSV file.
+/// Generates the records of `range` as CSV lines.
 pub(super) fn read(generator: Generator, range: &Range) -> RangeData {
     let mut text = String::new();
     for number in range.start..range.end {
@@ -114,7 +117,7 @@ mod tests {
         assert!(text(3 * 996, 3 * 996 + 1).starts_with("0,997,0,997,"));
         let events = Generator { nexmark_seed: Some(1), ..ENDLESS };
         for longest in [Generator { partitions: 1000, ..generator }, events] {
-            // The kinds of events have different lengths.
+            // Event kinds differ in length.
             for number in u64::MAX - 50..u64::MAX {
                 let line = read(longest, &range(number, number + 1)).data;
                 assert!((line.len() as u64) < MAX_RECORD_BYTES, "{line:?}");
@@ -123,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn there_are_as_many_as_the_pace_the_limits_and_the_end_allow() {
+    fn scans_respect_the_rate_the_limits_and_the_record_count() {
         let generator =
             Generator { records_per_second: 1_000_000, partitions: 2, records: Some(50), ..ENDLESS };
         let mut scout = GeneratorScout::new(generator);

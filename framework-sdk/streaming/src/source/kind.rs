@@ -1,4 +1,5 @@
-//! The kinds of sources behind one face: the driver looks ahead with a [`Scout`], slots read with a [`RangeReader`].
+//! Common interface of all source kinds. The driver finds input with a split enumerator ([`Scout`]), and slots read it
+//! with a [`RangeReader`].
 
 use std::time::Duration;
 
@@ -15,9 +16,9 @@ use crate::waits::{Awaited, Waits};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Says what follows a position.
+/// Split enumerator: finds the input that follows a position.
 pub(crate) enum Scout {
-    /// Taken while it works on a thread of its own.
+    /// `None` while a scan runs on a blocking thread.
     Files(Option<Box<FileScout>>),
     Generator(GeneratorScout),
     Kafka(Box<KafkaScout>),
@@ -34,10 +35,10 @@ impl Scout {
         }
     }
 
-    /// Returns what follows `position`.
+    /// Returns the input after `position`.
     ///
     /// # Errors
-    /// If the source cannot be read, or contradicts the position.
+    /// If the source cannot be read, or is inconsistent with the position.
     pub(crate) async fn scan(
         &mut self,
         position: &Position,
@@ -47,8 +48,9 @@ impl Scout {
         waits.begin(Awaited::Source);
         let scan = match self {
             Self::Files(idle) => {
-                let lost =
-                    || SourceError::io("the folder")(std::io::Error::other("nobody looks into it any more"));
+                let lost = || {
+                    SourceError::io("the source directory")(std::io::Error::other("the scan task was lost"))
+                };
                 let (mut files, position) = (idle.take().ok_or_else(lost)?, position.clone());
                 let look = tokio::task::spawn_blocking(move || {
                     let scan = files.scan(&position, limits);
@@ -68,7 +70,8 @@ impl Scout {
 }
 
 impl Scout {
-    /// Tells whether the source is there, until it is dropped: slots that have lost it after the scan say so only after a minute.
+    /// Polls the source's availability and reports it to `waits` until dropped. Slots that lose the source after the
+    /// scan would report that only after a minute.
     pub(crate) async fn watch(&mut self, waits: &Waits) {
         loop {
             tokio::time::sleep(WATCH_INTERVAL).await;
@@ -82,7 +85,7 @@ impl Scout {
         }
     }
 
-    /// Takes note of what slots have read.
+    /// Updates size estimates from the slots' results.
     pub(crate) fn learn(&mut self, done: &[SlotDone]) {
         if let Self::Kafka(kafka) = self {
             let sum = |of: fn(&SlotDone) -> u64| done.iter().map(of).sum();
@@ -91,14 +94,14 @@ impl Scout {
     }
 }
 
-/// Records of a range, as they are in the source.
+/// Raw records of a range, not yet decoded.
 pub(crate) enum Piece {
-    /// Lines of CSV, all of the range.
+    /// The whole range as CSV lines.
     Lines(RangeData),
     Messages(Vec<Message>),
 }
 
-/// Reads planned ranges again as they were.
+/// Reads planned ranges. Every read of a range returns the same records.
 pub(crate) enum RangeReader {
     Files(FileRanges),
     Generator(Generator),
@@ -116,11 +119,11 @@ impl RangeReader {
         }
     }
 
-    /// Returns the records from `at` on, or the first of them, and moves `at` behind; it begins at the range's start and ends
-    /// at its end. Blocking.
+    /// Returns some or all of the records from `at` on, and advances `at` past them. `at` runs from the range's start
+    /// to its end. Blocking.
     ///
     /// # Errors
-    /// If they cannot be read, or are others than when the range was planned.
+    /// If the records cannot be read, or have changed since the range was planned.
     pub(crate) fn read(&mut self, range: &Range, at: &mut u64) -> Result<Piece, SourceError> {
         let whole = match self {
             Self::Files(files) => files.read(range)?,

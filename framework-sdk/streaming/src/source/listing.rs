@@ -1,4 +1,4 @@
-//! The files of a source folder, in the order in which they are consumed: by name.
+//! Listing of a source directory. Files are consumed in name order.
 
 use std::path::Path;
 
@@ -6,10 +6,10 @@ use super::error::SourceError;
 use super::position::{Position, Range};
 use crate::job::Compression;
 
-/// Files that one folder may hold.
+/// Maximum number of input files in a directory.
 const MAX_FILES: usize = 10_000;
 
-/// One file of the folder.
+/// One input file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub(crate) name: String,
@@ -18,7 +18,7 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// Returns how many of its bytes lie behind `position`: all of them as long as a compressed file is read.
+    /// Returns the number of bytes after `position`. A partly read compressed file counts in full.
     pub(super) fn unread(&self, position: &Position) -> u64 {
         match position.get(&self.name) {
             Some(at) if at.done && at.size == self.size => 0,
@@ -28,7 +28,8 @@ impl Entry {
     }
 }
 
-/// Lists `folder`: names that end in `.csv` or `.csv.gz`; names that start with `.` or `_` are not there yet.
+/// Lists the `.csv` and `.csv.gz` files in `folder`. Names that start with `.` or `_` are treated as incomplete and
+/// skipped.
 pub(crate) fn list(folder: &Path, compression: Compression) -> Result<Vec<Entry>, SourceError> {
     let shown = folder.display().to_string();
     let mut entries = Vec::new();
@@ -39,7 +40,7 @@ pub(crate) fn list(folder: &Path, compression: Compression) -> Result<Vec<Entry>
         if !is_data || name.starts_with(['.', '_']) {
             continue;
         }
-        // Follows links; a file that vanished between the two calls is simply not listed.
+        // Follows symlinks. A file that vanished between the two calls is not listed.
         let Ok(metadata) = std::fs::metadata(item.path()) else { continue };
         if !metadata.is_file() {
             continue;
@@ -58,7 +59,8 @@ pub(crate) fn list(folder: &Path, compression: Compression) -> Result<Vec<Entry>
     Ok(entries)
 }
 
-/// Refuses a folder that contradicts what was consumed: a file may grow (if it is not compressed) and, once consumed, vanish.
+/// Rejects a listing that is inconsistent with the position. A file may only grow, if uncompressed, or vanish, once
+/// consumed.
 pub(crate) fn check(position: &Position, listing: &[Entry]) -> Result<(), SourceError> {
     for (name, at) in position {
         let found = listing.binary_search_by(|e| e.name.as_str().cmp(name)).ok().map(|index| &listing[index]);
@@ -78,8 +80,8 @@ pub(crate) fn check(position: &Position, listing: &[Entry]) -> Result<(), Source
     Ok(())
 }
 
-/// Returns the first file of `ranges` that is not in `folder` any more; none if the folder itself is away, or empty as one is on which
-/// nothing is mounted.
+/// Returns the first file of `ranges` that no longer exists in `folder`. Returns `None` if the directory is unreadable
+/// or empty, since it may be an unmounted mount point.
 pub(crate) fn gone<'r>(folder: &Path, ranges: impl IntoIterator<Item = &'r Range>) -> Option<String> {
     let is_gone = |range: &&Range| matches!(folder.join(&range.file).try_exists(), Ok(false));
     let found = ranges.into_iter().find(is_gone)?;
@@ -107,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_may_not_contradict_the_position() {
+    fn a_listing_must_be_consistent_with_the_position() {
         let at = |size, done| FilePosition { offset: 5, records: 1, size, done, event_ms: None };
         let entry = |size, gzip| Entry { name: "a".into(), size, gzip };
         let cases: [(FilePosition, Option<Entry>, Option<&str>); 6] = [
@@ -116,7 +118,7 @@ mod tests {
             (at(10, true), None, None),
             (at(10, false), Some(entry(9, false)), Some("a has shrunk from 10 to 9 bytes")),
             (at(10, true), Some(entry(12, true)), Some("a has changed")),
-            (at(10, false), None, Some("a is gone")),
+            (at(10, false), None, Some("a was removed")),
         ];
         for (at, entry, message) in cases {
             let position = Position::from([("a".to_owned(), at)]);

@@ -1,17 +1,18 @@
-//! Replayable sources: a position names exactly which records have been consumed, and a range reads the same records again.
+//! Replayable sources. A position identifies exactly which records have been consumed, and a range always reads the
+//! same records.
 //!
 //! ```text
-//! kind.rs     one face for all kinds: a folder of CSV files, a Kafka topic, and the generator
-//! generator.rs  numbered records, made when they are read; nexmark.rs: the events of an auction house
-//! kafka/      the partitions of a topic
-//! received/   what receivers have written down
+//! kind.rs       common interface of all source kinds
+//! generator.rs  numbered records, generated on read; nexmark.rs: NEXMark auction events
+//! kafka/        the partitions of a Kafka topic
+//! received/     the WALs of receivers
 //!
-//! listing.rs  what is in the folder, checked against the position
-//! position.rs how far each file has been consumed; ranges
-//! open.rs     one opened (and decompressed) file
-//! scout.rs    reads ahead from a position and finds the ends of records: driver
-//! range.rs    reads exactly one range, verified: executors
-//! decode.rs   fields to typed values
+//! listing.rs    directory listing, checked against the position
+//! position.rs   positions and ranges
+//! open.rs       an open, decompressed input file
+//! scout.rs      split enumerator for files: finds record boundaries (driver)
+//! range.rs      reads and verifies exactly one range (executors)
+//! decode.rs     fields → typed values
 //! ```
 
 pub(crate) mod decode;

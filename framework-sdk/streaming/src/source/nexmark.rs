@@ -1,53 +1,56 @@
-//! The events of an auction house: people register, open auctions and bid. For the queries of NEXMark, and for whoever wants
-//! to try a job on something that looks like life.
+//! NEXMark event generator: people register, open auctions and bid. It feeds the NEXMark queries, and gives realistic
+//! data for trying a job.
 //!
-//! An event is made of its number and the seed alone, so that any range of them comes again anywhere, also in later builds.
+//! An event depends only on its number and the seed, so any range can be regenerated on any host and by later builds.
 //!
-//! As in the generator of Apache Beam, which follows *NEXMark – A Benchmark for Queries over Data Streams* (Tucker, Tufte,
-//! Papadimos, Maier; 2002): of 50 events the first is a person, the next three are auctions and 46 are bids. Ids count from
-//! 1000, there are five categories. Three of four sellers and bidders are one *hot* person of the newest hundred, the others
-//! any of the newest thousand; half of the bids are for one hot auction of the newest hundred, the others for any of these.
+//! It follows Apache Beam's generator, which is based on *NEXMark – A Benchmark for Queries over Data Streams* (Tucker,
+//! Tufte, Papadimos, Maier; 2002). Of every 50 events, the first is a person, the next three are auctions and 46 are
+//! bids. IDs start at 1000, and there are five categories. Three in four sellers and bidders are one *hot* person among
+//! the newest hundred; the rest are any of the newest thousand. Half of the bids are for one hot auction among the
+//! newest hundred; the rest are for any of that hundred.
 //!
-//! What differs:
-//! - one kind of record has the columns of all three; those that an event has nothing for are absent;
-//! - e-mail addresses, credit cards, descriptions, the ends of auctions and padding are left out: records have some 50 bytes
-//!   instead of 100 to 500, so rates are not those of other systems' benchmarks;
-//! - nobody sells, bids or is bid for before being there, and times keep an even pace: nothing is late;
-//! - prices, from 1 to 1,000,000, are as often in each power of ten, and even within it: no floating point.
+//! Differences from Beam:
+//! - One record type has the columns of all three event kinds. Columns that do not apply are null.
+//! - Email addresses, credit cards, descriptions, auction end times and padding are omitted. Records are about 50 bytes
+//!   instead of 100 to 500, so rates are not comparable with other systems' benchmarks.
+//! - Events never refer to a person or auction that does not exist yet, and event times advance evenly, so nothing is
+//!   late.
+//! - Prices, from 1 to 1,000,000, are equally likely in each power of ten and uniform within it, which avoids floating
+//!   point.
 
 use std::fmt::Write as _;
 
 use crate::time::format_rfc3339_ms;
 use crate::value::{Column, Type};
 
-/// Events after which the order of kinds begins again: a person, auctions, and bids for the rest.
+/// Length of the cycle of event kinds: one person, then auctions, then bids.
 const ROUND: u64 = 50;
 const AUCTIONS: u64 = 3;
 const FIRST_ID: u64 = 1000;
 const FIRST_CATEGORY: u64 = 10;
 const CATEGORIES: u64 = 5;
-/// One of so many is hot.
+/// One in this many people or auctions is hot.
 const HOT: u64 = 100;
 const ACTIVE_PEOPLE: u64 = 1000;
 const OPEN_AUCTIONS: u64 = 100;
-/// Least prices of the powers of ten, in cents.
+/// The lowest price of each power of ten, in cents.
 const PRICES: [u64; 6] = [100, 1_000, 10_000, 100_000, 1_000_000, 10_000_000];
 const FIRST_NAMES: [&str; 8] = ["Ada", "Bela", "Clara", "David", "Emma", "Felix", "Greta", "Hugo"];
 const LAST_NAMES: [&str; 8] = ["Adler", "Baker", "Cook", "Dyer", "Fisher", "Mason", "Smith", "Weaver"];
 const STATES: [&str; 6] = ["AZ", "CA", "ID", "OR", "WA", "WY"];
 
-/// The columns of every event.
+/// Returns the columns shared by all events.
 pub(super) fn columns() -> Vec<Column> {
     let columns = [
         ("kind", Type::Text),
-        // Who registers, sells or bids.
+        // The new person, the seller or the bidder.
         ("person", Type::Int),
         ("auction", Type::Int),
-        // What is bid, or has to be bid first, in cents.
+        // The bid or the auction's opening price, in cents.
         ("price", Type::Int),
-        // Of an auction.
+        // Auctions only.
         ("category", Type::Int),
-        // Of a person.
+        // `name` and `state`: people only.
         ("name", Type::Text),
         ("state", Type::Text),
         ("time", Type::Time),
@@ -74,7 +77,7 @@ pub(super) fn write(text: &mut String, seed: u64, number: u64, time_ms: i64) {
             writeln!(text, "auction,{seller},{auction},{price},{category},,,{time}")
         }
         _ => {
-            // Not the hot seller.
+            // The hot bidder differs from the hot seller.
             let (bidder, price) = (chance.person(round, 1), chance.price());
             let newest = round * AUCTIONS + AUCTIONS - 1;
             let auction = match chance.below(2) {
@@ -86,14 +89,14 @@ pub(super) fn write(text: &mut String, seed: u64, number: u64, time_ms: i64) {
     };
 }
 
-/// Numbers as if by chance, for one event: splitmix64 (Steele, Lea, Flood: *Fast splittable pseudorandom number generators*,
-/// 2014). A library's may be another one in its next version.
+/// Per-event PRNG: splitmix64 (Steele, Lea, Flood: *Fast splittable pseudorandom number generators*, 2014). It is
+/// implemented here because a library's output may change between versions.
 struct Chance(u64);
 
 impl Chance {
     const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
-    /// Begins where no event nearby comes past.
+    /// Seeds the generator so that the sequences of nearby events do not overlap.
     fn of(seed: u64, number: u64) -> Self {
         Self(Self(seed.wrapping_add(number.wrapping_mul(Self::STEP))).draw())
     }
@@ -105,7 +108,7 @@ impl Chance {
         mixed ^ (mixed >> 31)
     }
 
-    /// From 0 up to `end`, without it.
+    /// Returns a number in `0..end`.
     fn below(&mut self, end: u64) -> u64 {
         self.draw() % end
     }
@@ -119,7 +122,7 @@ impl Chance {
         least + self.below(9 * least)
     }
 
-    /// Somebody who has registered up to number `newest`; `hot` is the place of the hot one in each hundred.
+    /// Picks a person numbered at most `newest`. `hot` is the index of the hot person within each hundred.
     fn person(&mut self, newest: u64, hot: u64) -> u64 {
         let person = match self.below(4) {
             0 => newest - self.below(ACTIVE_PEOPLE.min(newest + 1)),
@@ -140,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn events_of_jobs_in_service_stay_the_same() {
+    fn generated_events_are_stable_across_releases() {
         assert_eq!(line(7, 50_000), "person,2000,,,,Ada Baker,WA,1970-01-01T00:00:00Z");
         assert_eq!(line(7, 50_001), "auction,2000,4000,3518118,12,,,1970-01-01T00:00:00Z");
         assert_eq!(line(7, 50_004), "bid,2000,3960,971,,,,1970-01-01T00:00:00Z");
@@ -148,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_deals_with_what_is_not_there_yet() {
+    fn events_refer_only_to_existing_people_and_auctions() {
         let (mut people, mut auctions, mut bids) = (0, 0, 0);
         for number in 0..20_000 {
             let line = line(1, number);

@@ -1,4 +1,4 @@
-//! One opened file of the folder: its header, and its uncompressed bytes from a known offset on.
+//! Reader for one input file: parses its header, and yields its uncompressed bytes from a known offset.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, SeekFrom};
@@ -9,7 +9,7 @@ use flate2::read::MultiGzDecoder;
 use super::error::SourceError;
 use super::listing::Entry;
 
-/// Longest record, and longest header.
+/// Maximum size of a record or header.
 pub(super) const MAX_RECORD_BYTES: u64 = 1 << 20;
 
 enum Decoder {
@@ -26,7 +26,7 @@ impl Read for Decoder {
     }
 }
 
-/// An opened file that stands at `offset`.
+/// An open file, positioned at `offset`.
 pub(super) struct OpenFile {
     pub(super) name: String,
     pub(super) gzip: bool,
@@ -36,12 +36,13 @@ pub(super) struct OpenFile {
     pub(super) header_end: u64,
     pub(super) offset: u64,
     decoder: Decoder,
-    /// Bytes that were read ahead, and come before those of the decoder.
+    /// Bytes that were read ahead and pushed back. They are returned before the decoder's.
     ahead: Vec<u8>,
 }
 
 impl OpenFile {
-    /// Opens the file and reads its header. `whole` says that nothing will be appended, so a last line without an end counts.
+    /// Opens the file and reads its header. `whole` means that the file will not grow, so a last line without a newline
+    /// is complete.
     pub(super) fn open(folder: &Path, entry: &Entry, whole: bool) -> Result<Self, SourceError> {
         let file = File::open(folder.join(&entry.name)).map_err(SourceError::io(&entry.name))?;
         let decoder = if entry.gzip {
@@ -72,7 +73,7 @@ impl OpenFile {
         Ok(opened)
     }
 
-    /// Moves forward to `offset`; a plain file may also go back.
+    /// Moves forward to `offset`. An uncompressed file can also seek backward.
     pub(super) fn move_to(&mut self, offset: u64) -> Result<(), SourceError> {
         if let Decoder::Plain(file) = &mut self.decoder
             && offset != self.offset
@@ -90,19 +91,19 @@ impl OpenFile {
         let skipped =
             io::copy(&mut self.by_ref().take(skip), &mut io::sink()).map_err(SourceError::io(&self.name))?;
         if skipped != skip {
-            let detail = format!("it ends at byte {} before the position {offset}", self.offset);
+            let detail = format!("it ends at byte {}, before position {offset}", self.offset);
             return Err(SourceError::Changed { file: self.name.clone(), detail });
         }
         Ok(())
     }
 
-    /// Whether it is worth while to move the file to `offset`. A plain one is opened anew: a longer one may have taken its name, as when
-    /// it is copied here again and again while it grows.
+    /// Returns whether to reuse this open file for `offset`. An uncompressed file is always reopened, because a longer
+    /// one may have replaced it, as when a growing file is copied here repeatedly.
     pub(super) fn can_move_to(&self, offset: u64) -> bool {
         self.gzip && offset >= self.offset
     }
 
-    /// Puts back what was read beyond the first `keep` bytes of `data`, which was read from here.
+    /// Pushes back everything after the first `keep` bytes of `data`, which was read from this file.
     fn unread(&mut self, data: &[u8], keep: usize) {
         let rest = &data[keep..];
         self.offset -= rest.len() as u64;
@@ -125,7 +126,7 @@ impl Read for OpenFile {
     }
 }
 
-/// Remembers every byte that passes, so that what was read ahead can be put back. Bounded, because a record has to end.
+/// Reader that records every byte read, so that read-ahead can be pushed back. The limit stops an unterminated record.
 struct Capture<'a> {
     file: &'a mut OpenFile,
     data: Vec<u8>,
@@ -135,7 +136,7 @@ struct Capture<'a> {
 impl Read for Capture<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.data.len() >= self.limit {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "a record has no end"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "unterminated record"));
         }
         let count = self.file.read(buffer)?;
         self.data.extend_from_slice(&buffer[..count]);
@@ -143,7 +144,7 @@ impl Read for Capture<'_> {
     }
 }
 
-/// Reads records from where a file stands, and keeps their bytes.
+/// Reads CSV records from a file's current position and keeps their raw bytes.
 pub(super) struct RecordReader<'a> {
     name: String,
     base: u64,
@@ -152,7 +153,7 @@ pub(super) struct RecordReader<'a> {
 }
 
 impl<'a> RecordReader<'a> {
-    /// `limit_bytes` says after how many bytes the caller asks for no further record.
+    /// Creates a reader. The caller requests no more records once it has read `limit_bytes`.
     pub(super) fn new(file: &'a mut OpenFile, limit_bytes: u64) -> Self {
         let (name, base) = (file.name.clone(), file.offset);
         let limit = usize::try_from(limit_bytes + 2 * MAX_RECORD_BYTES).unwrap_or(usize::MAX);
@@ -164,7 +165,7 @@ impl<'a> RecordReader<'a> {
         Self { name, base, reader, before: 0 }
     }
 
-    /// Reads the next record; false at the end of the file.
+    /// Reads the next record. Returns `false` at the end of the file.
     pub(super) fn next(&mut self, record: &mut csv::ByteRecord) -> Result<bool, SourceError> {
         self.before = self.end();
         let found = self.reader.read_byte_record(record).map_err(|error| SourceError::Io {
@@ -185,20 +186,21 @@ impl<'a> RecordReader<'a> {
         Ok(found)
     }
 
-    /// Bytes from the start up to the end of the last record.
+    /// Returns the number of bytes from the start to the end of the last record.
     pub(super) fn end(&self) -> usize {
         usize::try_from(self.reader.position().byte()).unwrap_or(usize::MAX)
     }
 
-    /// Returns all bytes that were read, those ahead of the last record included.
+    /// Returns all bytes read, including the read-ahead after the last record.
     pub(super) fn finish(self) -> Vec<u8> {
-        // The reader cannot be taken apart without its buffer; only the bytes are of interest.
+        // Unwrapping the reader discards its buffer, but the captured bytes include it.
         self.reader.into_inner().data
     }
 }
 
 impl OpenFile {
-    /// Gives back the bytes beyond `keep`, and returns the rest. `data` is what a [`RecordReader`] read from here.
+    /// Pushes back the bytes after `keep` and returns those before it. `data` is what a [`RecordReader`] read from this
+    /// file.
     pub(super) fn keep(&mut self, mut data: Vec<u8>, keep: usize) -> Vec<u8> {
         self.unread(&data, keep);
         data.truncate(keep);
@@ -206,8 +208,8 @@ impl OpenFile {
     }
 }
 
-/// Returns whether the record `data[start..end]` has more data behind it, or its line end outside of quotes: in a file that
-/// may grow, the last record may be half written.
+/// Returns whether the record `data[start..end]` is complete: more data follows it, or it ends with a newline outside
+/// quotes. The last record of a growing file may be partly written.
 pub(super) fn is_complete(data: &[u8], start: usize, end: usize) -> bool {
     if end < data.len() {
         return true;
@@ -216,7 +218,7 @@ pub(super) fn is_complete(data: &[u8], start: usize, end: usize) -> bool {
     if !matches!(record.last(), Some(b'\n' | b'\r')) {
         return false;
     }
-    // Within open quotes it would go on with whatever comes next.
+    // Append a byte: if a quote is still open, the record absorbs it.
     let mut reader =
         csv::ReaderBuilder::new().has_headers(false).flexible(true).from_reader(record.chain(&b"x"[..]));
     let found = reader.read_byte_record(&mut csv::ByteRecord::new());

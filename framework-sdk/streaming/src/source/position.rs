@@ -1,32 +1,33 @@
-//! How far the files of a folder have been consumed.
+//! Source positions and ranges: how far each input has been consumed, and what a slot reads.
 //!
-//! An *offset* counts uncompressed bytes from the start of a file, header included, and always stands between two records.
-//! A file that has no entry has not been touched.
+//! For a file, an *offset* counts uncompressed bytes from the start, including the header, and is always at a record
+//! boundary. A file without an entry has not been read.
 //!
-//! Partitions of a Kafka topic stand in the same form: their offsets are Kafka's, `size` is the offset behind the last message. So do
-//! receivers' logs, whose offsets are bytes.
+//! Kafka partitions use the same types, with Kafka's offsets and with `size` as the offset after the last message. So
+//! do receiver WALs, whose offsets are bytes.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Offset of an entry that says nothing but that it is not needed any more.
+/// Tombstone offset: the entry is to be removed from the position.
 pub(crate) const FORGOTTEN: u64 = u64::MAX;
 
-/// Positions of all touched files by name.
+/// The position in every file that has been read, by name.
 pub type Position = BTreeMap<String, FilePosition>;
 
 /// How far one file has been consumed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FilePosition {
     pub offset: u64,
-    /// Records before `offset`.
+    /// Number of records before `offset`.
     pub records: u64,
-    /// The file's length on disk when it was last read; it may not become less.
+    /// The file's size on disk when it was last read. It must not shrink.
     pub size: u64,
-    /// Read to its end: nothing more comes from it while its size stays the same.
+    /// The file has been read to its end. It yields no more records unless its size changes.
     pub done: bool,
-    /// Newest event time of what was read, milliseconds since 1970; only of partitions, which are read side by side.
+    /// Latest event time read, in milliseconds since the Unix epoch. Set only for partitions, which are read in
+    /// parallel.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub event_ms: Option<i64>,
 }
@@ -37,9 +38,9 @@ pub struct Range {
     pub file: String,
     /// Offset of the first record.
     pub start: u64,
-    /// Offset behind the last record.
+    /// Offset after the last record.
     pub end: u64,
     pub records: u64,
-    /// CRC-32 of the bytes, so that a file that changes between plan and reading is noticed.
+    /// CRC-32 of the bytes, to detect a file that changes between planning and reading.
     pub crc: u32,
 }

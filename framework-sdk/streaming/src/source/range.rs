@@ -1,4 +1,4 @@
-//! Reads exactly one planned range, and refuses bytes that are not the planned ones.
+//! File range reader: reads exactly one planned range and verifies it against the plan's checksum.
 
 use std::io::Read;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use super::open::OpenFile;
 use super::position::Range;
 use crate::job::{Compression, Folder};
 
-/// Compressed files that stay open for the next range.
+/// Maximum number of compressed files kept open for the next range.
 const MAX_OPEN: usize = 4;
 
 /// The bytes of a range, and the header of its file.
@@ -18,7 +18,7 @@ pub(crate) struct RangeData {
     pub(crate) data: Vec<u8>,
 }
 
-/// Reads ranges of one folder. Keeps a few files open, because compressed ones can only be read forward.
+/// Reads ranges from one directory. Keeps a few compressed files open, because they can only be read forward.
 pub(crate) struct FileRanges {
     folder: PathBuf,
     compression: Compression,
@@ -30,13 +30,13 @@ impl FileRanges {
         Self { folder: folder.path.clone(), compression: folder.compression, open: Vec::new() }
     }
 
-    /// Returns the bytes that were planned.
+    /// Returns the planned bytes.
     ///
     /// # Errors
-    /// If the file cannot be read, or holds other bytes than when the range was planned.
+    /// If the file cannot be read, or its bytes have changed since the range was planned.
     pub(crate) fn read(&mut self, range: &Range) -> Result<RangeData, SourceError> {
         if !crate::files::is_plain_name(&range.file) {
-            let detail = "its name is no name of a file in the folder".to_owned();
+            let detail = "not a plain file name in the source directory".to_owned();
             return Err(SourceError::Changed { file: range.file.clone(), detail });
         }
         let kept = self.open.iter().position(|f| f.name == range.file && f.can_move_to(range.start));
@@ -50,12 +50,15 @@ impl FileRanges {
         file.by_ref().take(length).read_to_end(&mut data).map_err(SourceError::io(&range.file))?;
         let changed = |detail: String| SourceError::Changed { file: range.file.clone(), detail };
         if data.len() as u64 != length {
-            return Err(changed(format!("it ends before byte {} of the plan", range.end)));
+            return Err(changed(format!("it ends before byte {}, the end of the planned range", range.end)));
         }
         let mut crc = flate2::Crc::new();
         crc.update(&data);
         if crc.sum() != range.crc {
-            return Err(changed(format!("bytes {} to {} are not those of the plan", range.start, range.end)));
+            return Err(changed(format!(
+                "bytes {} to {} do not match the planned checksum",
+                range.start, range.end
+            )));
         }
         let header = file.header.clone();
         if file.gzip {

@@ -1,7 +1,8 @@
-//! Reads ahead from a position, only to find where records end: so that a plan can name exact ranges.
+//! Split enumerator for files. Reads ahead from a position to find record boundaries, so that a plan can name exact
+//! ranges.
 //!
-//! The scout of the driver keeps the file that it is in open, so that a compressed file is decompressed once, not once per
-//! batch. It decides nothing: [`crate::batch::plan`] cuts what it found into slots.
+//! It keeps the current file open, so a compressed file is decompressed once and not once per batch.
+//! [`crate::batch::plan`] then divides the result into slots.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -12,11 +13,11 @@ use super::open::{OpenFile, RecordReader, is_complete};
 use super::position::{FORGOTTEN, FilePosition, Position};
 use crate::job::{Compression, Folder};
 
-/// Files that one batch may touch: bounds the plan in the register.
+/// Maximum number of files per batch, which bounds the size of the plan in the register.
 const MAX_FILES_PER_SCAN: usize = 64;
-/// Names of files that were read and are gone: one that comes back is not read again.
+/// Maximum number of consumed and deleted files whose names are kept, so that they are not read again if they reappear.
 const MAX_GONE: usize = 10_000;
-/// Of those beyond, so many are forgotten at once.
+/// Maximum number of excess names dropped per scan.
 const FORGOTTEN_AT_ONCE: usize = 1_000;
 
 /// Consecutive records of one file, with their bytes.
@@ -25,44 +26,44 @@ pub(crate) struct Chunk {
     pub(crate) file: String,
     /// Offset of the first byte.
     pub(crate) start: u64,
-    /// Empty if they are made anew from their position whenever they are read.
+    /// Empty if the records are regenerated from their position on every read.
     pub(crate) data: Vec<u8>,
-    /// End of each record behind `start`.
+    /// End offset of each record, relative to `start`.
     pub(crate) ends: Vec<usize>,
     /// Position of the file once this chunk has been consumed.
     pub(crate) after: FilePosition,
 }
 
-/// What lies ahead of a position, as far as the limits let the scout look.
+/// The input found after a position, up to the scan limits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Scan {
     pub(crate) chunks: Vec<Chunk>,
-    /// All that there is has been read to its end.
+    /// All available input has been read.
     pub(crate) exhausted: bool,
-    /// What is found has to be written down even if there is no record in it.
+    /// The position must be committed even if the scan has no records.
     pub(crate) remember: bool,
-    /// Tells the source from another one of its name, if it can be told.
+    /// Unique ID of the source, if it has one. Distinguishes it from another with the same name.
     pub(crate) source: Option<String>,
-    /// What lies behind the position, whatever the limits; for sources that are bytes.
+    /// Backlog after the position, regardless of the limits. Only for sources measured in bytes.
     pub(crate) unread_bytes: Option<u64>,
-    /// Why there may be more than was found, for now.
+    /// Why some input is temporarily unavailable, if it is.
     pub(crate) amiss: Option<String>,
 }
 
-/// How far to look.
+/// Limits of one scan.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ScanLimits {
     pub(crate) records: u64,
     pub(crate) bytes: u64,
 }
 
-/// Looks ahead in one folder.
+/// Split enumerator for one directory.
 pub(crate) struct FileScout {
     folder: PathBuf,
     compression: Compression,
     finite: bool,
     current: Option<OpenFile>,
-    /// Files of a finite source that were read to their end as such.
+    /// Files that have been read to their end in finite mode.
     ended: BTreeSet<String>,
 }
 
@@ -77,10 +78,10 @@ impl FileScout {
         }
     }
 
-    /// Returns what follows `position`.
+    /// Returns the input after `position`.
     ///
     /// # Errors
-    /// If the folder cannot be read, or contradicts the position.
+    /// If the directory cannot be read, or is inconsistent with the position.
     pub(crate) fn scan(&mut self, position: &Position, limits: ScanLimits) -> Result<Scan, SourceError> {
         let listing = listing::list(&self.folder, self.compression)?;
         listing::check(position, &listing)?;
@@ -105,7 +106,7 @@ impl FileScout {
                 continue;
             }
             if left.records == 0 || left.bytes == 0 || scan.chunks.len() == MAX_FILES_PER_SCAN {
-                // If there is no record in any of them, the next scan would find the same ones.
+                // Commit the position even if these files are all empty, or the next scan would stop at the same ones.
                 scan.remember = true;
                 return Ok(scan);
             }
@@ -116,7 +117,7 @@ impl FileScout {
             if done.is_some() && chunk.ends.is_empty() {
                 continue;
             }
-            // Only a file that is known to have ended may be taken away.
+            // Commit the end of the file: it may be deleted only once it is recorded as done.
             scan.remember |= chunk.after.done && at.is_some_and(|at| !at.done);
             left.records -= chunk.ends.len() as u64;
             left.bytes = left.bytes.saturating_sub(chunk.data.len() as u64);
@@ -130,13 +131,13 @@ impl FileScout {
         Ok(scan)
     }
 
-    /// Whether a last record without an end may have been left unread, because the file was one that grows: a job that was endless may go on as a
-    /// finite one.
+    /// Returns whether a last record without a newline may have been left unread because the file could still grow. An
+    /// unbounded job can resume as a finite one.
     fn may_have_rest(&self, entry: &Entry, at: &FilePosition) -> bool {
         self.finite && !entry.gzip && at.offset < entry.size && !self.ended.contains(&entry.name)
     }
 
-    // A chunk may be empty: that a file has ended has to be remembered too.
+    // The chunk may be empty, because the end of a file must be recorded too.
     fn read(
         &mut self,
         entry: &Entry,
@@ -187,20 +188,20 @@ impl FileScout {
                 at_end = true;
             }
         }
-        // What follows the last record (blank lines, or half a record) stays unread.
+        // Anything after the last record, such as blank lines or a partial record, stays unread.
         let keep = chunk.ends.last().copied().unwrap_or(0);
         chunk.data = file.keep(data, keep);
         chunk.after.offset = chunk.start + keep as u64;
         chunk.after.records += chunk.ends.len() as u64;
-        // A growing file that ends in half a record is done as well, until its size changes.
+        // A growing file that ends in a partial record is also done, until its size changes.
         chunk.after.done = at_end;
         self.current = Some(file);
         Ok(chunk)
     }
 }
 
-/// Returns what lets go of names beyond the limit. Files are read in the order of their names, so the first ones are the oldest. An empty folder
-/// says nothing: it may not be mounted.
+/// Returns tombstones for the names of deleted files above the limit. Files are read in name order, so the first names
+/// are the oldest. An empty directory is ignored, since it may be an unmounted mount point.
 fn forget(position: &Position, listing: &[Entry]) -> Vec<Chunk> {
     if position.len() <= MAX_GONE || listing.is_empty() {
         return Vec::new();
@@ -236,7 +237,7 @@ mod tests {
         encoder.finish().unwrap()
     }
 
-    /// Reads everything in scans of `records`, and returns the records' texts.
+    /// Reads all input, `records` per scan, and returns the text of each record.
     fn drain(scout: &mut FileScout, position: &mut Position, records: u64) -> Vec<String> {
         let mut seen = Vec::new();
         for _ in 0..1000 {
@@ -256,11 +257,11 @@ mod tests {
                 return seen;
             }
         }
-        panic!("no end");
+        panic!("the scan did not terminate");
     }
 
     #[test]
-    fn what_is_left_is_counted_beyond_the_limits() {
+    fn the_backlog_is_counted_beyond_the_scan_limits() {
         let folder = tempfile::tempdir().unwrap();
         for (name, text) in [("a.csv", "x\n1\n2\n"), ("b.csv", "x\n3\n"), ("c.csv", "x\n4\n")] {
             std::fs::write(folder.path().join(name), text).unwrap();
@@ -275,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn every_record_once_whatever_the_limit() {
+    fn every_record_is_read_once_at_any_limit() {
         let folder = tempfile::tempdir().unwrap();
         let at = |name: &str| folder.path().join(name);
         std::fs::write(at("a.csv"), "x,y\n1,\"a\nb\"\n2,c\n\n").unwrap();
@@ -330,7 +331,7 @@ mod tests {
         assert_eq!(seen, ["5\" pipe,a", "6\" pipe,\"b\nc\"", "7\" pipe,d"]);
     }
 
-    /// Plans and commits as a driver of an endless job does, until there is nothing to do; returns how many records were read.
+    /// Plans and commits like the driver of an unbounded job until it is idle. Returns the number of records read.
     fn plan_all(scout: &mut FileScout, position: &mut Position, records: u64) -> u64 {
         let mut seen = 0;
         for batch in 1..1000 {
@@ -339,11 +340,11 @@ mod tests {
             seen += plan.records;
             position.extend(plan.after);
         }
-        panic!("no end");
+        panic!("the scan did not terminate");
     }
 
     #[test]
-    fn files_without_records_are_in_nobodys_way() {
+    fn empty_files_do_not_block_later_files() {
         let folder = tempfile::tempdir().unwrap();
         for file in 0..2 * MAX_FILES_PER_SCAN {
             std::fs::write(folder.path().join(format!("{file:03}.csv")), "x\n").unwrap();
@@ -353,10 +354,10 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_was_read_may_be_taken_away() {
+    fn a_consumed_file_may_be_deleted() {
         let folder = tempfile::tempdir().unwrap();
         let (mut scout, mut position) = (scout(folder.path(), false), Position::new());
-        // As many records as a batch may have, so none of them shows that the file ends there.
+        // Exactly one batch of records, so the first scan does not see the end of the file.
         std::fs::write(folder.path().join("a.csv"), "x\n1\n2\n").unwrap();
         assert_eq!(plan_all(&mut scout, &mut position, 2), 2);
         std::fs::remove_file(folder.path().join("a.csv")).unwrap();
@@ -364,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn not_all_files_that_are_gone_are_remembered() {
+    fn the_list_of_deleted_files_is_bounded() {
         let folder = tempfile::tempdir().unwrap();
         let at = FilePosition { offset: 4, records: 1, size: 4, done: true, event_ms: None };
         let gone = (0..MAX_GONE + 2).map(|file| (format!("{file:06}.csv"), at.clone()));
@@ -374,13 +375,13 @@ mod tests {
             let gone = scan.chunks.into_iter().filter(|chunk| chunk.after.offset == FORGOTTEN);
             gone.map(|chunk| chunk.file).collect::<Vec<_>>()
         };
-        assert_eq!(forgotten(), [""; 0], "the folder may be away");
+        assert_eq!(forgotten(), [""; 0], "an empty directory may be unmounted");
         std::fs::write(folder.path().join("z.csv"), "x\n1\n").unwrap();
         assert_eq!(forgotten(), ["000000.csv", "000001.csv"]);
     }
 
     #[test]
-    fn the_rest_of_a_file_that_grew_counts_once_it_is_whole() {
+    fn an_unterminated_last_record_is_read_once_the_source_is_finite() {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("a.csv"), "x\n1\n2").unwrap();
         std::fs::write(folder.path().join("b.csv"), "x\n3\n\n").unwrap();
@@ -405,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_without_end_is_refused() {
+    fn an_unterminated_record_is_rejected() {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("a.csv"), format!("x\n{}", "y".repeat(3 << 20))).unwrap();
         let limits = ScanLimits { records: 10, bytes: 1 << 16 };

@@ -1,4 +1,4 @@
-//! Tells errors that another attempt may mend from those that somebody has to mend, and names the key of the job for these.
+//! Classifies PostgreSQL errors as transient or permanent, and maps permanent ones to the job file key at fault.
 
 use std::error::Error as _;
 use std::io;
@@ -17,7 +17,7 @@ impl From<Error> for Trouble {
         match error.source() {
             None => Self::Passing(error.to_string()),
             Some(cause) if cause.is::<io::Error>() => Self::Passing(format!("{error}: {cause}")),
-            // What the client itself refuses: no password where one is wanted, say.
+            // A client-side error, such as a missing password.
             Some(cause) => Self::refused("sink.url", format!("{error}: {cause}")),
         }
     }
@@ -35,17 +35,18 @@ fn of_server(answer: &DbError) -> Trouble {
     }
 }
 
-/// Returns the key that an error is about; `None` for errors of the moment: a server that starts, stops, is full or only reads.
+/// Returns the job file key at fault for a SQLSTATE. Returns `None` for transient errors, such as a server that is
+/// starting, stopping, full or read-only.
 fn key(code: &str, table: Option<&str>) -> Option<&'static str> {
     match (code, code.get(..2)?) {
         // No unique index over these columns.
         ("42P10", _) => Some("sink.key"),
-        // Only columns of the key must be there in the temporary table.
+        // In the temporary table, only the key columns are NOT NULL.
         ("23502", _) if table == Some(sql::ROWS) => Some("sink.key"),
-        // Refused at the door: authorization, and a database that is not there.
+        // Rejected on connect: failed authorization, or an unknown database.
         (_, "28" | "3D") => Some("sink.url"),
-        // Data, constraints, schemas, names and rights, what views and triggers say.
-        // 54 and 55000: a value too long for an index, a sequence at its end, a view that takes no rows.
+        // Errors in data, constraints, schemas, names and privileges, or raised by views and triggers. 54 and 55000: a
+        // value too long for an index, an exhausted sequence, a view that is not insertable.
         ("55000", _) | (_, "0A" | "22" | "23" | "3F" | "42" | "44" | "54" | "P0") => Some("sink.table"),
         _ => None,
     }

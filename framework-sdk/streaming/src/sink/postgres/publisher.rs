@@ -1,4 +1,4 @@
-//! Publishes committed batches of one job to its table. Every step may be tried again, by this driver or another.
+//! Publisher of the PostgreSQL sink: writes a job's committed batches to its table. Any driver may retry any step.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -16,21 +16,20 @@ use crate::register::{OutputFile, Register};
 use crate::sink::Trouble;
 use crate::sink::staged::Staged;
 
-/// For a connection that is ready for batches.
+/// Timeout for connecting and preparing a session.
 const OPENING: Duration = Duration::from_secs(60);
 
-/// The way to one table.
+/// Publishes committed batches to one table.
 pub(crate) struct PostgresPublisher {
     target: PostgresTable,
     staging: Place,
     statements: Statements,
     session: Option<Session>,
-    /// Off only in tests that have to fail.
+    /// False only in negative-control tests.
     heeds_marker: bool,
 }
 
-/// Rows of a batch that are in the temporary table of a connection, and count for nothing yet. The connection that has them is
-/// the only one that may apply them.
+/// A batch that is loaded into a connection's temporary table but not yet applied. Only that connection can apply it.
 pub(crate) struct Filled<'a> {
     client: &'a Client,
     statements: &'a Statements,
@@ -44,20 +43,20 @@ impl PostgresPublisher {
         Self { target: target.clone(), staging, statements, session: None, heeds_marker }
     }
 
-    /// Brings the rows of the last committed batch to the server; `None` if the batch has been published.
+    /// Copies the last committed batch into the temporary table. Returns `None` if the batch is already published.
     ///
     /// # Errors
-    /// Also if the marker says that the database and the register do not belong together.
+    /// On a database error, or if the marker is inconsistent with the register.
     pub(crate) async fn fill<'a>(
         &'a mut self,
         register: &'a Register,
     ) -> Result<Option<Filled<'a>>, Trouble> {
         let session = match self.session.take().filter(|session| !session.client.is_closed()) {
             Some(session) => session,
-            // Some proxies take a connection and then say nothing.
+            // Some proxies accept a connection and then never respond.
             None => timeout(OPENING, Session::open(&self.target, &self.statements))
                 .await
-                .map_err(|_| Trouble::Passing(format!("the server has not answered for {OPENING:?}")))??,
+                .map_err(|_| Trouble::Passing(format!("the server did not respond within {OPENING:?}")))??,
         };
         let client = &self.session.insert(session).client;
         let is_published =
@@ -67,7 +66,7 @@ impl PostgresPublisher {
         }
         let copied = copy(client, &self.statements.copy, &self.staging, &register.committed.outputs).await;
         if let Err(trouble) = copied {
-            // Another driver may have been faster, and have removed the staged files since.
+            // Another driver may have published the batch and removed the staged files in the meantime.
             return if is_published().await? { Ok(None) } else { Err(trouble) };
         }
         let heeds_marker = self.heeds_marker;
@@ -76,7 +75,7 @@ impl PostgresPublisher {
 }
 
 impl Filled<'_> {
-    /// Lets the batch take effect, unless another driver has seen to it meanwhile.
+    /// Applies the batch, unless another driver has done so in the meantime.
     pub(crate) async fn apply(self) -> Result<(), Trouble> {
         let register = self.register;
         let batch = number(register.committed.batch);
@@ -84,31 +83,30 @@ impl Filled<'_> {
         if !self.heeds_marker || is_published(self.client, register).await? {
             return Ok(());
         }
-        Err(Trouble::Passing("the marker has not moved".to_owned()))
+        Err(Trouble::Passing("the commit marker did not advance".to_owned()))
     }
 }
 
-/// Reads the marker: whether the last committed batch has had its effect.
+/// Reads the marker and returns whether the last committed batch has been applied.
 async fn is_published(client: &Client, register: &Register) -> Result<bool, Trouble> {
     let (job, run, batch) = (&register.job, register.run(), number(register.committed.batch));
     if batch <= 1 {
         client.execute(sql::BEGIN_RUN, &[job, &run]).await?;
     }
     let wrong = |what: String| {
-        let advice =
-            "to begin the job afresh, submit it under another `name`, with another `checkpoint.path`";
-        Err(Trouble::refused("sink.url", format!("{} of this database {what}; {advice}", sql::MARKERS)))
+        let advice = "to start from scratch, submit the job with a new `name` and a new `checkpoint.path`";
+        Err(Trouble::refused("sink.url", format!("marker table {} {what}; {advice}", sql::MARKERS)))
     };
     let Some(row) = client.query_opt(sql::MARKER, &[job]).await? else {
-        return wrong(format!("has no row for job `{job}`, of which batch {batch} is to be published"));
+        return wrong(format!("has no row for job `{job}`, which is about to publish batch {batch}"));
     };
     let (found, marked): (String, i64) = (row.get(0), row.get(1));
     if found != run {
-        return wrong(format!("has a row of another job `{job}`"));
+        return wrong(format!("has a row of a different job named `{job}`"));
     }
     if marked < batch - 1 {
         return wrong(format!(
-            "has batch {marked} of job `{job}` as the last one, and batch {batch} is to be published"
+            "is at batch {marked} of job `{job}`, but the next batch to publish is {batch}"
         ));
     }
     Ok(marked >= batch)
@@ -124,7 +122,7 @@ async fn copy(
     if files.is_empty() {
         return Ok(());
     }
-    // Left before its end, it is taken back.
+    // Dropping the COPY before it finishes rolls it back.
     let mut copy = pin!(client.copy_in::<_, Bytes>(statement).await?);
     for file in files {
         let mut staged = Staged::open(staging, file).await?;

@@ -1,4 +1,4 @@
-//! A connection that is ready for batches: the tables are there, and their columns fit the job.
+//! PostgreSQL session setup: connects, creates missing tables, and checks that the target has the job's columns.
 
 use std::time::Duration;
 
@@ -11,12 +11,12 @@ use crate::job::PostgresTable;
 use crate::sink::Trouble;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// A server that has vanished is noticed after about this time.
+/// TCP user timeout and keepalive idle time, to detect a vanished server.
 const SILENCE: Duration = Duration::from_secs(30);
-/// Keeps drivers that begin at the same moment from making the same table twice.
+/// Advisory lock key that keeps concurrent drivers from creating the same table twice.
 const MAKING_TABLES: i64 = 0x7465_7075_6931;
 
-/// A connection; it ends when this is dropped.
+/// A connection, closed on drop.
 pub(super) struct Session {
     pub(super) client: Client,
     _connection: JoinSet<()>,
@@ -36,12 +36,12 @@ impl Session {
         }
         if let Some(path) = &target.password_file {
             let password = tokio::fs::read_to_string(path).await.map_err(|error| {
-                Trouble::refused("sink.password_file", format!("read {}: {error}", path.display()))
+                Trouble::refused("sink.password_file", format!("failed to read {}: {error}", path.display()))
             })?;
             server.password(password.trim_end_matches(['\r', '\n']));
         }
         let mut running = JoinSet::new();
-        // The connection's error is also that of the statement that was under way.
+        // The connection's error can be ignored: the statement in progress reports it too.
         let client = if target.tls {
             let (client, connection) = server.connect(tls::connector(target.ca_file.as_deref())?).await?;
             running.spawn(async move { drop(connection.await) });
@@ -52,7 +52,7 @@ impl Session {
             client
         };
         let session = Self { client, _connection: running };
-        // Who waits for a lock of somebody else says so now and then, and tries again.
+        // With a lock timeout, a blocked driver periodically reports the wait and retries.
         session.client.batch_execute("SET lock_timeout = '60s'").await?;
         session.make_tables(statements).await?;
         session.client.batch_execute(&statements.create_rows).await?;
@@ -66,10 +66,10 @@ impl Session {
         ];
         for (table, create) in wanted {
             let Some(create) = create else { continue };
-            // Asked first, because the right to create tables is needed only if there is one to be made.
+            // Check first, so that the CREATE privilege is needed only if the table is missing.
             let row = self.client.query_one("SELECT to_regclass($1) IS NULL", &[&table]).await?;
             if row.get(0) {
-                // One message, one transaction: a driver that is paused now keeps nobody else from making tables.
+                // One message is one transaction, so a driver that pauses here does not keep holding the lock.
                 let text = format!("SELECT pg_advisory_xact_lock({MAKING_TABLES}); {create}");
                 self.client.batch_execute(&text).await?;
             }

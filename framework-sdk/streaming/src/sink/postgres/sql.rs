@@ -1,42 +1,42 @@
-//! The statements of one job's sink. Names are always quoted, so they mean exactly what the job description says.
+//! SQL statements of the PostgreSQL sink. Identifiers are always quoted, so they match the job file exactly.
 
 use crate::job::PostgresTable;
 use crate::value::{Column, Type};
 
-/// Makes the table of markers.
+/// Creates the marker table.
 pub(super) const CREATE_MARKERS: &str = "CREATE TABLE IF NOT EXISTS tepui_stream_commit (job text PRIMARY KEY, run text NOT NULL, \
      batch bigint NOT NULL, committed_at timestamptz NOT NULL DEFAULT now())";
 pub(super) const MARKERS: &str = "tepui_stream_commit";
-/// Begins a run ($2) of a job ($1), if no other has begun.
+/// Inserts the marker for run $2 of job $1, unless the job already has one.
 pub(super) const BEGIN_RUN: &str =
     "INSERT INTO tepui_stream_commit (job, run, batch) VALUES ($1, $2, 0) ON CONFLICT (job) DO NOTHING";
 pub(super) const MARKER: &str = "SELECT run, batch FROM tepui_stream_commit WHERE job = $1";
 /// The temporary table of a connection.
 pub(super) const ROWS: &str = "tepui_stream_rows";
-/// Empties what an earlier batch, or a failed attempt, has left in the temporary table.
+/// Clears rows that an earlier batch or a failed attempt left in the temporary table.
 pub(super) const EMPTY: &str = "TRUNCATE tepui_stream_rows";
 
-/// What depends on the job.
+/// The statements that depend on the job.
 pub(super) struct Statements {
-    /// The table, quoted.
+    /// The quoted name of the target table.
     pub(super) table: String,
-    /// Makes the table, if the job wants that.
+    /// Creates the target table, if `sink.create` is set.
     pub(super) create_table: Option<String>,
-    /// Makes the temporary table with the types of the real one. Fails if a column is not there.
+    /// Creates the temporary table with the target's column types. Fails if a column is missing.
     pub(super) create_rows: String,
     pub(super) copy: String,
-    /// Adds the rows as batch $3 of run $2 of job $1, and moves the marker.
+    /// Inserts the rows as batch $3 of run $2 of job $1, and advances the marker.
     pub(super) apply: String,
 }
 
 impl Statements {
-    /// `heeds_marker` is off only in tests that have to fail.
+    /// Builds the statements. `heeds_marker` is false only in negative-control tests.
     pub(super) fn new(target: &PostgresTable, columns: &[Column], heeds_marker: bool) -> Self {
         let table = target.table.iter().map(|name| quoted(name)).collect::<Vec<_>>().join(".");
         let names = list(columns.iter().map(|column| column.name.as_str()));
         let key = list(target.key.iter().map(String::as_str));
         let marked = if heeds_marker { "WHERE EXISTS (SELECT FROM marker)" } else { "" };
-        // Two rows of one key cannot be merged into the table by one statement: the last one counts.
+        // One statement cannot upsert the same key twice, so keep only the last row of each key.
         let (rows, conflict) = if target.key.is_empty() {
             (format!("SELECT {names} FROM tepui_stream_rows {marked}"), String::new())
         } else {
@@ -77,7 +77,7 @@ fn create_rows(table: &str, names: &str, key: &[String]) -> String {
         format!("CREATE TEMPORARY TABLE tepui_stream_rows AS SELECT {names} FROM {table} WITH NO DATA");
     if !key.is_empty() {
         text.push_str("; ALTER TABLE tepui_stream_rows ADD COLUMN tepui_row bigserial");
-        // An absent key equals no other, so its rows would never be replaced.
+        // A null key never conflicts, so its rows would never be replaced.
         for name in key {
             text.push_str(&format!(", ALTER COLUMN {} SET NOT NULL", quoted(name)));
         }

@@ -1,4 +1,4 @@
-//! Encrypted connections, to servers whose certificate is trusted.
+//! TLS for PostgreSQL connections, with verification of the server certificate.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::sink::Trouble;
 
-/// Returns what connects to servers whose certificates are signed by those of a PEM file, or by the authorities of the web.
+/// Returns a connector that trusts the CAs in `ca_file`, or else the public web CAs.
 pub(super) fn connector(ca_file: Option<&Path>) -> Result<MakeRustlsConnect, Trouble> {
     install_crypto();
     let mut roots = RootCertStore::empty();
@@ -18,13 +18,13 @@ pub(super) fn connector(ca_file: Option<&Path>) -> Result<MakeRustlsConnect, Tro
         None => roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned()),
         Some(path) => {
             let refused = |reason: &dyn std::fmt::Display| {
-                Trouble::refused("sink.ca_file", format!("read {}: {reason}", path.display()))
+                Trouble::refused("sink.ca_file", format!("failed to read {}: {reason}", path.display()))
             };
             for certificate in CertificateDer::pem_file_iter(path).map_err(|error| refused(&error))? {
                 roots.add(certificate.map_err(|error| refused(&error))?).map_err(|error| refused(&error))?;
             }
             if roots.is_empty() {
-                return Err(refused(&"there is no certificate in it"));
+                return Err(refused(&"the file contains no certificate"));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Turns messages into typed values, by the columns that the job declares.
+//! Message decoding: parses Kafka messages and received records into typed values according to the job's columns.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -12,7 +12,7 @@ use crate::job::{MessageFormat, Source, Taken};
 use crate::source::decode::{Row, Typing};
 use crate::value::Value;
 
-/// What a job may see of a message.
+/// The parts of a message that a job can read.
 #[derive(Clone, Debug)]
 pub(crate) struct Message {
     partition: i32,
@@ -35,17 +35,17 @@ impl From<ConsumerRecord> for Message {
 }
 
 impl Message {
-    /// A record that is all value.
+    /// Wraps a received line as a message that has only a value.
     pub(crate) fn line(offset: u64, value: Bytes) -> Self {
         Self { partition: 0, offset, timestamp_ms: 0, key: None, value: Some(value) }
     }
 
-    /// Of key and value.
+    /// Returns the size of key and value in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         (self.text().len() + self.key.as_ref().map_or(0, Bytes::len)) as u64
     }
 
-    /// The value, empty if there is none.
+    /// Returns the value, or an empty slice if there is none.
     pub(crate) fn text(&self) -> &[u8] {
         self.value.as_deref().unwrap_or_default()
     }
@@ -54,10 +54,10 @@ impl Message {
 /// Decodes the messages of one source.
 pub(crate) struct MessageDecoder<'a> {
     format: MessageFormat,
-    /// What each declared column is taken from.
+    /// The message part that each declared column is read from.
     taken: &'a [Taken],
     typing: Typing<'a>,
-    /// Of the columns that are taken from the value, in their order.
+    /// Names of the columns that are read from the value, in order.
     names: Vec<&'a str>,
 }
 
@@ -69,7 +69,7 @@ impl<'a> MessageDecoder<'a> {
         Self { format, taken, typing: Typing::new(source), names }
     }
 
-    /// Decodes one message; the error says which column does not fit.
+    /// Decodes one message. The error names the invalid column.
     pub(crate) fn decode(&self, message: &Message) -> Result<Row, String> {
         let mut fields = match self.format {
             _ if self.names.is_empty() => Vec::new(),
@@ -96,7 +96,7 @@ impl<'a> MessageDecoder<'a> {
         self.typing.row(values)
     }
 
-    /// Returns the texts of the columns that are members of the value, in their order; absent and `null` are the same.
+    /// Returns the text of each value column from a JSON object, in order. Missing members and `null` both give `None`.
     fn members<'m>(&self, message: &'m Message) -> Result<Vec<Option<Cow<'m, str>>>, String> {
         if message.value.is_none() {
             return Ok(vec![None; self.names.len()]);
@@ -113,7 +113,7 @@ impl<'a> MessageDecoder<'a> {
                 Some(text) if text.starts_with('"') => serde_json::from_str(text)
                     .map(|text: String| Some(Cow::Owned(text)))
                     .map_err(|e| e.to_string()),
-                // Numbers as they are written, so that none is rounded; objects and lists for columns of text.
+                // Keep the raw JSON, so that numbers are not rounded and text columns can hold objects and arrays.
                 Some(text) => Ok(Some(Cow::Borrowed(text))),
             })
             .collect()
@@ -147,7 +147,7 @@ fn utf8<'a>(bytes: &'a [u8], what: &str) -> Result<Cow<'a, str>, String> {
     std::str::from_utf8(bytes).map(Cow::Borrowed).map_err(|_| format!("{what} is not UTF-8"))
 }
 
-/// Picks members of an object by their names, without looking at the rest.
+/// Serde visitor that extracts the named members of an object and skips the rest.
 struct Members<'n> {
     names: &'n [&'n str],
 }
@@ -171,7 +171,7 @@ impl<'de> Visitor<'de> for Members<'_> {
     }
 }
 
-/// The name of a member, as its place among the wanted ones.
+/// Resolves a member name to its index among the wanted names.
 struct Name<'n> {
     names: &'n [&'n str],
 }
@@ -209,7 +209,7 @@ mod tests {
              event_time = {{ column = 'at' }}\n[sink]\nkind = 'files'\npath = '/out'\n[checkpoint]\npath = '/state'\n"
         );
         let job = Job::from_toml_str(&text).unwrap();
-        let Input::Kafka(topic) = &job.source.input else { panic!("another input") };
+        let Input::Kafka(topic) = &job.source.input else { panic!("unexpected input kind") };
         let message = Message {
             partition: 3,
             offset: 7,

@@ -1,12 +1,12 @@
-//! The direct Kafka source: a position is a partition's next offset, a range is read again as it was.
+//! The Kafka source. A position is the next offset of each partition, and a range can be replayed.
 //!
-//! Only what transactions have committed is read. A planned range counts offsets, not messages: some hold the marks of
-//! transactions, or what compaction has removed, and how many do is known once the range has been read. No consumer group is
-//! asked and none is written: the job's register is all there is, so nobody else can move the position.
+//! Reads use `read_committed` isolation. A planned range counts offsets, not messages: some offsets hold transaction
+//! markers or were removed by compaction, and how many is known only after reading the range. No consumer group is read
+//! or written. The position lives only in the job's register, so no other client can move it.
 //!
 //! ```text
-//! scout.rs    ends of partitions → what the next batch may read: driver
-//! ranges.rs   reads exactly one range: executors
+//! scout.rs    split enumerator: partition offsets → input of the next batch (driver)
+//! ranges.rs   reads exactly one range (executors)
 //! message.rs  a message → typed values
 //! ```
 
@@ -18,12 +18,12 @@ pub(crate) use message::{Message, MessageDecoder};
 pub(crate) use ranges::KafkaRanges;
 pub(crate) use scout::KafkaScout;
 
-/// Returns how a partition is called in positions, ranges and errors.
+/// Returns the name of a partition, as used in positions, ranges and errors.
 fn name_of(topic: &str, partition: i32) -> String {
     format!("{topic}-{partition}")
 }
 
-/// Returns the number of a partition that [`name_of`] has named.
+/// Returns the partition number from a name made by [`name_of`].
 fn partition_of(name: &str) -> Option<i32> {
     name.rsplit_once('-')?.1.parse().ok()
 }

@@ -1,4 +1,4 @@
-//! Reads exactly one planned range, in pieces.
+//! Kafka range reader: reads exactly one planned offset range, in chunks.
 
 use std::time::Duration;
 
@@ -16,11 +16,12 @@ use crate::kafka::{KafkaFault, connect};
 use crate::source::SourceError;
 use crate::source::position::Range;
 
-/// Messages of one piece.
+/// Maximum number of messages per chunk.
 const PIECE: i32 = 10_000;
-/// What was planned is there, so it comes at once; twice as long after each time that it did not.
+/// Initial poll timeout. It is short because planned offsets already exist, and doubles after each poll without
+/// progress.
 const POLL: Duration = Duration::from_secs(2);
-/// So long a cluster that does not answer is tried before the slot fails.
+/// How long to retry an unresponsive cluster before the slot fails.
 const PATIENCE: Duration = Duration::from_secs(60);
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(2);
@@ -30,7 +31,7 @@ pub(crate) struct KafkaRanges {
     job: String,
     topic: KafkaTopic,
     consumer: Option<Consumer>,
-    /// Partition and offset at which the consumer stands.
+    /// The consumer's current partition and offset.
     at: Option<(i32, u64)>,
 }
 
@@ -39,14 +40,16 @@ impl KafkaRanges {
         Self { job: job.to_owned(), topic: topic.clone(), consumer: None, at: None }
     }
 
-    /// Returns the next messages of `range` from offset `at` on, and moves that behind them. There may be none, because not
-    /// every offset holds one. Blocking, on a thread of a runtime that is made for that.
+    /// Returns the next messages of `range` from offset `at`, and advances `at` past them. There may be none, because
+    /// not every offset holds a message. Blocking: call it from a runtime's blocking thread.
     ///
     /// # Errors
-    /// If they cannot be read any more.
+    /// If the messages can no longer be read.
     pub(crate) fn read(&mut self, range: &Range, at: &mut u64) -> Result<Vec<Message>, SourceError> {
-        let strange =
-            || SourceError::Changed { file: range.file.clone(), detail: "it is no partition".to_owned() };
+        let strange = || SourceError::Changed {
+            file: range.file.clone(),
+            detail: "not a valid partition name".to_owned(),
+        };
         let partition = partition_of(&range.file).ok_or_else(strange)?;
         Handle::current().block_on(async {
             let (began, mut backoff) = (Instant::now(), Backoff::new(RETRY_MIN, RETRY_MAX));
@@ -54,26 +57,26 @@ impl KafkaRanges {
             loop {
                 match self.piece(partition, range, at, poll).await {
                     Ok(piece) if *at > before => return Ok(piece),
-                    // A client that has met a fault is slower and slower to try again; a new one is not.
+                    // A client that has seen errors keeps increasing its backoff, so use a new one.
                     Ok(_) if began.elapsed() < PATIENCE => {
                         self.consumer = None;
                         poll *= 2;
                     }
                     Ok(_) => {
                         let message = format!(
-                            "offset {at} of {} does not come; may this user read the topic?",
+                            "timed out fetching offset {at} of {}; check this user's read access",
                             range.file
                         );
                         return Err(KafkaFault { message, transient: true }.into());
                     }
-                    // Longer than any election: the topic is another one, or has lost its end.
+                    // This is longer than any leader election, so the topic was recreated or truncated.
                     Err(Trouble::Gap) if began.elapsed() >= PATIENCE => {
-                        let detail = format!("offset {at} was planned and is not there any more");
+                        let detail = format!("offset {at} was planned but no longer exists");
                         return Err(SourceError::Changed { file: range.file.clone(), detail });
                     }
                     Err(Trouble::Gap) => self.over_the_gap(partition, range, at).await?,
                     Err(Trouble::Fault(fault)) if fault.transient && began.elapsed() < PATIENCE => {
-                        debug!(partition = range.file, reason = fault.message, "trying again");
+                        debug!(partition = range.file, reason = fault.message, "fetch failed; retrying");
                         self.consumer = None;
                         tokio::time::sleep(backoff.next(rand::random())).await;
                     }
@@ -120,7 +123,7 @@ impl KafkaRanges {
             Err(KrafkaError::NoOffset { .. }) => return Err(Trouble::Gap),
             records => records?,
         };
-        // Behind a message there may be offsets without one.
+        // Offsets without a message may follow the last message.
         let last = records.last().map(|record| offset(record) + 1);
         let position = consumer.position(&topic, partition).await.and_then(|next| u64::try_from(next).ok());
         let next = last.max(position).unwrap_or(*at);
@@ -129,7 +132,7 @@ impl KafkaRanges {
         Ok(records.into_iter().filter(|record| offset(record) < range.end).map(Message::from).collect())
     }
 
-    /// The offset does not exist any more, or not yet: brokers behind the leader may know less for a moment.
+    /// Handles an out-of-range offset. It was either deleted, or a lagging broker does not have it yet.
     async fn over_the_gap(&mut self, partition: i32, range: &Range, at: &mut u64) -> Result<(), SourceError> {
         self.at = None;
         let Some(consumer) = &self.consumer else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! Says how far each partition can be read.
+//! Kafka split enumerator: finds how far each partition can be read, and divides a batch among the partitions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,26 +16,26 @@ use crate::source::scout::{Chunk, Scan, ScanLimits};
 
 const TOLD_EVERY: Duration = Duration::from_secs(60);
 
-/// Where a partition begins and ends.
+/// The start and end offsets of a partition.
 #[derive(Clone, Copy, Debug)]
 struct Ends {
     first: u64,
-    /// Behind the last message that can be read: an open transaction holds back what follows.
+    /// Last stable offset: messages after an open transaction cannot be read yet.
     next: u64,
-    /// Behind the last message.
+    /// High watermark: the offset after the last message.
     high: u64,
 }
 
-/// Taken for the size of a message while nothing is known, bytes.
+/// Assumed message size in bytes, until one has been measured.
 const UNKNOWN_BYTES: u64 = 32 << 10;
 
-/// Looks ahead in one topic.
+/// Split enumerator for one topic.
 pub(crate) struct KafkaScout {
     job: String,
     topic: KafkaTopic,
     client: Option<AdminClient>,
     told: Option<Instant>,
-    /// Of the last messages, on average.
+    /// Average size of recent messages in bytes.
     message_bytes: u64,
 }
 
@@ -50,17 +50,18 @@ impl KafkaScout {
         }
     }
 
-    /// Takes note of how large messages are: offsets say nothing about that.
+    /// Updates the average message size, which cannot be derived from offsets.
     pub(crate) fn learn(&mut self, messages: u64, bytes: u64) {
         if let Some(average) = bytes.checked_div(messages) {
             self.message_bytes = average.max(1);
         }
     }
 
-    /// Returns what follows `position`; nothing, with a warning, while the cluster cannot be asked: the stream waits for it.
+    /// Returns the input after `position`. While the cluster is unreachable, warns and returns an empty scan, so the
+    /// stream waits.
     ///
     /// # Errors
-    /// If the topic cannot be read, or no longer holds what follows.
+    /// If the topic cannot be read, or no longer contains the next offsets.
     pub(crate) async fn scan(
         &mut self,
         position: &Position,
@@ -74,7 +75,7 @@ impl KafkaScout {
                     warn!(
                         topic = self.topic.topic,
                         reason = fault.message,
-                        "the stream waits for its source"
+                        "Kafka is unavailable; the stream waits for its source"
                     );
                     self.told = Some(Instant::now());
                 }
@@ -87,14 +88,14 @@ impl KafkaScout {
         Ok(Scan { source: Some(source), ..plan(&self.topic, position, &ends, records)? })
     }
 
-    /// Returns why the cluster cannot be asked, if it cannot.
+    /// Returns the error if the cluster is unreachable.
     pub(crate) async fn amiss(&mut self) -> Option<String> {
         let fault = self.ends().await.err()?;
         self.client = None;
         Some(fault.to_string())
     }
 
-    /// Returns the topic's own id, and the ends of its partitions.
+    /// Returns the topic ID and the offsets of its partitions.
     async fn ends(&mut self) -> Result<(String, BTreeMap<i32, Ends>), KafkaFault> {
         let client = match self.client.take() {
             Some(client) => client,
@@ -105,7 +106,7 @@ impl KafkaScout {
         let described = describe(client, topic).await?;
         let partitions: Vec<i32> = described.partitions.iter().map(|found| found.partition).collect();
         let ask = |spec, committed| offsets(client, topic, &partitions, spec, committed);
-        // The stable end comes first, so that it is never behind the other one because of time.
+        // Fetch the last stable offset first, so that timing cannot put it past the high watermark.
         let (first, next) =
             tokio::try_join!(ask(OffsetSpec::Earliest, false), ask(OffsetSpec::Latest, true))?;
         let high = ask(OffsetSpec::Latest, false).await?;
@@ -117,7 +118,8 @@ impl KafkaScout {
     }
 }
 
-/// Shares `records` out among the partitions: those with little get all of it, the others equal parts.
+/// Divides `records` among the partitions. Those with a small backlog are read in full, and the others get equal
+/// shares.
 fn plan(
     topic: &KafkaTopic,
     position: &Position,
@@ -142,14 +144,14 @@ fn plan(
             start = *first;
         }
         if start > *next {
-            let detail = format!("it ends at offset {next}, and offsets up to {start} have been read");
+            let detail = format!("it ends at offset {next}, but offsets up to {start} have been read");
             return Err(SourceError::Changed { file: name, detail });
         }
         waiting.push((next - start, name, start, *high, at));
     }
     waiting.sort_by(|(ahead, name, ..), (other, other_name, ..)| (ahead, name).cmp(&(other, other_name)));
     let (mut left, mut chunks) = (records, Vec::new());
-    // What an open transaction holds back may still be committed.
+    // Messages held back by an open transaction may still be committed.
     let exhausted = waiting.iter().all(|(ahead, _, start, high, _)| *ahead == high - start)
         && waiting.iter().map(|(ahead, ..)| ahead).sum::<u64>() <= records;
     let count = waiting.len() as u64;
@@ -158,7 +160,7 @@ fn plan(
         left -= taken;
         let end = start + taken;
         let is_known = at.as_ref().is_some_and(|at| at.offset == end && at.done == (end == high));
-        // Where a partition begins is remembered whether there is something to read or not: what is deleted from then on was not read.
+        // Record a partition's start even if it has nothing to read, so that later deletions are detected as gaps.
         if is_known {
             continue;
         }
@@ -191,7 +193,7 @@ mod tests {
              [sink]\nkind = 'files'\npath = '/out'\n[checkpoint]\npath = '/state'\n"
         );
         let Input::Kafka(topic) = Job::from_toml_str(&text).unwrap().source.input else {
-            panic!("another input")
+            panic!("unexpected input kind")
         };
         *topic
     }
@@ -222,12 +224,12 @@ mod tests {
         assert_eq!(
             ranges(&little),
             [("t-0", 20, 21), ("t-10", 20, 20)],
-            "that there is more is told as well"
+            "a new backlog is recorded even if nothing is read"
         );
     }
 
     #[test]
-    fn what_an_open_transaction_holds_back_is_waited_for() {
+    fn an_open_transaction_delays_the_end_of_input() {
         let at = FilePosition { offset: 5, records: 5, size: 5, done: true, event_ms: None };
         let position = Position::from([("t-0".to_owned(), at)]);
         let open = BTreeMap::from([(0, Ends { first: 0, next: 5, high: 10 })]);
@@ -236,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_is_noticed_where_nothing_was_read_yet() {
+    fn a_gap_is_detected_in_a_partition_that_was_never_read() {
         let scan = plan(&topic(""), &Position::new(), &ends([(0, (0, 3)), (1, (0, 0))]), 100).unwrap();
         let position: Position = scan.chunks.into_iter().map(|chunk| (chunk.file, chunk.after)).collect();
         let error = plan(&topic(""), &position, &ends([(0, (0, 3)), (1, (20, 30))]), 100).unwrap_err();
@@ -244,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn where_a_job_begins_at_the_end_is_remembered_at_once() {
+    fn the_start_offset_of_from_latest_is_recorded_immediately() {
         let latest = topic("from = 'latest'");
         let scan = plan(&latest, &Position::new(), &ends([(0, (0, 7))]), 9).unwrap();
         assert_eq!((ranges(&scan), scan.remember), (vec![("t-0", 7, 7)], true));
@@ -254,13 +256,13 @@ mod tests {
         assert_eq!(
             ranges(&scan),
             [("t-0", 7, 9), ("t-1", 0, 2)],
-            "a partition that came later is read whole"
+            "a partition added later is read from its beginning"
         );
         assert!(!scan.remember);
     }
 
     #[test]
-    fn a_gap_is_an_error_unless_the_job_says_otherwise() {
+    fn a_gap_is_an_error_unless_on_gap_is_skip() {
         let at = |offset| FilePosition { offset, records: 0, size: 9, done: false, event_ms: None };
         let ends = ends([(0, (20, 30))]);
         let position = Position::from([("t-0".to_owned(), at(5))]);

@@ -1,5 +1,7 @@
-//! Which disks have a log, and how much of it. A batch is planned only from what is on as many disks as it has to be: whatever one of them has
-//! beyond that is copied first, or would be lost with it after it has counted.
+//! Replicas of a WAL: which disks hold how much of it, and re-replication.
+//!
+//! A batch is planned only from data that is on the required number of disks. Data that only one disk has is
+//! re-replicated first; otherwise it could be lost with that disk after being planned.
 
 use bytes::Bytes;
 use tracing::{debug, info};
@@ -7,10 +9,10 @@ use tracing::{debug, info};
 use super::reading::Log;
 use crate::receiver::{Depot, DepotError, Depots, LogInfo, MAX_APPEND_BYTES};
 
-/// Ends the names of logs that were never copied, because the job does not want it.
+/// Name suffix of WALs that have no replica, because the job sets `copies = 1`.
 const ALONE: &str = "-alone";
 
-/// The disks that can be asked for one log.
+/// The reachable replicas of one WAL.
 #[derive(Debug)]
 pub(super) struct Copies {
     name: String,
@@ -30,41 +32,41 @@ impl Copies {
         self.holders.iter().map(|(depot, _)| depot)
     }
 
-    /// Whether there are several.
+    /// Returns whether the WAL has the required number of replicas.
     pub(super) fn are_several(&self) -> bool {
         self.holders.len() > 1 || self.name.ends_with(ALONE)
     }
 
-    /// Returns how much of it is on as many disks as it has to be.
+    /// Returns how many bytes are on the required number of disks.
     pub(super) fn safe(&self) -> u64 {
         let mut sizes: Vec<u64> = self.holders.iter().map(|(_, info)| info.size).collect();
         sizes.sort_unstable_by(|one, other| other.cmp(one));
         sizes.get(usize::from(!self.name.ends_with(ALONE))).copied().unwrap_or(0)
     }
 
-    /// Returns how much any of them has.
+    /// Returns the size of the longest replica.
     pub(super) fn most(&self) -> u64 {
         self.holders.iter().map(|(_, info)| info.size).max().unwrap_or(0)
     }
 
-    /// Whether somebody adds to it, and will see to its copies.
+    /// Returns whether a receiver is still appending to it, and so maintains its replicas.
     pub(super) fn are_written(&self) -> bool {
         self.are_several() && self.holders.iter().any(|(_, info)| info.writing)
     }
 
-    /// Copies what only one disk has to another one; `there` are all that answer. Returns whether that was possible.
+    /// Re-replicates data that only one disk has. `there` lists the reachable servers. Returns whether it succeeded.
     pub(super) async fn mend(&mut self, depots: &Depots, there: &[Depot]) -> bool {
         self.holders.sort_by_key(|(_, info)| std::cmp::Reverse(info.size));
         let Some((source, _)) = self.holders.first().cloned() else { return false };
         let Some(target) = self.holders.get(1).map(|(depot, _)| depot).or_else(|| {
-            // Anybody may have it.
+            // Any other server can take the replica.
             there.iter().find(|depot| depot.id != source.id)
         }) else {
             return false;
         };
         let (target, has) = (target.clone(), self.holders.get(1).map_or(0, |(_, info)| info.size));
         let copied = async {
-            // Nobody adds to it any more, so there is an end.
+            // Close the source first, so that its size is final.
             let size = depots.close(&source, &self.name).await?;
             if has > 0 && size - has.min(size) <= MAX_APPEND_BYTES {
                 let bytes = depots.read(&source, &self.name, has, size).await?;
@@ -76,7 +78,7 @@ impl Copies {
                 let bytes = depots.read(&source, &self.name, at, size.min(at + MAX_APPEND_BYTES)).await?;
                 let length = bytes.len() as u64;
                 if length == 0 {
-                    // A host that lost power may have less than it said.
+                    // A host that lost power may have less data than it reported.
                     return Ok(None);
                 }
                 depots.copy(&target, &self.name, at, size, bytes).await?;
@@ -87,20 +89,20 @@ impl Copies {
         match copied.await {
             Ok(None) => false,
             Ok(Some(size)) => {
-                info!(log = self.name, agent = target.agent, "there is a second copy again");
+                info!(log = self.name, agent = target.agent, "WAL re-replicated");
                 let info = LogInfo { name: self.name.clone(), size, closed: true, writing: false };
                 self.holders.retain(|(depot, _)| depot.id != source.id && depot.id != target.id);
                 self.holders.extend([(source, info.clone()), (target, info)]);
                 true
             }
             Err(error) => {
-                debug!(%error, log = self.name, "it is copied later");
+                debug!(%error, log = self.name, "failed to re-replicate WAL; will retry");
                 false
             }
         }
     }
 
-    /// Reads on from whichever answers.
+    /// Reads up to `most` bytes at the WAL's position from any replica that responds.
     pub(super) async fn read(&self, depots: &Depots, log: &Log, most: u64) -> Option<Bytes> {
         let to = log.end.min(log.at.saturating_add(most));
         for (depot, info) in &self.holders {
@@ -110,14 +112,14 @@ impl Copies {
             match depots.read(depot, &log.name, log.at, to).await {
                 Ok(bytes) if !bytes.is_empty() => return Some(bytes),
                 Ok(_) => {}
-                Err(error) => debug!(%error, log = log.name, "the log is looked for elsewhere"),
+                Err(error) => debug!(%error, log = log.name, "failed to read WAL; trying another replica"),
             }
         }
         None
     }
 
-    /// Sees to it that nothing can be acknowledged in this log any more, which one closed copy is enough for. Returns whether what is then there
-    /// ends at `at`.
+    /// Closes the WAL, so that nothing more can be acknowledged in it; one closed replica is enough. Returns whether
+    /// the closed WAL ends at `at`.
     pub(super) async fn close(&self, depots: &Depots, at: u64) -> bool {
         if self.holders.iter().any(|(_, info)| info.writing) {
             return false;
@@ -127,7 +129,7 @@ impl Copies {
             let size = if info.closed { Ok(info.size) } else { depots.close(depot, &info.name).await };
             match size {
                 Ok(size) => most = most.max(Some(size)),
-                Err(error) => debug!(%error, "a copy is closed later"),
+                Err(error) => debug!(%error, "failed to close WAL replica; will retry"),
             }
         }
         most.is_some_and(|size| at >= size)

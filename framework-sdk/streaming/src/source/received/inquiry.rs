@@ -1,4 +1,5 @@
-//! Asks all depots which logs they have. Those that were away a moment ago are not waited for each time.
+//! WAL discovery: lists the WALs on all servers. Servers that were recently unreachable are skipped, to avoid waiting
+//! for them on every scan.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,10 +12,10 @@ use super::copies::Copies;
 use crate::files::FileFault;
 use crate::receiver::{Depot, Depots};
 
-/// One that was away is asked again after this time, or at once at a new address.
+/// An unreachable server is retried after this time, or immediately if its address changes.
 const ASKED_AGAIN: Duration = Duration::from_secs(5);
 
-/// What all of them said.
+/// The WALs found, and the reachable and unreachable servers.
 #[derive(Debug, Default)]
 pub(super) struct Found {
     pub(super) held: BTreeMap<String, Copies>,
@@ -22,17 +23,17 @@ pub(super) struct Found {
     pub(super) away: Vec<Depot>,
 }
 
-/// Remembers who was away.
+/// Tracks which servers were unreachable, and when.
 #[derive(Debug, Default)]
 pub(super) struct Inquiry {
     away: BTreeMap<String, Instant>,
 }
 
 impl Inquiry {
-    /// Asks everybody who has left a card.
+    /// Queries every server that has an endpoint file.
     ///
     /// # Errors
-    /// If the cards cannot be read.
+    /// If the endpoint files cannot be read.
     pub(super) async fn ask(&mut self, depots: &Depots) -> Result<Found, FileFault> {
         let (mut found, mut asked) = (Found::default(), Vec::new());
         for depot in depots.known()? {
@@ -53,7 +54,7 @@ impl Inquiry {
                     found.there.push(depot);
                 }
                 Err(error) => {
-                    debug!(%error, "a depot is away");
+                    debug!(%error, "WAL server is unreachable");
                     self.away.insert(depot.address.clone(), Instant::now());
                     found.away.push(depot);
                 }

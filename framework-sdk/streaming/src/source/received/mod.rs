@@ -1,18 +1,19 @@
-//! Receivers' logs as a source: a position is a place in each log, and the last number of each sender that counts its requests.
+//! Receiver WALs as a source. A position holds an offset in each WAL, and the last sequence number of each sender that
+//! numbers its requests.
 //!
-//! | Entry of the position | Means |
+//! | Position entry | Meaning |
 //! |---|---|
-//! | `<log>` | how far this log has been read |
-//! | `ended/<log>` | nothing more comes from it: whoever still has it may throw it away |
-//! | `sender/<name>` | the offset is the number of its last request that counts |
-//! | `unseen/` | something may have been acknowledged that cannot be read now: the watermark stands still |
+//! | `<log>` | how far this WAL has been read |
+//! | `ended/<log>` | the WAL is closed and fully read, so its replicas may be deleted |
+//! | `sender/<name>` | the offset is the sequence number of the sender's last accepted request |
+//! | `unseen/` | acknowledged records may be unreadable at the moment, so the watermark is held |
 //!
 //! ```text
-//! scout.rs    asks all depots, and reads ahead: driver
-//! inquiry.rs  who has which logs
-//! copies.rs   which disks have a log, and how much of it
-//! reading.rs  which records of a log count, and in which order (pure)
-//! ranges.rs   reads exactly one range from whichever depot has it: executors
+//! scout.rs    split enumerator: queries all WAL servers and reads ahead (driver)
+//! inquiry.rs  discovery: which server has which WALs
+//! copies.rs   the replicas of a WAL, and re-replication
+//! reading.rs  deduplication and ordering of requests (pure)
+//! ranges.rs   reads exactly one range from any replica (executors)
 //! ```
 
 mod copies;
@@ -31,7 +32,7 @@ const ENDED: &str = "ended/";
 const SENDER: &str = "sender/";
 const UNSEEN: &str = "unseen/";
 
-/// Whether an entry of the position is a log that is being read.
+/// Returns whether a position entry is a WAL being read.
 fn is_log(name: &str) -> bool {
     !name.contains('/')
 }

@@ -1,32 +1,32 @@
-//! For how long things have been amiss, each with a clock of its own.
+//! Grace timers: track how long each of several problems has persisted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Clocks by what they are about.
+/// A set of timers, keyed by problem.
 #[derive(Debug, Default)]
 pub(super) struct Patience {
     since: BTreeMap<String, Instant>,
-    /// What was amiss in this round.
+    /// The problems seen in this round.
     seen: BTreeSet<String>,
 }
 
 impl Patience {
-    /// Returns for how long this has been amiss without a break.
+    /// Notes that the problem persists, and returns how long it has lasted without interruption.
     pub(super) fn waited(&mut self, what: &str) -> Duration {
         self.seen.insert(what.to_owned());
         self.since.entry(what.to_owned()).or_insert_with(Instant::now).elapsed()
     }
 
-    /// Forgets what was not amiss since the last round.
+    /// Starts a new round and drops the timers of problems not seen in the last one.
     pub(super) fn next_round(&mut self) {
         let seen = std::mem::take(&mut self.seen);
         self.since.retain(|what, _| seen.contains(what));
     }
 
-    /// Begins anew with everything.
+    /// Resets all timers.
     pub(super) fn reset(&mut self) {
         self.since.clear();
     }
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_break_begins_anew() {
+    fn an_interruption_resets_the_timer() {
         let mut patience = Patience::default();
         patience.waited("a");
         patience.waited("b");

@@ -1,4 +1,4 @@
-//! Reads exactly one planned range, from whichever agent has it.
+//! WAL range reader: reads exactly one planned range from any agent that has a replica.
 
 use std::time::Duration;
 
@@ -13,13 +13,13 @@ use crate::source::SourceError;
 use crate::source::kafka::Message;
 use crate::source::position::Range;
 
-/// So long agents that are away are waited for before the slot fails.
+/// How long to wait for unreachable agents before the slot fails.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Once all agents are there and none has it, it is looked for this long.
+/// How long to keep looking for a range when all agents respond and none has it.
 const LOOKED_FOR: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_millis(200);
 
-/// Reads ranges of a job's logs.
+/// Reads ranges of a job's WALs.
 pub(crate) struct LogRanges {
     job: Job,
     on_gap: OnGap,
@@ -31,10 +31,10 @@ impl LogRanges {
         Self { job: job.clone(), on_gap: receiver.on_gap, depots: None }
     }
 
-    /// Returns the records of `range`. Blocking, on a thread of a runtime that is made for that.
+    /// Returns the records of `range`. Blocking: call it from a runtime's blocking thread.
     ///
     /// # Errors
-    /// If nobody has them, or they are not those that were planned.
+    /// If no agent has the records, or they differ from the plan.
     pub(crate) fn read(&mut self, range: &Range) -> Result<Vec<Message>, SourceError> {
         Handle::current().block_on(async {
             let (began, mut all_there_since) = (Instant::now(), None);
@@ -50,7 +50,7 @@ impl LogRanges {
                     if self.on_gap == OnGap::Fail {
                         return Err(SourceError::LostLog { log, from, to });
                     }
-                    warn!(log, from, to, missing.reason, "what was received is lost, and left out");
+                    warn!(log, from, to, missing.reason, "received records are lost; skipping them");
                     return Ok(Vec::new());
                 }
                 if began.elapsed() >= PATIENCE {
@@ -69,15 +69,15 @@ impl LogRanges {
             None => Depots::new(&self.job).map_err(|error| unknown(error.to_string()))?,
         };
         let depots = self.depots.insert(depots);
-        let mut missing = Missing { reason: "no agent has it".to_owned(), all_there: true };
-        // Its name says who had it first; others may have a copy since.
+        let mut missing = Missing { reason: "no agent has this WAL".to_owned(), all_there: true };
+        // Try the original replicas first, whose disk IDs are in the WAL's name. Others may have copies too.
         let mut known = depots.known().map_err(|error| unknown(error.to_string()))?;
         known.sort_by_key(|depot| !range.file.contains(&depot.id));
         for depot in &known {
             match whole(depots, depot, range).await {
                 Ok(bytes) => return Ok(bytes),
                 Err((reason, is_there)) => {
-                    debug!(reason, log = range.file, "the records are looked for elsewhere");
+                    debug!(reason, log = range.file, "failed to read range; trying another replica");
                     missing.all_there &= is_there;
                     missing.reason = reason;
                 }
@@ -87,14 +87,14 @@ impl LogRanges {
     }
 }
 
-/// Why a range cannot be had.
+/// Why a range could not be read.
 struct Missing {
     reason: String,
-    /// Every agent that may have it was asked.
+    /// Every agent that might have it responded.
     all_there: bool,
 }
 
-/// Reads a range from one depot. The error says whether that has answered.
+/// Reads a range from one WAL server. The error's flag is whether the server responded.
 async fn whole(depots: &Depots, depot: &Depot, range: &Range) -> Result<Bytes, (String, bool)> {
     let mut bytes = Vec::new();
     let mut at = range.start;
@@ -104,7 +104,7 @@ async fn whole(depots: &Depots, depot: &Depot, range: &Range) -> Result<Bytes, (
             .await
             .map_err(|error| (error.to_string(), matches!(error, DepotError::Refused { status: 404, .. })))?;
         if piece.is_empty() {
-            return Err((format!("{} has it up to byte {at} only", depot.address), true));
+            return Err((format!("the replica at {} ends at byte {at}", depot.address), true));
         }
         at += piece.len() as u64;
         bytes.extend_from_slice(&piece);
@@ -112,7 +112,7 @@ async fn whole(depots: &Depots, depot: &Depot, range: &Range) -> Result<Bytes, (
     let mut crc = flate2::Crc::new();
     crc.update(&bytes);
     if crc.sum() != range.crc {
-        return Err((format!("{} has other bytes than those of the plan", depot.address), true));
+        return Err((format!("the replica at {} does not match the planned checksum", depot.address), true));
     }
     Ok(bytes.into())
 }

@@ -1,5 +1,8 @@
-//! Which records of the logs count. A sender that numbers its requests sends one after the other, and each again until it is answered: so
-//! a request may lie in several logs, and counts where it is read first; and none counts before the one that it follows, wherever that lies.
+//! Deduplication and ordering of the requests in WALs.
+//!
+//! A sender that numbers its requests sends them one at a time and retries each until it is acknowledged. So a request
+//! may be in several WALs, and is accepted where it is read first. No request is accepted before its predecessor,
+//! whichever WAL holds that.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,23 +12,23 @@ use crate::source::SourceError;
 use crate::source::position::{FORGOTTEN, FilePosition, Position};
 use crate::source::scout::{Chunk, ScanLimits};
 
-/// Senders whose numbers are remembered.
+/// Maximum number of senders whose sequence numbers are tracked.
 const MAX_SENDERS: usize = 10_000;
 
-/// The last numbers of all senders, and when they were heard.
+/// Each sender's last sequence number, and when it was accepted.
 #[derive(Debug, Default)]
 pub(super) struct Senders {
     last: BTreeMap<String, (u64, i64)>,
-    /// Those whose numbers have risen.
+    /// Senders whose sequence number advanced in this scan.
     heard: BTreeSet<String>,
     now_ms: i64,
 }
 
-/// A request that follows others which are not here.
+/// A gap in a sender's sequence numbers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Gap {
     pub(super) sender: String,
-    /// The first number that is missing, and the one that was found.
+    /// The first missing number; `found` is the number that was read instead.
     pub(super) missing: u64,
     pub(super) found: u64,
 }
@@ -38,7 +41,7 @@ impl Senders {
         Self { last: entries.collect(), heard: BTreeSet::new(), now_ms }
     }
 
-    /// Returns whether a request counts: it does if it is the next one of its sender.
+    /// Accepts a request if it is its sender's next one. Returns `false` for a duplicate.
     fn counts(&mut self, sender: &str, number: u64) -> Result<bool, Gap> {
         let last = self.last.get(sender).map_or(0, |(last, _)| *last);
         if number <= last {
@@ -51,7 +54,7 @@ impl Senders {
         Ok(true)
     }
 
-    /// Goes on without what is missing.
+    /// Skips the missing requests.
     pub(super) fn skip(&mut self, gap: &Gap) {
         self.set(&gap.sender, gap.found - 1);
     }
@@ -61,7 +64,7 @@ impl Senders {
         self.heard.insert(sender.to_owned());
     }
 
-    /// Returns what has to be remembered. Of too many senders those are forgotten that have been silent the longest.
+    /// Returns the position updates for senders. Above the limit, the longest-idle senders are evicted.
     pub(super) fn remember(mut self) -> Vec<Chunk> {
         let mut notes = Vec::new();
         let excess = self.last.len().saturating_sub(MAX_SENDERS);
@@ -82,52 +85,53 @@ impl Senders {
     }
 }
 
-/// A place of the position without any record.
+/// Returns a position update without records.
 fn note(name: String, offset: u64, event_ms: Option<i64>) -> Chunk {
     let after = FilePosition { offset, records: 0, size: offset, done: true, event_ms };
     Chunk { file: name, start: 0, data: Vec::new(), ends: Vec::new(), after }
 }
 
-/// What says that there is more in a log than was taken from it.
+/// Returns the position update that marks a WAL as having unread data.
 pub(super) fn unread(log: &Log) -> Chunk {
     let mut chunk = note(log.name.clone(), log.at, None);
     chunk.after = FilePosition { records: log.records, size: log.end, done: false, ..chunk.after };
     chunk
 }
 
-/// What says that there may be records of any time which nobody can read now, or that this is over; nothing if the position says so already.
+/// Returns the position update that sets or clears the `unseen/` entry, which means that unreadable records of any
+/// event time may exist. Returns `None` if the position is already up to date.
 pub(super) fn unseen(position: &Position, are_any: bool) -> Option<Chunk> {
     let mut chunk = note(UNSEEN.to_owned(), if are_any { 0 } else { FORGOTTEN }, None);
     chunk.after.done = false;
     (position.contains_key(UNSEEN) != are_any).then_some(chunk)
 }
 
-/// What says that a log has been read, and need not be kept.
+/// Returns the position updates that mark a WAL as fully read and deletable.
 pub(super) fn ended(log: &str, size: u64) -> [Chunk; 2] {
     [note(log.to_owned(), FORGOTTEN, None), note(format!("{ENDED}{log}"), size, None)]
 }
 
-/// What says that nobody has the log any more.
+/// Returns the position update for a WAL whose replicas have all been deleted.
 pub(super) fn forgotten(log: &str) -> Chunk {
     note(format!("{ENDED}{log}"), FORGOTTEN, None)
 }
 
-/// One log, and how far it has been read.
+/// One WAL, and how far it has been read.
 #[derive(Debug)]
 pub(super) struct Log {
     pub(super) name: String,
     pub(super) at: u64,
     pub(super) records: u64,
-    /// Where it ends, as far as it is known to be there.
+    /// The end of the data that is known to be readable.
     pub(super) end: u64,
 }
 
 impl Log {
-    /// Takes what counts of `bytes`, which lie at the log's place, and moves that behind it. Stops at a gap, at the limits, and at the end of the last whole
-    /// line.
+    /// Consumes `bytes`, which start at the WAL's position, skipping duplicates and advancing the position. Stops at a
+    /// gap, at the limits, or after the last complete line.
     ///
     /// # Errors
-    /// If the bytes are no log.
+    /// If the bytes are not valid WAL data.
     pub(super) fn take(
         &mut self,
         bytes: &[u8],
@@ -176,7 +180,7 @@ impl Log {
         Ok(gap)
     }
 
-    /// Moves to `base + to`, with the records on the way.
+    /// Advances to `base + to` and emits a chunk with the records passed.
     fn chunk(
         &mut self,
         bytes: &[u8],
@@ -223,7 +227,7 @@ mod tests {
         all.iter().flat_map(block).collect()
     }
 
-    /// Reads logs to their ends as a scout does, `limit` records at a time; returns the records.
+    /// Reads WALs to their ends like the split enumerator, `limit` records at a time, and returns the records.
     fn read(logs: &[Vec<u8>], limit: u64) -> (Vec<String>, Position) {
         let (mut position, mut seen) = (Position::new(), Vec::new());
         loop {
@@ -267,8 +271,8 @@ mod tests {
     }
 
     #[test]
-    fn a_request_counts_once_and_after_the_one_before_it() {
-        // The third request was not answered and came again elsewhere; the fourth lies in a log that is read first.
+    fn requests_are_deduplicated_and_ordered() {
+        // Request 3 was not acknowledged and was resent to another receiver. Request 4 is in a WAL that is read first.
         let logs = [
             blocks(&[("p", 4, "4a\n4b"), ("q", 1, "x"), ("", 0, "free")]),
             blocks(&[("p", 1, "1"), ("p", 2, ""), ("p", 3, "3a\n3b\n3c")]),
@@ -290,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_silent_are_forgotten() {
+    fn the_longest_idle_senders_are_evicted() {
         let mut position = Position::new();
         for number in 0..=MAX_SENDERS {
             let note = note(format!("{SENDER}{number}"), 3, Some(i64::try_from(number).unwrap()));
@@ -306,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named_and_can_be_left_out() {
+    fn a_sequence_gap_is_reported_and_can_be_skipped() {
         let bytes = blocks(&[("p", 3, "a"), ("p", 4, "b")]);
         let mut log = Log { name: "log".into(), at: 0, records: 0, end: bytes.len() as u64 };
         let (mut senders, mut left, mut chunks) = (Senders::default(), PLENTY, Vec::new());

@@ -1,4 +1,5 @@
-//! Reads ahead in all logs that there are, and sees to what has become of them.
+//! Split enumerator for receiver WALs. Reads ahead in all WALs, and manages their life cycle: re-replication, closing
+//! and deletion.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -17,27 +18,27 @@ use crate::source::SourceError;
 use crate::source::position::Position;
 use crate::source::scout::{Chunk, Scan, ScanLimits};
 
-/// What is missing is looked for this long once every depot answers: one may have come back a moment ago.
+/// How long to keep looking for missing data once every server responds. A server may have only just come back.
 const LOOKED_FOR: Duration = Duration::from_secs(10);
-/// A process that was started again has its disk within this.
+/// Time for a restarted process to serve its disk again.
 const BACK_SOON: Duration = Duration::from_secs(1);
 const TOLD_EVERY: Duration = Duration::from_secs(60);
 
-/// Looks ahead in the logs of one job.
+/// Split enumerator for the WALs of one job.
 pub(crate) struct LogScout {
     job: Job,
     on_gap: OnGap,
-    /// Disks that have whatever was acknowledged.
+    /// Number of disks that hold each acknowledged request.
     copies: u64,
     depots: Option<Depots>,
     inquiry: Inquiry,
-    /// Logs on one disk only, of which nobody takes another copy.
+    /// Timers for WALs with data on only one disk that has not been re-replicated.
     single: Patience,
-    /// Logs that should be there and are not, although every depot answers.
+    /// Timers for WALs that are missing although every server responds.
     missing: Patience,
-    /// Since when everything is there that anybody may have.
+    /// Since when all servers have been reachable and all their data readable.
     whole_since: Option<Instant>,
-    /// What was missing at the last look all the same.
+    /// The sequence gaps found in the last scan.
     gaps: BTreeSet<(String, u64)>,
     told: Option<Instant>,
 }
@@ -58,16 +59,16 @@ impl LogScout {
         }
     }
 
-    /// Returns what follows `position`, as far as the agents that have it can be asked.
+    /// Returns the input after `position` that reachable agents can provide.
     ///
     /// # Errors
-    /// If something that was acknowledged is gone, or what is there is no log.
+    /// If acknowledged data is lost, or a WAL is corrupt.
     pub(crate) async fn scan(
         &mut self,
         position: &Position,
         limits: ScanLimits,
     ) -> Result<Scan, SourceError> {
-        let strange = |error: String| SourceError::io("the receivers' logs")(std::io::Error::other(error));
+        let strange = |error: String| SourceError::io("the receiver WALs")(std::io::Error::other(error));
         let depots = match self.depots.take() {
             Some(depots) => depots,
             None => Depots::new(&self.job).map_err(|error| strange(error.to_string()))?,
@@ -76,20 +77,20 @@ impl LogScout {
         let Found { mut held, there, away } =
             self.inquiry.ask(&depots).await.map_err(|error| strange(error.to_string()))?;
         if !away.is_empty() {
-            // They may have whatever is missing.
+            // The unreachable servers may have the missing WALs.
             self.missing.reset();
         }
         let mut notes = Vec::new();
         for log in position.keys().filter_map(|name| name.strip_prefix(ENDED)) {
             match held.remove(log) {
                 Some(copies) => throw_away(&depots, log, &copies).await,
-                // Nobody has it any more who could come back with it.
+                // No replica is left, and no unreachable server can bring one back.
                 None if away.is_empty() => notes.push(forgotten(log)),
                 None => {}
             }
         }
         self.missing.next_round();
-        // So many may have whole logs that nobody else knows of.
+        // With this many servers unreachable, all replicas of an unknown WAL may be on them.
         let mut hidden = away.len() as u64 >= self.copies;
         for (name, at) in position.iter().filter(|(name, _)| is_log(name) && !held.contains_key(*name)) {
             if away.is_empty() && self.missing.waited(name) >= LOOKED_FOR {
@@ -114,14 +115,14 @@ impl LogScout {
         notes.extend(unseen(position, hidden && self.job.aggregate.is_some()));
         for ((log, copies), before) in logs.iter().zip(&before) {
             if log.at < log.end {
-                // The watermark has to wait for it.
+                // The watermark must wait for the unread data.
                 chunks.push(unread(log));
             } else if log.at == *before && log.at >= copies.most() && copies.close(&depots, log.at).await {
-                // What this very scan has read is still to be processed, so that comes first.
+                // Only if this scan read nothing from it: records just read must be processed first.
                 notes.extend(ended(&log.name, log.at));
             }
         }
-        // Without that disks would fill up with what was processed, until the next record comes.
+        // Commit even without records. Otherwise processed WALs would stay on disk until the next record arrives.
         let moved = logs.iter().zip(&before).any(|((log, _), before)| log.at > *before);
         let remember = moved || !notes.is_empty();
         let unread = logs.iter().zip(&before).map(|((log, _), before)| log.end.saturating_sub(*before)).sum();
@@ -130,13 +131,13 @@ impl LogScout {
         Ok(Scan { chunks, remember, unread_bytes: Some(unread), amiss, ..Scan::default() })
     }
 
-    /// Returns which agents cannot be asked, if there are any. Changes nothing on their disks.
+    /// Returns a message that names the unreachable agents, if any. Changes nothing on their disks.
     pub(crate) async fn amiss(&mut self) -> Option<String> {
         let found = self.inquiry.ask(self.depots.as_ref()?).await.ok()?;
         self.complain(&found.away, None)
     }
 
-    /// Returns how far a log may be read, and sees to it that it may.
+    /// Returns how far a WAL may be read, re-replicating it first if necessary.
     async fn end(
         &mut self,
         depots: &Depots,
@@ -149,15 +150,16 @@ impl LogScout {
             return copies.safe();
         }
         let single = self.single.waited(name);
-        // The other disk is often back in a moment, and has most of it.
+        // Wait briefly before copying in full: the other disk often returns quickly and has most of the data.
         if (copies.are_several() || single >= BACK_SOON) && copies.mend(depots, there).await {
             return copies.safe();
         }
-        // With nobody left who could take a copy, waiting makes nothing safer.
+        // If no agent can take a replica, waiting longer does not make the data safer.
         if single >= LOOKED_FOR { copies.most() } else { copies.safe() }
     }
 
-    /// Reads log after log, and again as long as one lets another go on. Returns something that keeps one from that, if there is any.
+    /// Reads the WALs in turn, repeating while progress in one unblocks another. Returns a remaining sequence gap, if
+    /// any.
     async fn read(
         &mut self,
         depots: &Depots,
@@ -174,7 +176,7 @@ impl LogScout {
             for (log, copies) in &mut *logs {
                 while log.at < log.end && left.records > 0 && left.bytes > 0 {
                     let before = log.at;
-                    // At least one line has to be whole.
+                    // Read enough for at least one complete line.
                     let piece = left.bytes.clamp(2 * MAX_REQUEST_BYTES as u64, MAX_READ_BYTES);
                     let Some(bytes) = copies.read(depots, log, piece).await else {
                         all_there = false;
@@ -194,7 +196,7 @@ impl LogScout {
             self.whole_since = self.whole_since.filter(|_| all_there).or(all_there.then(Instant::now));
             self.gaps.extend(gaps.iter().map(|gap| (gap.sender.clone(), gap.missing)));
             let over = self.whole_since.is_some_and(|since| since.elapsed() >= LOOKED_FOR);
-            // One that was not there at the last look may be on its way.
+            // A gap that is new since the last scan may be a request in flight.
             let old = gaps.iter().position(|gap| over && known.contains(&(gap.sender.clone(), gap.missing)));
             let Some(index) = old else { return Ok(gaps.pop()) };
             let gap = gaps.swap_remove(index);
@@ -202,18 +204,18 @@ impl LogScout {
                 let Gap { sender, missing: from, found: to } = gap;
                 return Err(SourceError::LostRequests { sender, from, to });
             }
-            // Nobody has said that a new sender begins at 1.
+            // A new sender need not start at 1, so that gap is skipped even with `on_gap = "fail"`.
             warn!(
                 sender = gap.sender,
                 from = gap.missing,
                 to = gap.found,
-                "requests are missing, and left out"
+                "requests are missing; skipping them"
             );
             senders.skip(&gap);
         }
     }
 
-    /// Both disks of a log are gone.
+    /// Handles a WAL whose replicas are all lost.
     fn lost(&self, log: &str, from: u64, to: u64) -> Result<(), SourceError> {
         if from >= to {
             return Ok(());
@@ -221,31 +223,37 @@ impl LogScout {
         if self.on_gap == OnGap::Fail {
             return Err(SourceError::LostLog { log: log.to_owned(), from, to });
         }
-        warn!(log, from, to, "what was received is lost, and left out");
+        warn!(log, from, to, "received records are lost; skipping them");
         Ok(())
     }
 
-    /// Returns why not everything can be read, and logs it now and then.
+    /// Returns why some input is unreadable, if any is, and logs it periodically.
     fn complain(&mut self, away: &[Depot], gap: Option<&Gap>) -> Option<String> {
         let agents: Vec<&str> = away.iter().map(|depot| depot.agent.as_str()).collect();
         let holds = self.job.aggregate.is_some() && away.len() as u64 >= self.copies;
         let amiss = if agents.is_empty() {
-            gap.map(|gap| format!("request {} of sender {} is looked for", gap.missing, gap.sender))
+            gap.map(|gap| format!("request {} of sender {} has not been found yet", gap.missing, gap.sender))
         } else {
-            let more = if holds { "; no window closes until they are back, or forgotten" } else { "" };
-            Some(format!("the receivers' logs on these agents cannot be read: {}{more}", agents.join(", ")))
+            let more = if holds {
+                "; no window closes until they return or their endpoint files in \
+                 `<checkpoint>/receivers/` are removed"
+            } else {
+                ""
+            };
+            Some(format!("the WALs on these agents are unreachable: {}{more}", agents.join(", ")))
         };
         if amiss.is_none() {
             self.told = None;
         } else if self.told.is_none_or(|told| told.elapsed() >= TOLD_EVERY) {
             self.told = Some(Instant::now());
-            warn!(agents = agents.join(", "), ?gap, "not all receivers' logs can be read");
+            warn!(agents = agents.join(", "), ?gap, "some receiver WALs cannot be read");
         }
         amiss
     }
 }
 
-/// Whether all of a log may be read. What is being written is not acknowledged yet, and on both disks in a moment.
+/// Returns whether a whole WAL is readable. Data being written is not acknowledged yet and will be on both disks
+/// shortly.
 fn is_whole((log, copies): &(Log, Copies)) -> bool {
     log.at.max(log.end) >= copies.most() || copies.are_written()
 }
@@ -253,7 +261,7 @@ fn is_whole((log, copies): &(Log, Copies)) -> bool {
 async fn throw_away(depots: &Depots, log: &str, copies: &Copies) {
     for depot in copies.depots() {
         if let Err(error) = depots.forget(depot, log).await {
-            debug!(%error, log, "it is thrown away later");
+            debug!(%error, log, "failed to delete WAL; will retry");
         }
     }
 }
@@ -263,7 +271,7 @@ fn now_ms() -> i64 {
     i64::try_from(now.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// Returns the senders that a position knows.
+/// Returns the last sequence number of each sender in a position.
 #[cfg(test)]
 pub(crate) fn numbers(position: &Position) -> std::collections::BTreeMap<&str, u64> {
     position.iter().filter_map(|(name, at)| Some((name.strip_prefix(super::SENDER)?, at.offset))).collect()
