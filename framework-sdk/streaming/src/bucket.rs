@@ -1,7 +1,7 @@
-//! A bucket of S3, or of a server that speaks as it does.
+//! Client for an S3 or S3-compatible bucket, with credential loading and retries.
 //!
-//! Owns the client, its credentials, and how long trouble is waited out. Calls block as those on files do. Decides nothing about what counts:
-//! names are unique, and the register says which of them are state.
+//! Calls block, like file I/O. The bucket needs no commit logic: object names are unique, and the register determines
+//! which objects are part of the state.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -20,32 +20,32 @@ use tracing::warn;
 
 use crate::waits::{Awaited, Waits};
 
-/// For one request, with all of its object.
+/// Timeout of one request, including the transfer of its object.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(120);
-/// Whoever is no driver gives up after this: a slot may have better luck on another agent, and a person wants to know.
+/// How long any process but a driver retries. A slot may succeed on another agent, and a user wants to see the error.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// A write has [`PATIENCE`], and time for its bytes at this speed.
+/// A write times out after [`PATIENCE`] plus the time its bytes take at this rate.
 const SLOWEST_BYTES_PER_SECOND: u64 = 100_000;
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(3);
 
-/// How to get to a bucket, as a job describes it.
+/// Connection settings of a bucket, from the job file.
 #[derive(Debug)]
 pub(crate) struct Access {
     pub(crate) bucket: String,
-    /// Without it, Amazon's.
+    /// Defaults to Amazon S3.
     pub(crate) endpoint: Option<reqwest::Url>,
     pub(crate) region: String,
-    /// Without it, the role of the host.
+    /// Defaults to the host's instance role.
     pub(crate) credentials_file: Option<PathBuf>,
-    /// Certificates to trust, PEM; without it those of the host.
+    /// PEM file with the CA certificates to trust. Defaults to the host's.
     pub(crate) ca_file: Option<PathBuf>,
 }
 
-/// See the module. Paths are whole ones: `s3://bucket/key`.
+/// A blocking S3 client that retries. Paths are full URIs: `s3://bucket/key`.
 pub(crate) struct Bucket {
     pub(crate) access: Access,
-    /// Made anew after each failure, so that credentials may change while a job runs.
+    /// Rebuilt after each failure, so that credentials can be rotated while a job runs.
     client: Mutex<Option<AmazonS3>>,
     waits: OnceLock<Waits>,
 }
@@ -57,35 +57,36 @@ impl std::fmt::Debug for Bucket {
 }
 
 impl Bucket {
-    /// Connects to nothing yet.
+    /// Creates a client without connecting.
     pub(crate) fn new(access: Access) -> Self {
         Self { access, client: Mutex::default(), waits: OnceLock::new() }
     }
 
-    /// From now on trouble is told there, and waited out however long it lasts: a driver that ended of it would use up its restarts.
+    /// From now on, reports errors to `waits` and retries without a limit. A driver that exited on them would use up
+    /// its restarts.
     pub(crate) fn wait_and_tell(&self, waits: Waits) {
         self.waits.get_or_init(|| waits);
     }
 
-    /// Writes an object, in the place of one of that name.
+    /// Writes an object, replacing any existing one.
     pub(crate) fn put(&self, path: &Path, content: &[u8]) -> io::Result<()> {
         let content = Bytes::copy_from_slice(content);
         self.ask(path, async move |client, key| write(&client, &key, content, PutMode::Overwrite).await)
     }
 
-    /// Writes an object, unless there is one of that name.
+    /// Writes an object unless it already exists.
     pub(crate) fn put_first(&self, path: &Path, content: &[u8]) -> io::Result<()> {
         let content = Bytes::copy_from_slice(content);
         self.ask(path, async move |client, key| {
             match write(&client, &key, content, PutMode::Create).await {
-                // That is also the answer while another write is under way, which may yet fail.
+                // S3 also returns this during a concurrent write, which may still fail.
                 Err(Error::AlreadyExists { .. }) => client.head(&key).await.map(drop),
                 written => written,
             }
         })
     }
 
-    /// Reads an object; `NotFound` if there is none.
+    /// Reads an object. Fails with `NotFound` if it does not exist.
     pub(crate) fn get(&self, path: &Path) -> io::Result<Bytes> {
         self.ask(path, async |client, key| match if_present(client.get(&key).await)? {
             Ok(object) => object.bytes().await.map(Ok),
@@ -93,19 +94,19 @@ impl Bucket {
         })?
     }
 
-    /// Returns the bytes of an object; `NotFound` if there is none.
+    /// Returns the size of an object in bytes. Fails with `NotFound` if it does not exist.
     pub(crate) fn length(&self, path: &Path) -> io::Result<u64> {
-        // The answer to HEAD does not say what it is that is missing.
+        // Use GET, because a HEAD response does not distinguish a missing key from a missing bucket.
         self.ask(path, async |client, key| if_present(client.get(&key).await.map(|object| object.meta.size)))?
     }
 
-    /// Returns the names of the objects right below `folder`.
+    /// Returns the names of the objects directly under `folder`.
     pub(crate) fn names(&self, folder: &Path) -> io::Result<Vec<String>> {
         let found = self.ask(folder, async |client, key| client.list_with_delimiter(Some(&key)).await)?;
         Ok(found.objects.iter().filter_map(|object| object.location.filename().map(str::to_owned)).collect())
     }
 
-    /// Removes objects, a thousand with one request; those that are gone already are fine.
+    /// Deletes objects, up to 1000 per request. Missing objects are ignored.
     pub(crate) fn remove(&self, folder: &Path, names: &[String]) -> io::Result<()> {
         let keys = names.iter().map(|name| key(&folder.join(name))).collect::<io::Result<Vec<_>>>()?;
         self.ask(folder, async move |client, _| {
@@ -113,7 +114,7 @@ impl Bucket {
         })
     }
 
-    /// Repeats `request`, which has to be harmless, until it succeeds or patience is over.
+    /// Retries `request`, which must be idempotent, until it succeeds or the retry timeout expires.
     fn ask<T, F>(&self, path: &Path, request: impl FnOnce(AmazonS3, Key) -> F + Clone) -> io::Result<T>
     where
         T: Send + 'static,
@@ -134,7 +135,7 @@ impl Bucket {
                 return Err(io::Error::new(ErrorKind::TimedOut, reason));
             }
             if !std::mem::replace(&mut told, true) {
-                warn!(path = %path.display(), reason, "the bucket is asked again");
+                warn!(path = %path.display(), reason, "bucket request failed; retrying");
             }
             std::thread::sleep(backoff.next(rand::random()));
         }
@@ -156,7 +157,7 @@ impl Access {
         let mut options = ClientOptions::new()
             .with_timeout(ANSWER_TIMEOUT)
             .with_allow_http(plain)
-            // A host without certificates can still speak plain HTTP.
+            // Plain HTTP must work on a host without CA certificates.
             .with_no_system_certificates(plain || self.ca_file.is_some());
         if let Some(path) = &self.ca_file {
             let named = |reason: String| format!("checkpoint.ca_file ({}): {reason}", path.display());
@@ -176,7 +177,8 @@ impl Access {
             let named =
                 |reason: String| format!("checkpoint.credentials_file ({}): {reason}", path.display());
             let text = std::fs::read_to_string(path).map_err(|error| named(error.to_string()))?;
-            let needed = |name| credential(&text, name).ok_or_else(|| named(format!("no line `{name} = …`")));
+            let needed =
+                |name| credential(&text, name).ok_or_else(|| named(format!("missing line `{name} = …`")));
             builder = builder
                 .with_access_key_id(needed("aws_access_key_id")?)
                 .with_secret_access_key(needed("aws_secret_access_key")?);
@@ -188,7 +190,8 @@ impl Access {
     }
 }
 
-/// Returns a value of a file like `~/.aws/credentials`: of its profile `default`, or from above all profiles.
+/// Returns a value from a file in the format of `~/.aws/credentials`: from the `default` profile, or from before any
+/// profile.
 fn credential<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     let mut counts = true;
     text.lines().map(str::trim).find_map(|line| {
@@ -196,25 +199,27 @@ fn credential<'a>(text: &'a str, name: &str) -> Option<&'a str> {
             counts = line == "[default]";
         }
         let value = line.strip_prefix(name)?.trim_start().strip_prefix('=')?.trim_start();
-        // It becomes a header.
+        // The value goes into an HTTP header, so reject control characters.
         (counts && !value.chars().any(char::is_control)).then_some(value)
     })
 }
 
-/// What follows `s3://bucket/`.
+/// Returns the object key: the part after `s3://bucket/`.
 fn key(path: &Path) -> io::Result<Key> {
     let rest: PathBuf = path.components().skip(2).collect();
     Key::parse(rest.to_string_lossy()).map_err(io::Error::other)
 }
 
-/// Gives up sooner than other requests: only when a slot's write has failed does its driver hear why it waits.
+/// Writes with a shorter timeout than other requests, because the driver learns why a slot stalls only once its write
+/// fails.
 async fn write(client: &AmazonS3, key: &Key, content: Bytes, mode: PutMode) -> Result<(), Error> {
     let longest = PATIENCE + Duration::from_secs(content.len() as u64 / SLOWEST_BYTES_PER_SECOND);
     let written = tokio::time::timeout(longest, client.put_opts(key, content.into(), mode.into())).await;
-    written.map_err(|_| Error::Generic { store: "S3", source: "no answer in time".into() })?.map(drop)
+    written.map_err(|_| Error::Generic { store: "S3", source: "the write timed out".into() })?.map(drop)
 }
 
-/// That an object is not there is an answer, and no reason to ask again. Any other 404 is trouble: no bucket, or a proxy without its server.
+/// Treats a missing object as a result that is not retried. Any other 404 is an error: a missing bucket, or a proxy
+/// without a backend.
 fn if_present<T>(answer: Result<T, Error>) -> Result<io::Result<T>, Error> {
     match answer {
         Err(error) if cause(&error).starts_with("NoSuchKey") => {
@@ -224,7 +229,8 @@ fn if_present<T>(answer: Result<T, Error>) -> Result<io::Result<T>, Error> {
     }
 }
 
-/// The innermost reason, without durations and numbers of requests: it is written to the masters' log whenever it changes.
+/// Returns the root cause, without durations or request IDs, because every change of the text is written to the
+/// masters' log.
 fn cause(error: &dyn std::error::Error) -> String {
     if let Some(inner) = error.source() {
         return cause(inner);
@@ -235,7 +241,7 @@ fn cause(error: &dyn std::error::Error) -> String {
     said.unwrap_or(text)
 }
 
-/// Runs a request on a thread of its own, so that any thread may wait for it.
+/// Runs a request on a dedicated runtime, so that any thread can block on it.
 fn finish<T: Send + 'static>(
     request: impl Future<Output = Result<T, Error>> + Send + 'static,
 ) -> Result<T, String> {
@@ -244,7 +250,7 @@ fn finish<T: Send + 'static>(
     let runtime = RUNTIME.get_or_init(start).as_ref().map_err(io::Error::to_string)?;
     let (done, answer) = mpsc::sync_channel(1);
     runtime.spawn(async move { drop(done.send(request.await)) });
-    answer.recv().map_err(|_| "the request has ended without an answer")?.map_err(|error| cause(&error))
+    answer.recv().map_err(|_| "the request task ended without a result")?.map_err(|error| cause(&error))
 }
 
 #[cfg(test)]
@@ -252,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_word_that_a_key_is_missing_means_that() {
+    fn only_no_such_key_means_a_missing_object() {
         let said =
             |text: &str| if_present::<()>(Err(Error::NotFound { path: String::new(), source: text.into() }));
         assert!(said("404: <Error><Code>NoSuchKey</Code></Error>").is_ok_and(|object| object.is_err()));
@@ -261,7 +267,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_write_that_hangs_is_given_up_soon() {
+    async fn a_hanging_write_times_out() {
         install_crypto();
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let options = ClientOptions::new().with_connect_timeout_disabled().with_no_system_certificates(true);
@@ -276,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_are_those_of_the_default_profile() {
+    fn credentials_come_from_the_default_profile() {
         let text = "[other]\nid = no\ntoken = no\n[default]\n# id = no\nidle = no\n  id=a=b \r\n";
         assert_eq!((credential(text, "id"), credential(text, "token")), (Some("a=b"), None));
         assert_eq!(credential("id = a\n", "id"), Some("a"));

@@ -1,8 +1,9 @@
-//! Whole numbers as decimal digits: most of what a stream writes. `std::fmt`, which gives the same, takes several times as long.
+//! Fast decimal formatting of integers, which make up most of a stream's output. `std::fmt` gives the same text but is
+//! several times slower.
 
-/// Appends `number`, with zeros in front if it has fewer than `width` digits; `width` is from 1 to 20.
+/// Appends `number`, zero-padded to `width` digits. `width` must be 1 to 20.
 pub(crate) fn write_digits(number: u64, width: usize, out: &mut String) {
-    // As many as the largest number has.
+    // `u64::MAX` has 20 digits.
     let mut digits = [b'0'; 20];
     let (mut start, mut left) = (digits.len(), number);
     while left > 0 {
@@ -13,7 +14,7 @@ pub(crate) fn write_digits(number: u64, width: usize, out: &mut String) {
     push_ascii(&digits[start.min(digits.len() - width)..], out);
 }
 
-/// Appends `text`, which is ASCII.
+/// Appends `text`, which must be ASCII.
 pub(crate) fn push_ascii(text: &[u8], out: &mut String) {
     out.push_str(std::str::from_utf8(text).unwrap_or_default());
 }
@@ -26,7 +27,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn digits_are_those_of_std(number in any::<u64>(), bits in 0u32..64, width in 1usize..=20) {
+        fn digits_match_std_fmt(number in any::<u64>(), bits in 0u32..64, width in 1usize..=20) {
             for number in [0, number >> bits, u64::MAX] {
                 let mut text = String::from("x");
                 write_digits(number, width, &mut text);

@@ -1,5 +1,5 @@
-//! The job in a task's environment: the variable `TEPUI_JOB` holds its TOML in base64, for driver and executors alike. Drivers
-//! may find orders beside it.
+//! Environment variables of driver and executor tasks. `TEPUI_JOB` holds the job's TOML in base64; drivers may also get
+//! start options.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
@@ -14,21 +14,21 @@ use crate::job::Job;
 
 /// Base64 of the job's TOML.
 pub(crate) const JOB: &str = "TEPUI_JOB";
-/// Folder of the savepoint that the job begins from.
+/// Directory of the savepoint that the job starts from.
 pub(crate) const SAVEPOINT: &str = "TEPUI_SAVEPOINT";
-/// Set for a driver that runs no batch.
+/// If set, the driver only publishes committed output and runs no batch.
 pub(crate) const RESTS: &str = "TEPUI_RESTS";
 
-/// What a driver is told beside its job.
+/// Start options of a driver.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Orders {
-    /// The savepoint that the job begins from, unless it has begun.
+    /// The savepoint to start from, unless the job has already started.
     pub(crate) from: Option<PathBuf>,
-    /// Publish what was committed, and end.
+    /// Publish-only mode: publish committed output, then exit.
     pub(crate) rests: bool,
 }
 
-/// Reads what this driver is told.
+/// Reads this driver's start options.
 pub(crate) fn orders() -> Orders {
     Orders { from: std::env::var_os(SAVEPOINT).map(PathBuf::from), rests: std::env::var_os(RESTS).is_some() }
 }
@@ -37,23 +37,24 @@ pub(crate) fn encode(job: &Job) -> String {
     STANDARD.encode(job.as_toml())
 }
 
-/// Reads the job that this process works for.
+/// Reads this process's job from the environment.
 pub(crate) fn job() -> anyhow::Result<Job> {
-    let text = std::env::var(JOB).with_context(|| format!("the variable {JOB} is not set"))?;
+    let text = std::env::var(JOB).with_context(|| format!("environment variable {JOB} is not set"))?;
     decode(&text)
 }
 
-/// Reads a job as [`encode`] writes it.
+/// Decodes a job written by [`encode`].
 pub(crate) fn decode(text: &str) -> anyhow::Result<Job> {
-    let bytes = STANDARD.decode(text).with_context(|| format!("the variable {JOB} is not base64"))?;
-    let toml = String::from_utf8(bytes).with_context(|| format!("the variable {JOB} is not text"))?;
+    let bytes = STANDARD.decode(text).with_context(|| format!("environment variable {JOB} is not base64"))?;
+    let toml =
+        String::from_utf8(bytes).with_context(|| format!("environment variable {JOB} is not UTF-8"))?;
     Ok(Job::from_toml_str(&toml)?)
 }
 
 /// Returns the command that runs a hidden subcommand of the agent's own executable.
 pub(crate) fn command<const N: usize>(subcommand: &str, variables: [(&str, String); N]) -> v1::CommandInfo {
     let mut command = v1::CommandInfo {
-        // The shell is there only to find the executable, which the agent names in TEPUI_BIN.
+        // The shell only resolves the executable, which the agent passes in `TEPUI_BIN`.
         shell: Some(true),
         value: Some(format!("exec \"$TEPUI_BIN\" {subcommand}")),
         ..v1::CommandInfo::default()
@@ -64,7 +65,7 @@ pub(crate) fn command<const N: usize>(subcommand: &str, variables: [(&str, Strin
     command
 }
 
-/// Puts a variable into a command's environment, in the place of one that has its name.
+/// Sets a variable in a command's environment, replacing any existing value.
 pub(crate) fn set(command: &mut v1::CommandInfo, name: &str, value: String) {
     let variables = &mut command.environment.get_or_insert_default().variables;
     variables.retain(|variable| variable.name() != name);
@@ -81,7 +82,7 @@ pub(crate) fn get<'a>(command: &'a v1::CommandInfo, name: &str) -> Option<&'a st
     variables.iter().find(|variable| variable.name() == name)?.value.as_deref()
 }
 
-/// The address under which the agent of this driver is known; executors on other agents reach it there.
+/// Returns the IP address of this task's agent, at which processes on other agents can reach the task.
 pub(crate) async fn own_address() -> IpAddr {
     let Ok(endpoint) = std::env::var("MESOS_AGENT_ENDPOINT") else { return Ipv4Addr::LOCALHOST.into() };
     let found = tokio::net::lookup_host(&endpoint).await.ok().and_then(|mut addresses| addresses.next());
@@ -90,7 +91,7 @@ pub(crate) async fn own_address() -> IpAddr {
         None => {
             warn!(
                 endpoint,
-                "the agent's address cannot be used; executors of other hosts will not find this driver"
+                "the agent's address is unusable; executors on other hosts cannot reach this driver"
             );
             Ipv4Addr::LOCALHOST.into()
         }
@@ -102,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_survives_the_environment() {
+    fn a_job_round_trips_through_the_environment() {
         let text = "name = 'a'\n[source]\nkind = 'files'\npath = '/in'\ncolumns = [{ name = 'x' }]\n\
                     [sink]\nkind = 'files'\npath = '/out'\n[checkpoint]\npath = '/state'\n";
         let job = Job::from_toml_str(text).unwrap();

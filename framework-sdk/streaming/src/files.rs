@@ -1,6 +1,7 @@
-//! Files that other processes rely on: written once, fsynced, named by length and SHA-256, verified when read.
+//! Durable, immutable files shared between processes: written once, fsynced, referenced by length and SHA-256, and
+//! verified on read.
 //!
-//! Overwrites nothing: every name is unique, so a stale writer can only leave an orphan behind.
+//! Names are unique and nothing is overwritten, so a stale writer can only leave an orphan.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -14,26 +15,26 @@ use serde::{Deserialize, Serialize};
 
 use crate::place::{Opened, Place};
 
-/// A file below a known folder, and what must be in it.
+/// A reference to a file in a known directory, with its expected length and checksum.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileRef {
-    /// Path below its folder.
+    /// Path relative to that directory.
     pub name: String,
     pub bytes: u64,
-    /// Lower-case hexadecimal.
+    /// Lowercase hexadecimal.
     pub sha256: String,
 }
 
-/// A failed file operation, with the file it was about.
+/// A failed file operation, with its path.
 #[derive(Debug, thiserror::Error)]
 pub enum FileFault {
-    #[error("{action} {}: {source}", path.display())]
+    #[error("failed to {action} {}: {source}", path.display())]
     Io { action: &'static str, path: PathBuf, source: io::Error },
-    #[error("{} does not hold what was written: {detail}", path.display())]
+    #[error("{} is corrupt: {detail}", path.display())]
     Corrupt { path: PathBuf, detail: String },
     #[error(
-        "{} was committed by this job and is gone: it is neither in {} nor staged there. Put it back; or, to begin the job afresh, \
-         submit it under another `name`, with empty folders in `sink.path` and `checkpoint.path`",
+        "committed output file {} is missing: it is neither published nor staged in {}; restore it, or \
+         start from scratch with another `name` and an empty `sink.path` and `checkpoint.path`",
         path.display(), root.display()
     )]
     Lost { path: PathBuf, root: PathBuf },
@@ -49,12 +50,12 @@ impl FileFault {
         Self::Corrupt { path: path.to_owned(), detail: detail.into() }
     }
 
-    /// Whether the file or folder is not there.
+    /// Returns whether the file or directory does not exist.
     pub(crate) fn is_absent(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
     }
 
-    /// Whether another attempt would find the same.
+    /// Returns whether a retry would fail in the same way.
     pub(crate) fn is_final(&self) -> bool {
         match self {
             Self::Io { source, .. } => source.kind() == io::ErrorKind::Unsupported,
@@ -63,20 +64,20 @@ impl FileFault {
     }
 }
 
-/// How hard files are pushed to disk. Simulated runs, whose crashes never lose the page cache, skip the fsyncs.
+/// Durability mode of file operations. Simulated runs skip fsync, since their crashes never lose the page cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Disk {
     sync: bool,
-    /// Published files are replaced: only for tests that have to fail.
+    /// Allow replacing published files. Only for negative-control tests.
     careless: bool,
-    /// Files can have several names; tests do without, as some file systems.
+    /// Hard links are available. Tests disable this to mimic file systems without them.
     links: bool,
-    /// Files can be renamed unless the name is taken; likewise.
+    /// `RENAME_NOREPLACE` is available. Tests disable this too.
     renames: bool,
 }
 
 impl Disk {
-    /// Every file and every folder change is fsynced.
+    /// Every file and directory change is fsynced.
     pub const DURABLE: Self = Self { sync: true, careless: false, links: true, renames: true };
     /// Nothing is fsynced: for tests.
     pub const VOLATILE: Self = Self { sync: false, ..Self::DURABLE };
@@ -87,7 +88,7 @@ impl Disk {
     #[cfg(test)]
     pub(crate) const WITHOUT_EITHER: Self = Self { renames: false, ..Self::WITHOUT_LINKS };
 
-    /// Writes a new file `name` below `folder`, and returns its reference. The folder's own entry is made durable too.
+    /// Writes a new file `name` in `folder` and returns its reference. Its directory entry is fsynced too.
     pub(crate) fn write_new(self, folder: &Place, name: &str, content: &[u8]) -> Result<FileRef, FileFault> {
         let path = folder.path.join(name);
         if let Some(bucket) = &folder.bucket {
@@ -103,7 +104,7 @@ impl Disk {
         Ok(FileRef { name: name.to_owned(), bytes: content.len() as u64, sha256: hex_sha256(content) })
     }
 
-    /// Writes a file for its owner's eyes alone, whole or not at all, unless somebody has been faster.
+    /// Atomically creates a file readable only by its owner, unless it already exists.
     pub(crate) fn write_first(self, folder: &Place, name: &str, content: &[u8]) -> Result<(), FileFault> {
         match folder.length(name) {
             Err(fault) if fault.is_absent() => self.prepare(folder)?,
@@ -128,17 +129,17 @@ impl Disk {
         }
     }
 
-    /// Gives the file `from` the name `to`, unless that is taken. `from` may still be there afterwards.
+    /// Links or renames `from` to `to` without replacing an existing file. `from` may still exist afterward.
     ///
     /// # Errors
-    /// `AlreadyExists` if it is taken, `Unsupported` if the file system has no way to make sure that it is not.
+    /// `AlreadyExists` if `to` exists. `Unsupported` if the file system cannot rule out a replacement.
     pub(crate) fn name_new(self, from: &Path, to: &Path) -> io::Result<()> {
         let linked = if self.links { fs::hard_link(from, to) } else { Err(Errno::EPERM.into()) };
         let refusal = match linked {
             Err(error) if may_lack_links(&error) => error,
             linked => return linked,
         };
-        // exFAT has no links, for example, but renames.
+        // exFAT, for example, has no hard links but supports this rename.
         let renamed = if self.renames {
             renameat2(AT_FDCWD, from, AT_FDCWD, to, RenameFlags::RENAME_NOREPLACE)
         } else {
@@ -147,8 +148,8 @@ impl Disk {
         renamed.map_err(|error| match error {
             Errno::EINVAL | Errno::ENOSYS | Errno::EOPNOTSUPP => {
                 let reason = format!(
-                    "no hard link can be made there ({refusal}), and no file renamed without the risk of replacing another one: \
-                     the folder has to be on a file system that can do either"
+                    "the file system supports neither hard links ({refusal}) nor RENAME_NOREPLACE; \
+                     use one that supports either"
                 );
                 io::Error::new(io::ErrorKind::Unsupported, reason)
             }
@@ -156,35 +157,37 @@ impl Disk {
         })
     }
 
-    /// Whether a file that exists may be replaced.
+    /// Returns whether existing files may be replaced.
     pub(crate) fn replaces(self) -> bool {
         self.careless
     }
 
-    /// Makes the content of an open file durable.
+    /// Fsyncs the content of an open file.
     pub(crate) fn sync_file(self, file: &File) -> io::Result<()> {
         if self.sync { file.sync_data() } else { Ok(()) }
     }
 
-    /// Makes folder entries durable.
+    /// Fsyncs a directory.
     pub(crate) fn sync_folder(self, folder: &Path) -> Result<(), FileFault> {
         if self.sync {
-            File::open(folder).and_then(|f| f.sync_all()).map_err(FileFault::io("fsync folder", folder))?;
+            File::open(folder)
+                .and_then(|f| f.sync_all())
+                .map_err(FileFault::io("fsync directory", folder))?;
         }
         Ok(())
     }
 
-    /// Makes a place ready for files.
+    /// Creates the directory of a storage location. Buckets need no preparation.
     pub(crate) fn prepare(self, place: &Place) -> Result<(), FileFault> {
         if place.bucket.is_some() { Ok(()) } else { self.make_folder(&place.path) }
     }
 
-    /// Makes `folder` and its parents, durably.
+    /// Durably creates `folder` and its parents.
     pub(crate) fn make_folder(self, folder: &Path) -> Result<(), FileFault> {
         if folder.is_dir() {
             return Ok(());
         }
-        fs::create_dir_all(folder).map_err(FileFault::io("create folder", folder))?;
+        fs::create_dir_all(folder).map_err(FileFault::io("create directory", folder))?;
         if let Some(parent) = folder.parent() {
             self.sync_folder(parent)?;
         }
@@ -192,7 +195,7 @@ impl Disk {
     }
 }
 
-// Rights that are missing look the same, and keep a file from being renamed as well.
+// Missing permissions give the same errors, but then the rename fails too.
 fn may_lack_links(error: &io::Error) -> bool {
     let error = error.raw_os_error().map(Errno::from_raw);
     matches!(error, Some(Errno::EPERM | Errno::EACCES | Errno::EMLINK | Errno::ENOSYS | Errno::EOPNOTSUPP))
@@ -203,12 +206,12 @@ pub(crate) fn read_verified(folder: &Place, reference: &FileRef) -> Result<Vec<u
     verified(folder.open(&reference.name)?, folder, reference)
 }
 
-/// Does the same without blocking.
+/// Reads and verifies a referenced file on a blocking thread.
 pub(crate) async fn fetch_verified(folder: &Place, reference: FileRef) -> Result<Vec<u8>, FileFault> {
     folder.apart(move |folder| read_verified(folder, &reference)).await
 }
 
-/// Does the same with a file that has been opened.
+/// Reads and verifies a file that is already open.
 pub(crate) fn verified(file: Opened, folder: &Place, reference: &FileRef) -> Result<Vec<u8>, FileFault> {
     let path = folder.path.join(&reference.name);
     let mut content = Vec::new();
@@ -217,20 +220,23 @@ pub(crate) fn verified(file: Opened, folder: &Place, reference: &FileRef) -> Res
         .read_to_end(&mut content)
         .map_err(FileFault::io("read", &path))?;
     if content.len() as u64 != reference.bytes {
-        return Err(FileFault::corrupt(&path, format!("{} bytes expected, length differs", reference.bytes)));
+        return Err(FileFault::corrupt(
+            &path,
+            format!("length mismatch, expected {} bytes", reference.bytes),
+        ));
     }
     if hex_sha256(&content) != reference.sha256 {
-        return Err(FileFault::corrupt(&path, "its SHA-256 differs"));
+        return Err(FileFault::corrupt(&path, "SHA-256 mismatch"));
     }
     Ok(content)
 }
 
-/// Returns whether `name` can be joined to a folder without leaving it.
+/// Returns whether `name` can be joined to a directory without escaping it.
 pub(crate) fn is_plain_name(name: &str) -> bool {
     !name.is_empty() && name != "." && name != ".." && !name.contains(['/', '\0'])
 }
 
-/// Removes a file; one that is gone already is fine.
+/// Removes a file if it exists.
 pub(crate) fn remove_if_present(path: &Path) -> Result<(), FileFault> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(FileFault::io("remove", path)(error)),
@@ -238,9 +244,9 @@ pub(crate) fn remove_if_present(path: &Path) -> Result<(), FileFault> {
     }
 }
 
-/// Returns the SHA-256 of `content` in lower-case hexadecimal.
+/// Returns the SHA-256 of `content` in lowercase hexadecimal.
 pub(crate) fn hex_sha256(content: &[u8]) -> String {
-    // Of all that is written: `ring` is faster than `sha2` on processors without instructions for it.
+    // Everything written is hashed, and `ring` is faster than `sha2` on CPUs without SHA instructions.
     hex(digest(&SHA256, content).as_ref())
 }
 
@@ -257,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_written_is_verified() {
+    fn reads_verify_length_and_checksum() {
         let folder = tempfile::tempdir().unwrap();
         let reference = Disk::DURABLE.write_new(&Place::local(folder.path()), "a", b"hello").unwrap();
         assert_eq!(read_verified(&Place::local(folder.path()), &reference).unwrap(), b"hello");
@@ -276,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_is_taken_stays_what_it_is() {
+    fn an_existing_file_is_never_replaced() {
         for disk in [Disk::VOLATILE, Disk::WITHOUT_LINKS] {
             let folder = tempfile::tempdir().unwrap();
             let [first, second, name] = ["first", "second", "name"].map(|name| folder.path().join(name));
@@ -291,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn names_cannot_leave_their_folder() {
+    fn names_cannot_escape_their_directory() {
         assert!(is_plain_name("2013-01.csv.gz"));
         for name in ["", ".", "..", "a/b", "../x", "a\0"] {
             assert!(!is_plain_name(name), "{name:?}");

@@ -1,4 +1,4 @@
-//! Connections to Kafka clusters, for source and sink, and which of their errors may pass.
+//! Kafka client helpers shared by source and sink: connecting, and classifying errors as transient or permanent.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::job::{KafkaCluster, KafkaMechanism};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What keeps one from working with a cluster.
+/// An error from a Kafka cluster or client.
 #[derive(Debug, thiserror::Error)]
 #[error("kafka: {message}")]
 pub struct KafkaFault {
@@ -31,7 +31,7 @@ impl From<KrafkaError> for KafkaFault {
     }
 }
 
-/// Connects. Executors and drivers say by which job they come.
+/// Connects to the cluster, with the job's name in the client ID.
 pub(crate) async fn connect(cluster: &KafkaCluster, job: &str) -> Result<Kafka, KafkaFault> {
     install_crypto();
     let builder = Kafka::builder(&cluster.brokers)
@@ -43,7 +43,8 @@ pub(crate) async fn connect(cluster: &KafkaCluster, job: &str) -> Result<Kafka, 
         None => builder,
     };
     builder.connect().await.map_err(|error| {
-        // Of a client that is new: an older one may still have the password of yesterday, and is built anew.
+        // Authentication errors are permanent only here, for a new client. An older one may have a rotated password and
+        // is rebuilt.
         let refused = matches!(error, KrafkaError::Auth { .. }) || error.is_fatal();
         KafkaFault { transient: !refused && !is_final(&error), message: error.to_string() }
     })
@@ -57,7 +58,7 @@ async fn security(cluster: &KafkaCluster) -> Result<Option<AuthConfig>, KafkaFau
     let Some(login) = &cluster.login else { return Ok(tls.map(AuthConfig::ssl)) };
     let path = &login.password_file;
     let password = tokio::fs::read_to_string(path).await.map_err(|error| KafkaFault {
-        message: format!("read {}: {error}", path.display()),
+        message: format!("failed to read {}: {error}", path.display()),
         transient: false,
     })?;
     let password = password.trim_end_matches(['\r', '\n']);
@@ -72,7 +73,7 @@ async fn security(cluster: &KafkaCluster) -> Result<Option<AuthConfig>, KafkaFau
     }))
 }
 
-/// Codes of brokers that somebody has to do something about.
+/// Broker error codes that need an operator's action.
 const FINAL: [ErrorCode; 9] = [
     ErrorCode::InvalidTopic,
     ErrorCode::MessageTooLarge,
@@ -85,7 +86,7 @@ const FINAL: [ErrorCode; 9] = [
     ErrorCode::UnsupportedSaslMechanism,
 ];
 
-/// Whether somebody has to mend it. All that is not known to be so is tried again: a client that is beyond repair is built anew.
+/// Returns whether the error needs an operator's action. All others are retried, with a new client if necessary.
 fn is_final(error: &KrafkaError) -> bool {
     match error {
         KrafkaError::Config { .. } | KrafkaError::Compression { .. } | KrafkaError::Serialization { .. } => {
@@ -95,7 +96,7 @@ fn is_final(error: &KrafkaError) -> bool {
             matches!(kind, ProtocolErrorKind::CrcMismatch | ProtocolErrorKind::UnknownApiVersion)
         }
         KrafkaError::Broker { code, .. } => FINAL.contains(code),
-        // Why a transaction cannot go on is told in words only.
+        // The cause of an abortable transaction error is available only as text.
         KrafkaError::TransactionAbortable { message } => {
             FINAL.iter().any(|code| message.contains(&format!("{code:?}")))
         }
@@ -103,17 +104,17 @@ fn is_final(error: &KrafkaError) -> bool {
     }
 }
 
-/// Returns the topic, which has to be there: nobody makes it on the way.
+/// Describes a topic, which must exist. It is not auto-created.
 pub(crate) async fn describe(admin: &AdminClient, topic: &str) -> Result<TopicDescription, KafkaFault> {
     let mut described = admin.describe_topics([topic], DescribeTopicsOptions::default()).await?;
-    let unknown = || KafkaFault { message: format!("there is no topic `{topic}`"), transient: false };
+    let unknown = || KafkaFault { message: format!("topic `{topic}` does not exist"), transient: false };
     match described.remove(topic).ok_or_else(unknown)? {
         Err(KrafkaError::Broker { code: ErrorCode::UnknownTopicOrPartition, .. }) => Err(unknown()),
         found => Ok(found?),
     }
 }
 
-/// Returns an offset of each partition.
+/// Returns the offset selected by `spec` for each partition.
 pub(crate) async fn offsets(
     admin: &AdminClient,
     topic: &str,

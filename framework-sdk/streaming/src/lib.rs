@@ -1,20 +1,20 @@
-//! Tepui's streaming framework: micro-batches with a durable plan, committed by one compare-and-set, exactly once.
+//! Tepui's streaming framework: exactly-once micro-batches, each planned durably and committed by one compare-and-set.
 //!
-//! Owns the job description, the file source, the operators, keyed state, the file sink, the driver and its executors. Decides
-//! nothing about the cluster: it is a framework like any other, whose driver the masters happen to supervise.
+//! The crate contains job files, sources, operators, keyed state, sinks, the driver and its executors. It has no
+//! special role in the cluster: it is an ordinary framework whose driver the masters supervise.
 //!
 //! ```text
-//! job       TOML → checked job          batch     plan, run, commit one batch (pure parts)
-//! source    replayable inputs           register  the document in the masters' log
-//! ops       filter … aggregate          driver    the engine, the framework, executors' connections
+//! job       TOML → validated job        batch     plan, run and commit one batch (pure parts)
+//! source    replayable inputs           register  the job's document in the masters' log
+//! ops       filter … aggregate          driver    engine, framework scheduler, executor connections
 //! state     keyed state files           executor  runs slots for the driver
 //! sink      exactly-once outputs        local     the same engine in one process, and its tests
-//! submit    job → driver specification        kafka     connections, for source and sink
-//! savepoint a job's last committed point as a folder, from which another one begins
-//! place     a folder or a bucket, for state and staged output
-//! shared    whether executors see their driver's folders
-//! waits     what a stream that stands still is waiting for
-//! program   functions of an author, in an executable of their own
+//! submit    job → driver specification  kafka     connections, for source and sink
+//! savepoint a copy of a job's last commit, from which another job can start
+//! place     storage location (directory or bucket) of state and staged output
+//! shared    checks that executors share the driver's directories
+//! waits     reports why a stream is stalled
+//! program   user-defined functions, in the user's own executable
 //! ```
 
 mod batch;

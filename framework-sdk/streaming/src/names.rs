@@ -1,21 +1,24 @@
-//! Names of files below the checkpoint and staging folders: `b<batch>-g<generation>-<what>`. Unique, and sortable by batch,
-//! so that what nobody refers to can be recognised as left over.
+//! File naming and orphan cleanup in the checkpoint and staging directories.
+//!
+//! Names have the form `b<batch>-g<generation>-<what>`. They are unique and sort by batch, so that unreferenced files
+//! can be recognized as orphans.
 
 use std::collections::BTreeSet;
 
 use crate::files::FileFault;
 use crate::place::Place;
 
-/// Left-overs that one sweep removes at most.
+/// Maximum number of orphans removed per sweep.
 const MAX_REMOVED: usize = 1000;
 
-/// Returns a name that was never used; `what` says what the file is.
+/// Returns a unique file name. `what` describes the file's purpose.
 pub(crate) fn unique(batch: u64, generation: u64, what: &str) -> String {
     format!("b{batch:010}-g{generation:06}-{what}-{}", uuid::Uuid::new_v4().simple())
 }
 
-/// Removes the files of `folder` that belong to `batch` or an older one and are not in `keep`. Returns how many. Those of newer drivers
-/// than `generation` stay: one that wakes up late knows nothing of what they need.
+/// Removes the files in `folder` that belong to `batch` or an older one and are not in `keep`, and returns their
+/// number. Files of generations after `generation` are kept, because a stale driver does not know what its successors
+/// need.
 pub(crate) fn sweep(
     folder: &Place,
     batch: u64,
@@ -31,12 +34,12 @@ pub(crate) fn sweep(
     Ok(names.len())
 }
 
-/// Returns the batch that a file was written for; `None` if its name is not one of these.
+/// Returns the batch that a file was written for, or `None` if the name has another form.
 pub(crate) fn batch_of(name: &str) -> Option<u64> {
     origin(name).map(|(batch, _)| batch)
 }
 
-/// Returns batch and generation.
+/// Parses the batch and generation from a file name.
 fn origin(name: &str) -> Option<(u64, u64)> {
     let (batch, rest) = name.strip_prefix('b')?.split_once("-g")?;
     let (generation, _) = rest.split_once('-')?;
@@ -50,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_old_files_that_nobody_refers_to_are_swept() {
+    fn only_old_unreferenced_files_are_swept() {
         let folder = tempfile::tempdir().unwrap();
         let kept = unique(3, 1, "delta");
         let newer = unique(3, 2, "register");

@@ -1,10 +1,12 @@
-//! Whether executors see the same folders as their driver, and no other job uses them.
+//! Checks on a job's shared directories: executors must see the same ones as their driver, and no other job may use
+//! them.
 //!
-//! A driver leaves a file, its *mark*, in each folder in which executors write what it reads, and the job's register names it. An executor that does
-//! not find it has another folder under the same path, or none: what it wrote would be lost, and a driver there could not go on with the job.
+//! A driver writes a sentinel file (its *mark*) to each directory in which executors write data that it reads, and
+//! stores the name in the job's register. An executor that cannot find the file has a different directory at that path,
+//! or none. Its writes would be lost, and a driver on that agent could not resume the job.
 //!
-//! Each driver leaves marks of a new name. So a copy of a folder is not taken for the folder, and no network file system remembers from before
-//! that there is no such file. Old marks are swept with what their batch has left.
+//! Each driver uses a new name. So a copy of a directory is not mistaken for the original, and no network file system
+//! has a cached negative lookup for it. Old sentinel files are swept with the other files of their batch.
 
 use std::path::PathBuf;
 
@@ -17,7 +19,7 @@ use crate::names;
 use crate::place::Place;
 use crate::sink::files::FileSink;
 
-/// A folder that driver and executors have to share.
+/// A directory that the driver and its executors must share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shared {
     Checkpoint,
@@ -28,7 +30,7 @@ pub(crate) enum Shared {
 impl Shared {
     const ALL: [Self; 2] = [Self::Checkpoint, Self::Sink];
 
-    /// Names it as people know it: its key and its path.
+    /// Describes the directory for messages, by job file key and path.
     pub(crate) fn describe(self, job: &Job) -> String {
         let (key, path) = match self {
             Self::Checkpoint => ("checkpoint.path", &job.checkpoint.path),
@@ -37,8 +39,8 @@ impl Shared {
         format!("`{key}` ({})", path.display())
     }
 
-    /// The exit code of an executor that does not find it, by which its driver hears of that: who does not see the folders does not have the
-    /// job's key either, so the driver would not listen to it.
+    /// Returns the exit code by which an executor reports this directory as missing. Without the shared directories it
+    /// has no job key, so it cannot report over a connection.
     pub(crate) fn exit_code(self) -> u8 {
         match self {
             Self::Checkpoint => 66,
@@ -46,7 +48,7 @@ impl Shared {
         }
     }
 
-    /// Returns what an executor has missed whose last status had this message.
+    /// Returns the directory that an executor missed, given the message of its terminal status.
     pub(crate) fn missed(message: &str) -> Option<Self> {
         let code = final_exit::code_in(message)?;
         Self::ALL.into_iter().find(|folder| folder.exit_code() == code)
@@ -60,10 +62,10 @@ impl Shared {
     }
 }
 
-/// Leaves a mark in each folder, and returns its name. It belongs to `batch`, the last one that was committed.
+/// Writes a sentinel file to each shared directory and returns its name. It belongs to `batch`, the last committed one.
 ///
 /// # Errors
-/// If a folder cannot be written.
+/// If a directory is not writable.
 pub(crate) fn leave_mark(job: &Job, disk: Disk, batch: u64, generation: u64) -> Result<String, FileFault> {
     let name = names::unique(batch, generation, "mark");
     for folder in Shared::ALL {
@@ -72,7 +74,7 @@ pub(crate) fn leave_mark(job: &Job, disk: Disk, batch: u64, generation: u64) -> 
     Ok(name)
 }
 
-/// Returns the name of the job that the checkpoint folder belongs to: the first one that has asked.
+/// Returns the name of the job that owns the checkpoint directory. The first caller becomes the owner.
 pub(crate) fn owner(job: &Job) -> Result<String, FileFault> {
     const FILE: &str = "owner";
     let place = job.checkpoint.place();
@@ -81,12 +83,13 @@ pub(crate) fn owner(job: &Job) -> Result<String, FileFault> {
     Ok(name.map_err(FileFault::io("read", &place.path.join(FILE)))?.trim().to_owned())
 }
 
-/// Whether a file of this name tells that its folder is used.
+/// Returns whether a file with this name shows that its directory is in use.
 type IsUsed = fn(&str) -> bool;
 
-/// Returns a folder with files of batches, for a job that has had none: those would stand in the way of its own, or be swept by it.
+/// For a job that has run no batch, returns a directory that already contains batch files. They would conflict with the
+/// job's own files, or be swept by it.
 pub(crate) fn used(job: &Job) -> Result<Option<PathBuf>, FileFault> {
-    // What an earlier attempt to begin has left belongs to batch 0.
+    // Files from an earlier start attempt belong to batch 0.
     let of_a_batch: IsUsed = |name| names::batch_of(name).is_some_and(|batch| batch > 0);
     let sink = FileSink::new(job, Disk::DURABLE);
     let folders: [(Place, IsUsed); 4] = [
@@ -107,14 +110,15 @@ pub(crate) fn used(job: &Job) -> Result<Option<PathBuf>, FileFault> {
     Ok(None)
 }
 
-/// Returns the first folder that lacks this mark. Without one nothing is known, and a folder that cannot be looked into may only be away.
+/// Returns the first directory that lacks this sentinel file. Returns `None` if there is no name to check. An
+/// unreadable directory does not count, since it may be temporarily unavailable.
 pub(crate) async fn lacking(job: &Job, mark: Option<&str>) -> Option<Shared> {
     for folder in Shared::ALL {
         let mark = mark?.to_owned();
         match folder.place(job).apart(move |place| place.length(&mark)).await {
             Ok(_) => {}
             Err(fault) if fault.is_absent() => return Some(folder),
-            Err(fault) => debug!(%fault, "cannot look for the driver's mark"),
+            Err(fault) => debug!(%fault, "failed to check the driver's sentinel file"),
         }
     }
     None
@@ -133,7 +137,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_the_same_folder_has_the_mark() {
+    async fn only_the_same_directory_has_the_sentinel_file() {
         let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let (job, other) = (job(here.path()), job(there.path()));
         for folder in Shared::ALL {
@@ -142,13 +146,13 @@ mod tests {
         let mark = leave_mark(&job, Disk::VOLATILE, 3, 1).unwrap();
         assert_eq!(lacking(&job, Some(&mark)).await, None);
         assert_eq!(lacking(&other, Some(&mark)).await, Some(Shared::Checkpoint));
-        assert_eq!(lacking(&other, None).await, None, "the driver is of another build");
+        assert_eq!(lacking(&other, None).await, None, "the driver is from an older build");
         std::fs::remove_file(Shared::Sink.place(&job).path.join(&mark)).unwrap();
         assert_eq!(lacking(&job, Some(&mark)).await, Some(Shared::Sink));
     }
 
     #[test]
-    fn a_driver_hears_of_it_by_the_exit_code() {
+    fn the_exit_code_identifies_the_missing_directory() {
         for folder in Shared::ALL {
             let message = format!("{}{}", final_exit::EXITED, folder.exit_code());
             assert_eq!(Shared::missed(&message), Some(folder));

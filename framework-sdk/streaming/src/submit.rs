@@ -1,4 +1,5 @@
-//! From a checked job to what the masters supervise, and back.
+//! Job submission: converts between a validated job and the driver specification that the masters supervise, and runs
+//! the pre-submit checks.
 
 use std::path::Path;
 
@@ -14,25 +15,26 @@ use crate::program::ship;
 use crate::register::REGISTER_KEY;
 use crate::savepoint::Savepoint;
 
-/// What a driver takes: it computes little, and holds the open windows.
+/// Resources of a driver. It computes little, but holds the open windows in memory.
 const DRIVER_CPUS: f64 = 0.5;
 const DRIVER_MEM_MIB: u64 = 128;
 const LEASE_MS: u64 = 10_000;
 const BACKOFF_INITIAL_MS: u64 = 200;
 const BACKOFF_MAX_MS: u64 = 10_000;
-/// More than there can be within the masters' window, with these waits between them: what may pass is waited for, however long it
-/// takes, and what does not pass has an exit code of its own.
+/// More restarts than this backoff allows within the masters' window, so transient failures are retried forever.
+/// Permanent failures have their own exit code.
 const MAX_RESTARTS: u32 = 100;
 
-/// Describes the driver of `job` for `SUBMIT_DRIVER`. The same job always gives the same specification, so that submitting it
-/// again changes nothing.
+/// Returns the driver specification of `job` for `SUBMIT_DRIVER`. It is deterministic, so resubmitting a job is
+/// idempotent.
 ///
 /// # Errors
-/// If a folder's path is relative: see [`Job::with_base`]; or if the job calls functions that this program does not have.
+/// If a path is relative (see [`Job::with_base`]), or the job calls functions that this program lacks.
 pub fn driver_spec(job: &Job) -> Result<DriverSpec, JobError> {
     if let Some((key, path)) = job.relative_path() {
         let path = path.display();
-        let message = format!("has to be absolute, because driver and executors run elsewhere ({path})");
+        let message =
+            format!("must be absolute, because the driver and executors run on other hosts ({path})");
         return Err(JobError::one(key, message));
     }
     job.fits(&job.program)?;
@@ -50,47 +52,49 @@ pub fn driver_spec(job: &Job) -> Result<DriverSpec, JobError> {
             ..Supervise::default()
         }),
         lease_ms: Some(LEASE_MS),
-        // What somebody has to mend.
+        // Marks the exit code that a relaunch cannot fix.
         labels: vec![final_exit::label(&[EXIT_DATA])],
         ..DriverSpec::default()
     })
 }
 
-/// Lets `job`, whose driver `spec` describes, begin from the savepoint in `folder`, which every agent has to see. Without effect once it has
-/// begun.
+/// Configures `spec`, the driver of `job`, to start from the savepoint in `folder`, which every agent must be able to
+/// read. Has no effect once the job has started.
 ///
 /// # Errors
-/// If there is no savepoint, or none for this job.
+/// If `folder` holds no savepoint, or one that is incompatible with the job.
 pub fn begin_from(spec: &mut DriverSpec, job: &Job, folder: &Path) -> anyhow::Result<()> {
-    let folder = std::path::absolute(folder).context("find the savepoint")?;
+    let folder = std::path::absolute(folder).context("resolve the savepoint path")?;
     let savepoint = Savepoint::open(&folder).context("open the savepoint")?;
-    savepoint.check(job).with_context(|| format!("{} cannot begin from {}", job.name, folder.display()))?;
+    savepoint.check(job).with_context(|| format!("{} cannot start from {}", job.name, folder.display()))?;
     let command = spec.command.get_or_insert_default();
     environment::set(command, environment::SAVEPOINT, folder.display().to_string());
     Ok(())
 }
 
-/// Sees to it that a job can still begin from a savepoint. Its driver would refuse as well, but nobody reads its log at once.
+/// Checks that a job has not started, so that it can start from a savepoint. Its driver checks this too, but reports it
+/// only in its log.
 ///
 /// # Errors
-/// If it has a position, or no leading master answers.
+/// If the job has a position, or no leading master responds.
 pub async fn has_no_position(client: &Client, name: &str) -> anyhow::Result<()> {
     anyhow::ensure!(
         !has_position(client, name).await?,
-        "{name} has a position already, and can only go on from there, as it does without --from; to begin from a savepoint, give the job \
-         another `name`, and folders of its own"
+        "{name} has a position already and can only resume from it; omit --from to resume, or give the job \
+         another `name` and its own directories to start from a savepoint"
     );
     Ok(())
 }
 
-/// Lets a job that has not begun yet begin where its last description said, and returns that savepoint. Otherwise one that is mended before it
-/// could begin would read all its input from the start, and double what is behind the savepoint.
+/// Carries over the savepoint of the previous submission to a job that has not started yet, and returns it. Otherwise a
+/// job that is fixed before it starts would read its input from the beginning and duplicate the output up to the
+/// savepoint.
 ///
 /// # Errors
-/// If no leading master answers.
+/// If no leading master responds.
 pub async fn begin_as_before(client: &Client, spec: &mut DriverSpec) -> anyhow::Result<Option<String>> {
     let name = spec.name().to_owned();
-    let drivers = client.get_drivers(Some(&name)).await.context("look for the driver")?;
+    let drivers = client.get_drivers(Some(&name)).await.context("look up the driver")?;
     let before = drivers.first().and_then(|driver| driver.spec.as_ref()?.command.as_ref());
     let Some(folder) = before.and_then(|command| environment::get(command, environment::SAVEPOINT)) else {
         return Ok(None);
@@ -102,60 +106,61 @@ pub async fn begin_as_before(client: &Client, spec: &mut DriverSpec) -> anyhow::
     Ok(Some(folder.to_owned()))
 }
 
-/// Sees to it that the job which `spec` describes can go on from its position, if it has one. Its driver would refuse as well, but only
-/// after it has taken the place of one that works.
+/// Checks that the job in `spec` can resume from its position, if it has one. Its driver checks this too, but only
+/// after replacing a working driver.
 ///
 /// # Errors
-/// If its state would mean something else, or no leading master answers.
+/// If the job's topology is incompatible with its state, or no leading master responds.
 pub async fn can_go_on(client: &Client, spec: &DriverSpec) -> anyhow::Result<()> {
     let Some(job) = job_of(spec)? else { return Ok(()) };
     let name = &job.name;
-    let position = client.state_get(name, REGISTER_KEY).await.context("look for the job's position")?;
+    let position = client.state_get(name, REGISTER_KEY).await.context("look up the job's position")?;
     let register: serde_json::Value = serde_json::from_slice(position.value()).unwrap_or_default();
     let Some(hash) = register["topology_hash"].as_str().filter(|hash| !job.continues(hash)) else {
         return Ok(());
     };
-    let drivers = client.get_drivers(Some(name)).await.context("look for the driver")?;
+    let drivers = client.get_drivers(Some(name)).await.context("look up the driver")?;
     let before = drivers.first().and_then(|driver| job_of(driver.spec.as_ref()?).ok()?);
     let keys = before
         .filter(|before| before.continues(hash))
         .map(|before| format!(" in `{}`", before.differences(&job).join("`, `")));
     anyhow::bail!(
-        "{name} is left as it is: its state comes from a description that differs{}; to begin afresh, give the job another `name`, and folders of its own",
+        "{name} was not changed: its state comes from a job file that differs{}; \
+         to start from scratch, give the job another `name` and its own directories",
         keys.unwrap_or_default()
     )
 }
 
 async fn has_position(client: &Client, name: &str) -> anyhow::Result<bool> {
-    let position = client.state_get(name, REGISTER_KEY).await.context("look for the job's position")?;
+    let position = client.state_get(name, REGISTER_KEY).await.context("look up the job's position")?;
     Ok(position.version() > 0)
 }
 
-/// Makes `spec` that of a driver which brings the committed output to its target, runs no batch, and has finished then.
+/// Switches `spec` to publish-only mode: the driver publishes committed output, runs no batch, and finishes.
 pub fn rest(spec: &mut DriverSpec) {
     environment::set(spec.command.get_or_insert_default(), environment::RESTS, "true".to_owned());
-    // Whatever was wanted of the job: this one is not launched again once it has done its work.
+    // Override the job's restart policy, so that this driver is not relaunched after it finishes.
     spec.supervise.get_or_insert_default().policy = Some(supervise::Policy::OnFailure as i32);
 }
 
-/// Makes `spec` that of a driver which keeps so many executors, and changes nothing else. Returns how many there were before.
+/// Sets the executor count in `spec`, changing nothing else, and returns the previous count.
 ///
 /// # Errors
-/// If it runs no streaming job, or only publishes what is left of one, or the job cannot have this number.
+/// If the driver runs no streaming job or is in publish-only mode, or the count is invalid for the job.
 pub fn scale(spec: &mut DriverSpec, executors: u32) -> anyhow::Result<u32> {
-    let job = job_of(spec)?.context("it runs no streaming job")?;
+    let job = job_of(spec)?.context("the driver does not run a streaming job")?;
     let command = spec.command.get_or_insert_default();
     anyhow::ensure!(environment::get(command, environment::RESTS).is_none(), "the job is being stopped");
     let text = edit(job.as_toml(), &[("executors.count", toml::Value::Integer(executors.into()))])?;
-    // The functions that it calls are not needed to check that.
+    // This validation does not need the job's user-defined functions.
     environment::set(command, environment::JOB, environment::encode(&Job::from_toml_str(&text)?));
     Ok(job.executors.count)
 }
 
-/// Returns the job that such a driver runs; `None` if it is another program.
+/// Returns the job that a driver runs, or `None` if it is not a streaming driver.
 ///
 /// # Errors
-/// If this version does not understand the job.
+/// If this version cannot parse the job.
 pub fn job_of(spec: &DriverSpec) -> anyhow::Result<Option<Job>> {
     let text = spec.command.as_ref().and_then(|command| environment::get(command, environment::JOB));
     text.map(environment::decode).transpose()
@@ -183,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn another_number_of_executors_changes_nothing_else() {
+    fn scaling_changes_only_the_executor_count() {
         let text = "name = 'a'\nbinary = 'http://h/words'\n[[operators]]\ncall = 'words'\ncolumns = { word = 'text' }\n\
                     [source]\nkind = 'generator'\n[sink]\nkind = 'files'\npath = '/out'\n[checkpoint]\npath = '/state'\n";
         let job = Job::from_toml_str(text).unwrap();
@@ -204,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_driver_that_rests_is_launched_again_only_if_it_fails() {
+    fn a_publish_only_driver_is_relaunched_only_on_failure() {
         let always = Supervise { policy: Some(supervise::Policy::Always as i32), ..Supervise::default() };
         let mut spec = DriverSpec { supervise: Some(always), ..DriverSpec::default() };
         rest(&mut spec);
@@ -213,11 +218,11 @@ mod tests {
     }
 
     #[test]
-    fn trouble_that_may_pass_never_uses_up_the_restarts() {
+    fn transient_failures_never_exhaust_the_restarts() {
         let text = "name = 'a'\n[source]\nkind = 'generator'\n[sink]\nkind = 'files'\npath = '/out'\n\
                     [checkpoint]\npath = '/state'\n";
         let supervise = driver_spec(&Job::from_toml_str(text).unwrap()).unwrap().supervise.unwrap();
-        // As while a folder is away: each run ends at once.
+        // As while a directory is unavailable: every run exits immediately.
         let (mut passed_ms, mut wait_ms) = (0, supervise.backoff_initial_ms());
         for _ in 0..supervise.max_restarts() {
             passed_ms += wait_ms;

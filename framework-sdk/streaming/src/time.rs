@@ -1,11 +1,11 @@
-//! Instants as milliseconds since 1970 (UTC), and their text forms. No clock is read here.
+//! Parsing and formatting of timestamps, represented as milliseconds since the Unix epoch. Never reads a clock.
 
 use std::fmt::Write as _;
 
 use crate::digits::{push_ascii, write_digits};
 
-/// Parses `2013-01-01T10:00:00Z`, with optional fraction, a `Z` or `±HH:MM` offset, and `T`, `t` or a blank between date and
-/// time. Returns `None` for anything else; a leap second counts as the second that follows it.
+/// Parses `2013-01-01T10:00:00Z`, with an optional fraction, a `Z` or `±HH:MM` offset, and `T`, `t` or a space between
+/// date and time. Returns `None` for anything else. A leap second maps to the following second.
 pub(crate) fn parse_rfc3339_ms(text: &str) -> Option<i64> {
     let (local, rest) = parse_date_time(text)?;
     let offset_minutes = match rest {
@@ -15,7 +15,7 @@ pub(crate) fn parse_rfc3339_ms(text: &str) -> Option<i64> {
     local.checked_sub(i64::from(offset_minutes) * 60_000)
 }
 
-/// Parses the same without any offset, and takes it as UTC.
+/// Parses a date and time without an offset, as UTC.
 pub(crate) fn parse_date_time_utc_ms(text: &str) -> Option<i64> {
     match parse_date_time(text)? {
         (ms, "") => Some(ms),
@@ -23,14 +23,14 @@ pub(crate) fn parse_date_time_utc_ms(text: &str) -> Option<i64> {
     }
 }
 
-/// Formats as `2013-01-01T10:00:00Z`, with milliseconds only if there are any.
+/// Formats as `2013-01-01T10:00:00Z`, with milliseconds only if they are nonzero.
 pub(crate) fn format_rfc3339_ms(ms: i64) -> String {
     let mut text = String::new();
     write_rfc3339_ms(ms, &mut text);
     text
 }
 
-/// Appends the same to `out`.
+/// Appends the text of `format_rfc3339_ms` to `out`.
 pub(crate) fn write_rfc3339_ms(ms: i64, out: &mut String) {
     let (days, in_day) = (ms.div_euclid(86_400_000), ms.rem_euclid(86_400_000));
     let (year, month, day) = civil_of_days(days);
@@ -124,8 +124,8 @@ fn days_in_month(year: i64, month: i64) -> i64 {
     }
 }
 
-// Days since 1970 of a date in the proleptic Gregorian calendar. Years are counted from March, so that the leap day is a
-// year's last; an era is 400 years, 146,097 days.
+// Returns the days since 1970 of a date in the proleptic Gregorian calendar. Years start in March, so that the leap day
+// comes last. An era is 400 years, or 146,097 days.
 fn days_of_civil(year: i64, month: i64, day: i64) -> i64 {
     let year = if month <= 2 { year - 1 } else { year };
     let (era, in_era) = (year.div_euclid(400), year.rem_euclid(400));
@@ -181,7 +181,7 @@ mod tests {
         assert_eq!(parse_date_time_utc_ms("2013-01-01 10:00:00Z"), None);
     }
 
-    /// The form by definition.
+    /// Reference implementation of the format.
     fn defined(ms: i64) -> String {
         let (days, in_day) = (ms.div_euclid(86_400_000), ms.rem_euclid(86_400_000));
         let (year, month, day) = civil_of_days(days);
@@ -192,7 +192,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_time_has_its_form(
+        fn formatting_matches_the_reference_implementation(
             ms in prop_oneof![any::<i64>(), -63_000_000_000_000i64..254_000_000_000_000],
             whole in any::<bool>(),
         ) {

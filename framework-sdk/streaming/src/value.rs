@@ -1,7 +1,7 @@
-//! The values that flow through a pipeline: a closed set of exact types.
+//! Column types and values: a closed set of exact types, with parsing from text into a [`Value`] and formatting.
 //!
-//! Owns parsing a field of text into a [`Value`] and writing it back. Refuses floating point: a sum of floats depends on
-//! the order of its addends, and a batch that is redone on other executors has to give the same bytes.
+//! There is no floating point, because a float sum depends on the order of its terms, and a batch that is rerun on
+//! other executors must give the same bytes.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -11,12 +11,12 @@ use serde::{Deserialize, Serialize};
 use crate::digits::write_digits;
 use crate::time;
 
-/// Digits after the point that a decimal keeps.
+/// Number of decimal places in a decimal.
 pub(crate) const DECIMAL_DIGITS: u32 = 6;
 const DECIMAL_ONE: i128 = 1_000_000;
-/// Largest magnitude of a decimal's whole part: leaves room for summing 2^60 of them in an `i128`.
+/// Bound on the magnitude of a decimal's integer part. It leaves room to sum 2^60 decimals in an `i128`.
 const DECIMAL_WHOLE_LIMIT: i128 = 1_000_000_000_000;
-/// The same in millionths: every decimal is nearer to zero.
+/// Exclusive bound on the magnitude of a decimal, in millionths.
 pub(crate) const DECIMAL_LIMIT: i128 = DECIMAL_WHOLE_LIMIT * DECIMAL_ONE;
 
 /// The type of a column.
@@ -27,15 +27,15 @@ pub enum Type {
     Int,
     Decimal,
     Bool,
-    /// Milliseconds since 1970, UTC; written as RFC 3339.
+    /// Milliseconds since the Unix epoch, formatted as RFC 3339.
     Time,
 }
 
 impl Type {
-    /// All names that a job description may use.
+    /// The type names that a job file may use.
     pub const NAMES: [&'static str; 5] = ["text", "int", "decimal", "bool", "time"];
 
-    /// Returns the type that a job description calls `name`.
+    /// Returns the type with this name in a job file.
     pub fn from_name(name: &str) -> Option<Self> {
         Some(match name {
             "text" => Self::Text,
@@ -47,7 +47,7 @@ impl Type {
         })
     }
 
-    /// Parses one field; `None` if the text is no value of this type.
+    /// Parses one field. Returns `None` if the text is not a valid value of this type.
     pub(crate) fn parse(self, text: &str) -> Option<Value> {
         match self {
             Self::Text => Some(Value::Text(text.to_owned())),
@@ -75,7 +75,7 @@ impl fmt::Display for Type {
     }
 }
 
-/// One value. The order (absent values first) is the order of rows in output files and state.
+/// One value. Its ordering, with nulls first, determines the row order in output files and state.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Value {
     Null,
@@ -83,7 +83,7 @@ pub enum Value {
     Int(i64),
     /// In millionths.
     Decimal(i128),
-    /// Milliseconds since 1970, UTC.
+    /// Milliseconds since the Unix epoch.
     Time(i64),
     Text(String),
 }
@@ -102,7 +102,7 @@ impl Value {
         }
     }
 
-    /// The order of values as such: whole numbers and decimals stand among each other.
+    /// Compares two values. Unlike `Ord`, it compares integers and decimals numerically with each other.
     pub(crate) fn compare(&self, other: &Self) -> Ordering {
         match (self, other) {
             (Self::Int(_), Self::Decimal(_)) | (Self::Decimal(_), Self::Int(_)) => {
@@ -112,7 +112,7 @@ impl Value {
         }
     }
 
-    /// Appends the text form; nothing for an absent value.
+    /// Appends the text form, which is empty for null.
     pub(crate) fn write_text(&self, out: &mut String) {
         match self {
             Self::Null => {}
@@ -129,7 +129,7 @@ impl Value {
         }
     }
 
-    /// Becomes a copy of `other`. A text stays in the memory that it has, if that is enough.
+    /// Copies `other` into `self`, reusing the allocation of a text if it is large enough.
     pub(crate) fn assign(&mut self, other: &Self) {
         match (self, other) {
             (Self::Text(text), Self::Text(other)) => text.clone_from(other),
@@ -137,7 +137,8 @@ impl Value {
         }
     }
 
-    /// Converts to `to`, by way of the text form where no direct conversion exists; `None` if the value does not fit.
+    /// Converts to `to`, through the text form if there is no direct conversion. Returns `None` if the value does not
+    /// fit.
     pub(crate) fn cast(&self, to: Type) -> Option<Self> {
         Some(match (self, to) {
             (Self::Null, _) => Self::Null,
@@ -205,7 +206,7 @@ fn write_decimal(value: i128, out: &mut String) {
     let one = DECIMAL_ONE.unsigned_abs();
     match u64::try_from(magnitude / one) {
         Ok(whole) => write_digits(whole, 1, out),
-        // Only a sum becomes so large. Writing to a String cannot fail.
+        // Only a sum gets this large. Writing to a `String` cannot fail.
         Err(_) => {
             let _ = write!(out, "{}", magnitude / one);
         }
@@ -222,12 +223,12 @@ fn write_decimal(value: i128, out: &mut String) {
     }
 }
 
-/// Returns `sum / count` in millionths, where `sum` is in units of `1 / scale`; halves go away from zero.
+/// Returns `sum / count` in millionths, rounded half away from zero. `sum` is in units of `1 / scale`.
 pub(crate) fn average_millionths(sum: i128, scale: i128, count: u64) -> Option<i128> {
     divide_rounded(sum.checked_mul(DECIMAL_ONE)?, i128::from(count).checked_mul(scale)?)
 }
 
-/// Returns the whole number next to `dividend / divisor`; halves go away from zero. `None` if there is none.
+/// Returns `dividend / divisor`, rounded half away from zero. Returns `None` on division by zero or overflow.
 pub(crate) fn divide_rounded(dividend: i128, divisor: i128) -> Option<i128> {
     let quotient = dividend.checked_div(divisor)?;
     let remainder = (dividend % divisor).unsigned_abs();
@@ -237,7 +238,7 @@ pub(crate) fn divide_rounded(dividend: i128, divisor: i128) -> Option<i128> {
     quotient.checked_add(if (dividend < 0) == (divisor < 0) { 1 } else { -1 })
 }
 
-/// What one unit of a column's integer representation is worth: decimals are in millionths.
+/// Returns the scale of a type's integer representation: one million for decimals, otherwise one.
 pub(crate) fn scale_of(kind: Type) -> i128 {
     if kind == Type::Decimal { DECIMAL_ONE } else { 1 }
 }
@@ -263,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn decimals_keep_six_digits_and_refuse_more() {
+    fn decimals_keep_six_digits_and_reject_more() {
         for (text, value, back) in [
             ("0", 0, "0"),
             ("-0.5", -500_000, "-0.5"),
@@ -291,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn casts_refuse_what_does_not_fit() {
+    fn casts_reject_values_that_do_not_fit() {
         assert_eq!(Value::Text("17".into()).cast(Type::Int), Some(Value::Int(17)));
         assert_eq!(Value::Text("x".into()).cast(Type::Int), None);
         assert_eq!(Value::Decimal(1_500_000).cast(Type::Int), None);
@@ -303,7 +304,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn numbers_are_written_as_by_std(whole in any::<i64>(), large in any::<i128>(), bits in 0u32..128) {
+        fn number_formatting_matches_std(whole in any::<i64>(), large in any::<i128>(), bits in 0u32..128) {
             prop_assert_eq!(text_of(&Value::Int(whole)), whole.to_string());
             let value = large >> bits;
             let (sign, magnitude) = (if value < 0 { "-" } else { "" }, value.unsigned_abs());

@@ -1,5 +1,7 @@
-//! What a stream waits for, told while it does. It stands in a register of its own: the job's register is written by commits, and a stream that
-//! waits makes none. Nothing depends on it.
+//! Stall reporting: tracks what a stream is waiting for, and publishes it while the stall lasts.
+//!
+//! It uses a separate register, because the job's register is written by commits and a stalled stream makes none.
+//! Processing does not depend on it.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -12,13 +14,13 @@ use tracing::debug;
 
 use crate::register::{RegisterStore, WAITING_KEY};
 
-/// Shorter waits are part of the work, and not worth a write to the masters' log.
+/// Shorter waits are normal and not worth a write to the masters' log.
 const WORTH_TELLING: Duration = Duration::from_secs(3);
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// Characters of one reason.
+/// Maximum length of a reason in characters.
 const MAX_REASON: usize = 1000;
 
-/// What can be waited for.
+/// What a stream can be stalled on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Awaited {
     Source,
@@ -47,17 +49,17 @@ struct Wait {
     reason: Option<String>,
 }
 
-/// What one driver is waiting for.
+/// The current waits of one driver.
 #[derive(Clone, Default)]
 pub(crate) struct Waits(Arc<Mutex<BTreeMap<Awaited, Wait>>>);
 
 impl Waits {
-    /// Comes before asking, because what hangs gives no reason. A wait that has not ended goes on.
+    /// Starts a wait, unless one is in progress. Call it before a request, because a hanging request reports no error.
     pub(crate) fn begin(&self, what: Awaited) {
         self.lock().entry(what).or_insert_with(|| Wait { since: Instant::now(), reason: None });
     }
 
-    /// Takes what is amiss with it; if nothing is, the wait has ended.
+    /// Sets the reason for a wait, or ends the wait if `amiss` is `None`.
     pub(crate) fn set(&self, what: Awaited, amiss: Option<&str>) {
         let mut all = self.lock();
         let since = all.remove(&what).map_or_else(Instant::now, |wait| wait.since);
@@ -66,9 +68,10 @@ impl Waits {
         }
     }
 
-    /// Keeps the register up to date. Readers take it only from the generation that runs, so nobody clears up after a driver that dies.
+    /// Keeps the register up to date. Readers trust it only for the running generation, so a dead driver needs no
+    /// cleanup.
     pub(crate) async fn tell(&self, store: &impl RegisterStore, generation: u64) -> Infallible {
-        // Not known after a write that has failed: it may have been applied.
+        // The last value written. Unknown (`None`) after a failed write, which may still have been applied.
         let mut told = Some(None);
         loop {
             sleep(LOOK_INTERVAL).await;
@@ -76,8 +79,10 @@ impl Waits {
             if told.as_ref() != Some(&text) {
                 let document = json!({ "format": 1, "generation": generation, "for": text });
                 let written = store.note(WAITING_KEY, document.to_string().into_bytes()).await;
-                told =
-                    written.inspect_err(|error| debug!(%error, "a wait is told later")).ok().map(|()| text);
+                told = written
+                    .inspect_err(|error| debug!(%error, "failed to report a stall; will retry"))
+                    .ok()
+                    .map(|()| text);
             }
         }
     }
@@ -107,7 +112,7 @@ mod tests {
     use crate::local::MemoryRegister;
 
     #[tokio::test(start_paused = true)]
-    async fn long_waits_are_told_until_they_end() {
+    async fn long_waits_are_reported_until_they_end() {
         let (register, waits) = (MemoryRegister::default(), Waits::default());
         let store = register.writer(register.next_generation());
         let mut telling = Box::pin(waits.tell(&store, 1));

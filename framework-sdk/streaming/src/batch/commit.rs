@@ -1,4 +1,5 @@
-//! From the slots' answers to the next register: the one document whose compare-and-set commits a batch and plans the next.
+//! Commit logic: builds the next register from the slot results. One compare-and-set of that document commits a batch
+//! and plans the next.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +8,7 @@ use crate::register::{OutputFile, Plan, Register, StateRefs};
 use super::task::SlotDone;
 use crate::source::Position;
 
-/// Answers that do not fit the plan. A fault of the program or of an executor, never of the data.
+/// Slot results that do not match the plan. This indicates a bug or a faulty executor, never bad data.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("batch {batch}: {detail}")]
 pub struct Inconsistent {
@@ -15,28 +16,28 @@ pub struct Inconsistent {
     pub detail: String,
 }
 
-/// What a batch came to, once the slots' answers have been merged.
+/// The outcome of a batch, after the slot results have been merged.
 pub(crate) struct Outcome {
     pub(crate) done: Vec<SlotDone>,
     pub(crate) state: StateRefs,
-    /// Output made from closed windows, beside that of the slots.
+    /// Output of closed windows, in addition to that of the slots.
     pub(crate) closed_output: Option<OutputFile>,
     pub(crate) windows_closed: u64,
     pub(crate) watermark_ms: Option<i64>,
 }
 
-/// Checks that the answers are exactly those of `plan`: every slot once, every planned record accounted for.
+/// Checks that the results match `plan`: every slot exactly once, and every planned record accounted for.
 pub(crate) fn check_done(plan: &Plan, done: &[SlotDone]) -> Result<(), Inconsistent> {
     let wrong = |detail: String| Err(Inconsistent { batch: plan.batch, detail });
     let hash = plan.hash();
     let mut seen = BTreeSet::new();
     for answer in done {
         if answer.batch != plan.batch || answer.plan_hash != hash {
-            return wrong(format!("slot {} answers to another plan", answer.slot));
+            return wrong(format!("slot {} returned a result for a different plan", answer.slot));
         }
         let ranges = usize::try_from(answer.slot).ok().and_then(|slot| plan.slots.get(slot));
         let Some(ranges) = ranges.filter(|_| seen.insert(answer.slot)) else {
-            return wrong(format!("slot {} is unknown or answered twice", answer.slot));
+            return wrong(format!("slot {} is unknown or has two results", answer.slot));
         };
         let planned: u64 = ranges.iter().map(|range| range.records).sum();
         if answer.records + answer.absent != planned {
@@ -47,12 +48,12 @@ pub(crate) fn check_done(plan: &Plan, done: &[SlotDone]) -> Result<(), Inconsist
         }
     }
     if seen.len() != plan.slots.len() {
-        return wrong(format!("{} of {} slots answered", seen.len(), plan.slots.len()));
+        return wrong(format!("{} of {} slots returned a result", seen.len(), plan.slots.len()));
     }
     Ok(())
 }
 
-/// Returns the position once `register.plan` is committed, with what its slots have learnt of event times.
+/// Returns the position after `register.plan` is committed, including the event times that its slots saw.
 pub(crate) fn position_after(register: &Register, done: &[SlotDone]) -> Position {
     let mut position = register.planned_position();
     for (partition, newest_ms) in done.iter().flat_map(|answer| &answer.newest_ms) {
@@ -71,9 +72,9 @@ pub(crate) fn next_register(
 ) -> Result<Register, Inconsistent> {
     let expected = register.committed.batch + 1;
     let wrong = |detail: &str| Inconsistent { batch: expected, detail: detail.to_owned() };
-    let plan = register.plan.as_ref().ok_or_else(|| wrong("nothing was planned"))?;
+    let plan = register.plan.as_ref().ok_or_else(|| wrong("there is no plan to commit"))?;
     if plan.batch != expected || next.as_ref().is_some_and(|n| n.batch != expected + 1) {
-        return Err(wrong("the plan is not the one that follows"));
+        return Err(wrong("the plan's batch number is out of sequence"));
     }
     check_done(plan, &outcome.done)?;
     let mut following = register.clone();
@@ -82,7 +83,7 @@ pub(crate) fn next_register(
     committed.position = position_after(register, &outcome.done);
     committed.max_event_ms =
         outcome.done.iter().map(|answer| answer.max_event_ms).max().flatten().max(committed.max_event_ms);
-    // Never backwards, whatever the slots saw.
+    // The watermark never moves backward, whatever the slots saw.
     committed.watermark_ms = committed.watermark_ms.max(outcome.watermark_ms);
     committed.state = outcome.state;
     committed.outputs =
@@ -171,16 +172,16 @@ mod tests {
     }
 
     #[test]
-    fn answers_must_be_those_of_the_plan() {
+    fn slot_results_must_match_the_plan() {
         let other_plan = SlotDone { plan_hash: "x".into(), ..done(1, 5) };
         let other_batch = SlotDone { batch: 2, ..done(1, 5) };
         for (answers, detail) in [
-            (vec![done(0, 10)], "1 of 2 slots answered"),
-            (vec![done(0, 10), done(0, 10)], "slot 0 is unknown or answered twice"),
+            (vec![done(0, 10)], "1 of 2 slots returned a result"),
+            (vec![done(0, 10), done(0, 10)], "slot 0 is unknown or has two results"),
             (vec![done(0, 10), done(2, 5)], "slot 2 is unknown"),
             (vec![done(0, 10), done(1, 4)], "slot 1 read 4 records, 5 were planned"),
-            (vec![done(0, 10), other_plan], "slot 1 answers to another plan"),
-            (vec![done(0, 10), other_batch], "slot 1 answers to another plan"),
+            (vec![done(0, 10), other_plan], "slot 1 returned a result for a different plan"),
+            (vec![done(0, 10), other_batch], "slot 1 returned a result for a different plan"),
         ] {
             let error = next_register(&register(), outcome(answers), None).unwrap_err();
             assert!(error.detail.contains(detail), "{error}");
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn plans_follow_each_other() {
+    fn plans_must_be_consecutive() {
         let answers = || vec![done(0, 10), done(1, 5)];
         assert!(next_register(&register(), outcome(answers()), Some(plan(3))).is_err());
         let unplanned = Register { plan: None, ..register() };
@@ -196,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn the_watermark_never_goes_back_and_the_end_finishes() {
+    fn the_watermark_is_monotonic_and_end_of_input_finishes_the_job() {
         let mut register = register();
         register.committed.watermark_ms = Some(500);
         let end = Plan { end_of_input: true, slots: Vec::new(), records: 0, ..plan(1) };

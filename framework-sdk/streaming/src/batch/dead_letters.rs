@@ -1,8 +1,8 @@
-//! Records that do not fit, each kept with its place and the reason, as one JSON line:
+//! Dead letters: bad records, each stored with its location and the reason as one JSON line in
 //! `<checkpoint>/dead-letters/<job>-b<batch>-s<slot>.jsonl`.
 //!
-//! The slot publishes its file itself, before it answers. That is exactly once without a word in the register: the plan of
-//! the batch is durable by then, so whoever runs the slot again meets the same records, and leaves the file that is there.
+//! A slot publishes its own file before it returns its result. This is exactly-once without involving the register: the
+//! batch's plan is already durable, so a retry of the slot reads the same records and keeps the existing file.
 
 use std::io;
 
@@ -13,13 +13,13 @@ use crate::files::{Disk, FileFault, remove_if_present};
 use crate::job::Job;
 use crate::names;
 
-/// Lines of one slot. Input of which so much does not fit is hardly what the job is meant for.
+/// Maximum number of dead letters per slot. With more, the input is probably not what the job expects.
 const MAX_LINES: u64 = 10_000;
 
 #[derive(Serialize)]
 struct DeadLetter<'a> {
     file: &'a str,
-    /// Where the record starts.
+    /// Offset at which the record starts.
     offset: u64,
     reason: &'a str,
     record: &'a str,
@@ -33,13 +33,13 @@ pub(super) struct DeadLetters {
 }
 
 impl DeadLetters {
-    /// Adds a record; bytes that are not UTF-8 are replaced.
+    /// Adds a record, replacing invalid UTF-8.
     ///
     /// # Errors
-    /// If there are too many.
+    /// If the slot has too many dead letters.
     pub(super) fn add(&mut self, file: &str, offset: u64, reason: &str, record: &[u8]) -> Result<(), String> {
         if self.count == MAX_LINES {
-            return Err(format!("{reason}; and {MAX_LINES} dead letters in one slot are enough"));
+            return Err(format!("{reason}; the limit of {MAX_LINES} dead letters per slot is reached"));
         }
         let record = String::from_utf8_lossy(record);
         let record = record.trim_matches(['\r', '\n']);
@@ -50,7 +50,7 @@ impl DeadLetters {
         Ok(())
     }
 
-    /// Publishes them, if there are any.
+    /// Publishes the dead letters, if there are any.
     pub(super) fn publish(&self, job: &Job, task: &SlotTask, disk: Disk) -> Result<(), FileFault> {
         if self.count == 0 {
             return Ok(());
@@ -61,7 +61,7 @@ impl DeadLetters {
             return bucket.put_first(&target, &self.lines).map_err(FileFault::io("publish", &target));
         }
         disk.make_folder(&folder.path)?;
-        // Left-overs below the state folder are swept.
+        // Stage in the state directory, where orphans are swept.
         let name = names::unique(task.batch, task.generation, "letters");
         disk.write_new(&staging, &name, &self.lines)?;
         let staged = staging.path.join(name);

@@ -1,12 +1,12 @@
-//! One micro-batch: planned, run by slots, committed. All decisions here are pure functions of the register.
+//! Micro-batches: planning, slot execution and commit. Every decision here is a pure function of the register.
 //!
 //! ```text
-//! plan.rs      what the next batch reads (pure)
-//! task.rs      what a slot is told, and what it answers
-//! slot.rs      what a slot does: read, compute, stage (file I/O only)
-//! dead_letters.rs  what a slot keeps of records that do not fit
-//! commit.rs    answers → next register (pure)
-//! pressure.rs  how large the next batch may be (pure)
+//! plan.rs          plans what the next batch reads (pure)
+//! task.rs          slot tasks and their results
+//! slot.rs          runs a slot: read, compute, stage (file I/O only)
+//! dead_letters.rs  stores a slot's bad records
+//! commit.rs        slot results → next register (pure)
+//! pressure.rs      back-pressure: the size limit of the next batch (pure)
 //! ```
 
 mod commit;

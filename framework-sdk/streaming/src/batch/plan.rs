@@ -1,10 +1,10 @@
-//! Cuts what the scout found into the slots of the next batch.
+//! Batch planning: divides the input found by the split enumerator into slots.
 
 use crate::register::{Plan, SlotRanges};
 use crate::source::{Chunk, Position, Range, Scan};
 
-/// Plans batch `batch` over everything in `scan`, in at most `slots` slots of nearly equal record counts. `None` if there is
-/// nothing to do: no input yet, and nothing to remember.
+/// Plans batch `batch` over all of `scan`, in at most `slots` slots with nearly equal record counts. Returns `None` if
+/// there is no input and no position change to commit.
 pub(crate) fn plan_next(
     batch: u64,
     scan: &Scan,
@@ -24,7 +24,7 @@ pub(crate) fn plan_next(
     Some(Plan { batch, batch_time_ms, records, end_of_input, slots, after })
 }
 
-/// Returns the ranges of the records from number `first` up to `last`, counted over all chunks.
+/// Returns the ranges that cover records `first..last`, numbered across all chunks.
 fn cut(chunks: &[Chunk], (first, last): (u64, u64)) -> SlotRanges {
     let mut ranges = SlotRanges::new();
     let mut before = 0;

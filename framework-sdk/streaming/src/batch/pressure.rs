@@ -1,24 +1,27 @@
-//! Back-pressure: how many records the next batch may hold, from how long the last ones took.
+//! Back-pressure: computes the record limit of the next batch from the processing times of recent ones.
 //!
-//! The PID controller of Spark Streaming (`PIDRateEstimator`), for records of a batch instead of records a second:
+//! This is Spark Streaming's PID controller (`PIDRateEstimator`), applied to records per batch instead of records per
+//! second:
 //!
 //! ```text
-//! fits  = records · target / took          what of the last batch would have taken the target time
+//! fits  = records · target / took          records of the last batch that fit in the target time
 //! next  = limit
-//!       − proportional · (limit − fits)    the error
+//!       − proportional · (limit − fits)    the current error
 //!       − integral · behind / took · records
-//!                                          past errors: what could have been done while batches took too long
-//!       + derivative · (fits − fits of the batch before)
+//!                                          accumulated error: records that fit in the time overrun
+//!       + derivative · (fits − fits of the previous batch)
 //! ```
 //!
-//! `behind` is the time by which batches have exceeded their target since one was last on time again; it is never more than one target, so that a
-//! long stall is forgotten as fast as a short one. The rest is held by the register: a new driver goes on where the last one was.
+//! `behind` is the accumulated time by which batches have overrun their target. It is capped at one target, so recovery
+//! from a long stall is as fast as from a short one. All inputs are in the register, so a new driver continues where
+//! the last one stopped.
 
 use crate::job::Job;
 use crate::register::BatchStats;
 
-/// Returns the limit for the next batch, given the last ones, oldest first. It is within the job's bounds, and between half and five quarters of
-/// the present one. Batches that were small because input was scarce say nothing about speed, unless they were slow all the same.
+/// Returns the limit for the next batch, given recent batches, oldest first. The result is within the job's bounds, and
+/// between 0.5 and 1.25 times the current limit. A batch that was small for lack of input is ignored unless it was
+/// slow.
 pub(crate) fn next_limit(job: &Job, limit: u64, batches: &[BatchStats]) -> u64 {
     let pressure = &job.back_pressure;
     let (low, high) = (pressure.min_records, job.batch.max_records);
@@ -28,7 +31,7 @@ pub(crate) fn next_limit(job: &Job, limit: u64, batches: &[BatchStats]) -> u64 {
     let limit = limit.clamp(low, high);
     let Some((last, before)) = batches.split_last() else { return limit };
     let target_ms = u64::try_from(pressure.target.as_millis()).unwrap_or(u64::MAX).max(1);
-    // A batch is as large as the limit was when it was planned, while the one before it ran: one step of growth may lie between.
+    // A batch is planned while the previous one runs, so its size may lag the limit by one growth step.
     let is_full = |one: &BatchStats| one.records.saturating_mul(4) >= limit.saturating_mul(3);
     if last.records == 0 || (!is_full(last) && last.ms <= target_ms) {
         return limit;
@@ -43,7 +46,7 @@ pub(crate) fn next_limit(job: &Job, limit: u64, batches: &[BatchStats]) -> u64 {
         - pressure.proportional * (now - fits(last))
         - pressure.integral * behind * last.records as f64 / took(last)
         + pressure.derivative * trend;
-    // Away from the present one: a quarter more of three records is a record more.
+    // Round away from the current limit, so that small limits can change: 3 grows to 4.
     let wanted = if wanted > now { wanted.ceil() } else { wanted.floor() };
     (wanted as u64).clamp(limit / 2, limit.saturating_mul(5).div_ceil(4)).clamp(low, high)
 }
@@ -73,7 +76,8 @@ mod tests {
         BatchStats { batch: 1, records, ms, generation: 1, ..BatchStats::default() }
     }
 
-    /// Batches one after the other, each planned while the one before it runs; returns the limit after each, and how long the last one took.
+    /// Simulates batches, each planned while the previous one runs. Returns the limit after each, and the duration of
+    /// the last.
     fn run(job: &Job, first: u64, count: usize, took_ms: impl Fn(usize, u64) -> u64) -> (Vec<u64>, u64) {
         let (mut planned, mut batches) = (VecDeque::from([first]), Vec::new());
         let (mut limit, mut limits, mut last_ms) = (first, Vec::new(), 0);
@@ -95,20 +99,20 @@ mod tests {
         let job = small();
         for (limit, batches, next, why) in [
             (400, &[(400, 100)][..], 400, "on target"),
-            (400, &[(400, 90)], 445, "a little quicker than wanted"),
+            (400, &[(400, 90)], 445, "slightly faster than the target"),
             (400, &[(400, 200)], 200, "twice as slow"),
             (400, &[(400, 10_000)], 200, "one step is bounded below"),
             (400, &[(400, 1)], 500, "and above"),
-            (400, &[(400, 150), (400, 100)], 360, "what was too slow before is made up for"),
-            (400, &[(400, 9_000), (400, 100)], 320, "at most one target of it"),
-            (400, &[(400, 9_000), (4, 0), (400, 100)], 400, "and none once it has been"),
-            (400, &[(10, 1)], 400, "a small quick batch says nothing"),
-            (400, &[(10, 300)], 200, "a small slow one does"),
+            (400, &[(400, 150), (400, 100)], 360, "an earlier overrun is compensated"),
+            (400, &[(400, 9_000), (400, 100)], 320, "the overrun is capped at one target"),
+            (400, &[(400, 9_000), (4, 0), (400, 100)], 400, "a compensated overrun has no effect"),
+            (400, &[(10, 1)], 400, "a small fast batch is ignored"),
+            (400, &[(10, 300)], 200, "a small slow batch counts"),
             (120, &[(120, 900)], 100, "lower bound"),
             (1000, &[(1000, 1)], 1000, "upper bound"),
-            (5000, &[(1000, 100)], 1000, "a limit from an older job is brought into the bounds"),
+            (5000, &[(1000, 100)], 1000, "a limit from an older job is clamped"),
             (400, &[(0, 5)], 400, "nothing was read"),
-            (400, &[], 400, "nothing is known"),
+            (400, &[], 400, "no history"),
         ] {
             let batches: Vec<_> = batches.iter().map(|(records, ms)| stats(*records, *ms)).collect();
             assert_eq!(next_limit(&job, limit, &batches), next, "{why}");
@@ -116,19 +120,19 @@ mod tests {
     }
 
     #[test]
-    fn a_rising_speed_is_followed_ahead_of_itself() {
+    fn the_derivative_term_anticipates_rising_throughput() {
         let job =
             job("max_records = 1000", "target_ms = 100\nmin_records = 100\nintegral = 0\nderivative = 0.2");
         assert_eq!(next_limit(&job, 400, &[stats(400, 125), stats(400, 100)]), 416);
         assert_eq!(
             next_limit(&job, 400, &[stats(10, 125), stats(400, 100)]),
             400,
-            "it says nothing about speed"
+            "a small batch gives no trend"
         );
     }
 
     #[test]
-    fn a_long_stall_is_forgotten_as_fast_as_a_short_one() {
+    fn recovery_from_a_long_stall_is_as_fast_as_from_a_short_one() {
         let job = job("max_records = 1000000", "target_ms = 1000\nmin_records = 100");
         let back_after = |stall: usize| {
             let took_ms = |number: usize, records: u64| if number < stall { 30_000 } else { records / 20 };
@@ -148,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn switched_off_it_leaves_the_maximum() {
+    fn disabled_back_pressure_uses_the_maximum() {
         let off = job("max_records = 1000", "enabled = false");
         assert_eq!(next_limit(&off, 100, &[stats(100, 100_000)]), 1000);
     }
@@ -169,7 +173,7 @@ mod tests {
         }
 
         #[test]
-        fn never_leaves_its_bounds_whatever_happened(
+        fn the_limit_stays_within_bounds_for_any_history(
             batches in prop::collection::vec((any::<u64>(), any::<u64>()), 0..MAX_STATS),
             limit in 100u64..=1000,
         ) {

@@ -1,6 +1,6 @@
-//! What a slot does: reads exactly its ranges, computes, and stages what came of it. Runs on executors.
+//! Slot execution on an executor: reads exactly the slot's ranges, applies the operators, and stages the results.
 //!
-//! Refuses to decide anything about the batch: a slot that ran twice has merely left a second set of staged files.
+//! A slot commits nothing, so running it twice only leaves a second set of staged files.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use crate::source::{Piece, Range, RangeReader, SourceError};
 use crate::state::{self, StateError};
 use crate::value::Value;
 
-/// Runs slots of one job, one after the other.
+/// Runs the slots of one job, one at a time.
 pub(crate) struct SlotRunner {
     job: Job,
     pipeline: Pipeline,
@@ -33,7 +33,7 @@ pub(crate) struct SlotRunner {
     disk: Disk,
 }
 
-/// What has come of the rows so far.
+/// The results of a slot so far.
 #[derive(Default)]
 struct Progress {
     records: u64,
@@ -47,7 +47,7 @@ struct Progress {
     dead_letters: DeadLetters,
     groups: Tally,
     output: Encoded,
-    /// What the last record has become. Kept, so that not every record needs memory for it.
+    /// Output rows of the last record. The buffer is reused to avoid an allocation per record.
     made: Vec<Vec<Value>>,
 }
 
@@ -69,7 +69,7 @@ impl SlotRunner {
     /// Runs one attempt.
     ///
     /// # Errors
-    /// Transient ones may be tried again; others are in the data or in the job.
+    /// Transient failures may be retried. Others are caused by the data or the job.
     pub(crate) fn run(&mut self, task: &SlotTask) -> Result<SlotDone, SlotFailure> {
         let mut progress = Progress::default();
         self.pipeline
@@ -121,7 +121,7 @@ impl SlotRunner {
         })
     }
 
-    /// Takes messages in; returns how many there were.
+    /// Processes messages and returns their number.
     fn messages(
         &self,
         range: &Range,
@@ -159,7 +159,7 @@ impl SlotRunner {
         Ok(messages.len() as u64)
     }
 
-    /// Takes lines of CSV in; returns how many records they were, which are as many as were planned.
+    /// Processes CSV lines and returns the number of records, which must match the plan.
     fn lines(
         &self,
         range: &Range,
@@ -188,7 +188,7 @@ impl SlotRunner {
                 Err(detail) => {
                     let end = usize::try_from(reader.position().byte()).unwrap_or(usize::MAX);
                     let text = content.data.get(start..end).unwrap_or_default();
-                    // The reader leaves the end of a line, and empty lines, to the record that follows.
+                    // The CSV reader attributes a line ending and blank lines to the following record.
                     let before = text.iter().take_while(|byte| matches!(byte, b'\r' | b'\n')).count();
                     let (text, offset) = (&text[before..], offset + before as u64);
                     let file = range.file.clone();
@@ -206,22 +206,22 @@ impl SlotRunner {
         Ok(records)
     }
 
-    /// What records are split into waits in memory for the end of the slot, and a plan is never cut anew: an executor that died of it would
-    /// do so again.
+    /// Fails the slot if split or function output takes too much memory. The output is buffered until the slot ends and
+    /// a plan is never re-split, so an executor that ran out of memory would do so on every retry.
     fn have_room(&self, progress: &Progress) -> Result<(), SlotFailure> {
         let mib = self.job.executors.mem_mib;
         if !self.multiplies || (progress.output.text.len() as u64) < mib << 19 {
             return Ok(());
         }
         Err(SlotFailure::fatal(format!(
-            "what the records of a slot are split into takes more than half of {mib} MiB: raise `executors.mem`"
+            "a slot's output exceeds half of the executor's {mib} MiB; raise `executors.mem`"
         )))
     }
 
-    /// Does with a record that does not fit what the job wants.
+    /// Handles a bad record according to `source.on_bad_record`.
     ///
     /// # Errors
-    /// The reason, if the job wants to fail.
+    /// The reason, if the job is to fail.
     fn bad_record(
         &self,
         file: &str,
@@ -248,7 +248,8 @@ impl SlotRunner {
         taken
     }
 
-    /// The watermark never goes back, so one time in the far future would close every window for good.
+    /// Rejects an event time far in the future. The watermark is monotonic, so one such record would close all windows
+    /// permanently.
     fn is_not_ahead(&self, event_ms: Option<i64>, task: &SlotTask) -> Result<(), String> {
         if let (Some(event_ms), Some(now_ms)) = (event_ms, task.batch_time_ms)
             && event_ms > now_ms
@@ -263,7 +264,7 @@ impl SlotRunner {
         Ok(())
     }
 
-    /// Counts all that a record has become, or nothing of it.
+    /// Adds all the rows produced from one record, or none of them.
     fn take(
         &self,
         made: &[Vec<Value>],
@@ -284,12 +285,12 @@ impl SlotRunner {
                 return Err(reason.to_owned());
             }
         }
-        // Also if it was filtered: its time would move the watermark all the same.
+        // Check filtered records too, since their event time also advances the watermark.
         self.is_not_ahead(event_ms, task)?;
         progress.filtered += u64::from(made.is_empty());
         match (&self.aggregator, event_ms) {
             (Some(aggregator), Some(event_ms)) => {
-                // All of them have the time of their record, so all are late, or none.
+                // The rows share their record's event time, so either all are late or none is.
                 let mut observed = Observed::Added;
                 for values in made {
                     observed = aggregator
@@ -320,7 +321,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn more_rows_than_an_executor_can_hold_are_told_of() {
+    fn output_that_exceeds_executor_memory_fails_the_slot() {
         let folder = tempfile::tempdir().unwrap();
         let (shown, words) = (folder.path().display(), "a ".repeat(2000));
         let job = Job::from_toml_str(&format!(

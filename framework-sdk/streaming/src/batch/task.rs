@@ -1,4 +1,4 @@
-//! What a slot is told to do, and what it answers. Travels between driver and executors as JSON.
+//! Slot tasks and their results, exchanged between driver and executors as JSON.
 
 use std::collections::BTreeMap;
 
@@ -14,16 +14,16 @@ pub(crate) struct SlotTask {
     pub(crate) batch: u64,
     pub(crate) plan_hash: String,
     pub(crate) slot: u32,
-    /// Unique; the answer names it.
+    /// Unique attempt ID, echoed in the result.
     pub(crate) attempt: String,
     pub(crate) ranges: SlotRanges,
     /// Watermark of the whole batch.
     pub(crate) watermark_ms: Option<i64>,
-    /// When the batch was planned: the only clock that a slot may look at. Absent if the driver is of an older build.
+    /// When the batch was planned. This is the only clock a slot may use. `None` if the driver is from an older build.
     pub(crate) batch_time_ms: Option<i64>,
 }
 
-/// The answer of a successful attempt. Only the answers that a commit names ever count.
+/// The result of a successful attempt. It takes effect only if a commit references it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SlotDone {
     pub(crate) generation: u64,
@@ -33,26 +33,26 @@ pub(crate) struct SlotDone {
     pub(crate) attempt: String,
     /// Records read, including those that were filtered, late or bad.
     pub(crate) records: u64,
-    /// Places of the plan that turned out to hold no record.
+    /// Planned offsets that turned out to hold no record.
     #[serde(default)]
     pub(crate) absent: u64,
-    /// Of messages, whose offsets say nothing about that.
+    /// Total size of the messages read, which cannot be derived from their offsets.
     #[serde(default)]
     pub(crate) bytes: u64,
     pub(crate) filtered: u64,
     pub(crate) late: u64,
     pub(crate) bad: u64,
     pub(crate) max_event_ms: Option<i64>,
-    /// The same by partition, for sources that have some.
+    /// Latest event time per partition, for partitioned sources.
     #[serde(default)]
     pub(crate) newest_ms: BTreeMap<String, i64>,
-    /// Partial results, for a job that aggregates.
+    /// The state delta (partial aggregates), if the job aggregates.
     pub(crate) delta: Option<FileRef>,
-    /// Staged output, for a job that does not.
+    /// Staged output, if the job does not aggregate.
     pub(crate) output: Option<OutputFile>,
 }
 
-/// The answer of a failed attempt.
+/// The result of a failed attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
 pub struct SlotFailure {

@@ -1,4 +1,4 @@
-//! The driver's engine: one batch after the other, each committed by one compare-and-set.
+//! The driver's engine: runs batches in sequence and commits each with one compare-and-set.
 //!
 //! ```text
 //! claim ─▶ recover ─▶ plan ─▶ run slots ─▶ merge, stage ─▶ commit N, plan N+1 ─▶ publish ─▶ sweep ─┐
@@ -6,8 +6,8 @@
 //!                               └───────────────────────── pace ◀─────────────────────────────────┘
 //! ```
 //!
-//! Holds nothing that is not in the register or computable from it, and never touches published output before the register
-//! says so. Knows neither sockets nor masters: the register, the executors and the probe are given.
+//! All its state is in the register or derived from it, and it never publishes output before the register commits it.
+//! It has no knowledge of sockets or masters: the register, the executors and the probe are injected.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -40,37 +40,37 @@ use crate::source::{Scan, Scout, SourceError, listing};
 use crate::state::{Shards, StateError};
 use crate::waits::{Awaited, Waits};
 
-/// Attempts to claim a register that somebody else keeps writing.
+/// Maximum number of attempts to claim a register that is being written concurrently.
 const MAX_CLAIMS: u32 = 100;
-/// Characters of what the register says about the end of a stream.
+/// Maximum length in characters of an error or warning stored in the register.
 const MAX_TROUBLE: usize = 1000;
-/// For writing that, while the driver ends.
+/// Timeout for storing the last error while the driver exits.
 const FAREWELL: Duration = Duration::from_secs(5);
 
-/// The slots of one planned batch, to be run by whoever can.
+/// The slots of one planned batch, to be run on any executor.
 #[derive(Clone, Debug)]
 pub(crate) struct BatchWork {
     pub(crate) batch: u64,
-    /// One per slot, without attempt names.
+    /// One task per slot, without attempt IDs.
     pub(crate) tasks: Vec<SlotTask>,
 }
 
-/// Runs slots somewhere, again and elsewhere if need be.
+/// Runs slots, retrying them on other executors if necessary.
 pub(crate) trait Slots: Send {
-    /// Returns one answer per task, or the failure that no further attempt will mend.
+    /// Returns one result per task, or a failure that no retry will fix.
     fn run(
         &mut self,
         work: BatchWork,
         waits: &Waits,
     ) -> impl Future<Output = Result<Vec<SlotDone>, SlotFailure>> + Send;
 
-    /// Returns what keeps some of those from working that could run slots, if anything does.
+    /// Returns a warning if some executors are unable to work.
     fn warning(&self) -> Option<String> {
         None
     }
 }
 
-/// What an engine is made of.
+/// The dependencies of an engine.
 pub(crate) struct Setup<S, X, P> {
     pub(crate) job: Job,
     pub(crate) store: S,
@@ -78,7 +78,7 @@ pub(crate) struct Setup<S, X, P> {
     pub(crate) probe: P,
     pub(crate) disk: Disk,
     pub(crate) generation: u64,
-    /// Where executors find this driver.
+    /// The address at which executors connect to this driver.
     pub(crate) address: Option<String>,
     pub(crate) orders: Orders,
 }
@@ -89,7 +89,7 @@ pub(crate) struct Engine<S, X, P> {
     sink: FileSink,
     publisher: Publisher,
     scout: Scout,
-    /// Of a job that aggregates, once they are loaded.
+    /// Keyed state, once loaded. `None` if the job does not aggregate.
     shards: Option<Shards>,
     register: Register,
     version: u64,
@@ -97,7 +97,7 @@ pub(crate) struct Engine<S, X, P> {
     spilled: Vec<String>,
     history: History,
     waits: Waits,
-    /// How much later than due the present batch began, milliseconds.
+    /// How late the current batch started, in milliseconds.
     delay_ms: u64,
 }
 
@@ -120,8 +120,8 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
         }
     }
 
-    /// Makes the register name this driver, so that older generations can no longer write it. Returns whether the job has
-    /// finished already.
+    /// Claims the register for this driver, which fences older generations. Returns whether the job has already
+    /// finished.
     ///
     /// # Errors
     /// If a newer generation exists, or the register belongs to another job.
@@ -174,17 +174,18 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
                 }
             }
         }
-        Err(StoreError("it changes faster than it can be claimed".to_owned()).into())
+        Err(StoreError("failed to claim it: too many concurrent writes".to_owned()).into())
     }
 
-    // Nothing counts of it before the register is made, and a register is made once: so a savepoint is never begun from twice.
+    // This takes effect only when the register is created, which happens once. So a savepoint is never restored twice.
     async fn begin(&self) -> Result<Register, EngineError> {
         let (job, generation, disk) = (self.setup.job.clone(), self.setup.generation, self.setup.disk);
         let Some(from) = self.setup.orders.from.clone() else { return Ok(Register::begin(&job)) };
         Ok(blocking(move || Savepoint::open(&from)?.begin(&job, generation, disk)).await??)
     }
 
-    /// Lets executors recognise the folders; whoever runs no batch has none.
+    /// Writes the sentinel files by which executors verify the shared directories. A driver that runs no batches needs
+    /// none.
     async fn leave_mark(&self, register: &Register) -> Result<Option<String>, EngineError> {
         if register.finished || self.setup.orders.rests {
             return Ok(None);
@@ -194,13 +195,15 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
         Ok(Some(blocking(move || shared::leave_mark(&job, disk, batch, generation)).await??))
     }
 
-    /// Runs until the input has ended and everything is published, or only publishes, if that is the order. [`Engine::claim`] comes first.
+    /// Runs until the input has ended and everything is published. In publish-only mode, just publishes. Call
+    /// [`Engine::claim`] first.
     ///
     /// # Errors
-    /// Whatever makes it impossible, or wrong, to go on. If somebody has to mend it, the register says what.
+    /// Any error that makes it impossible or unsafe to continue. If an operator must fix it, it is also stored in the
+    /// register.
     pub(crate) async fn run(&mut self) -> Result<(), EngineError> {
         let end = if self.setup.orders.rests { self.rest().await } else { self.go_on().await };
-        // State that cannot be read here may be readable on another agent, but people should know.
+        // Unreadable state may be readable on another agent, but operators should still see the error.
         if let Err(error) = &end
             && (error.is_final() || matches!(error, EngineError::State(_)))
         {
@@ -208,12 +211,12 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
             let register = Register { trouble, ..self.register.clone() };
             match timeout(FAREWELL, self.write(register)).await {
                 Ok(Ok(_)) => {}
-                // What it has found may be its successor's doing.
+                // The original error may have been caused by this driver's successor.
                 Ok(Err(error @ (EngineError::Fenced { .. } | EngineError::Superseded { .. }))) => {
                     return Err(error);
                 }
-                Ok(Err(error)) => warn!(%error, "cannot write down why the stream stops"),
-                Err(_) => warn!("no time to write down why the stream stops"),
+                Ok(Err(error)) => warn!(%error, "failed to store the last error in the register"),
+                Err(_) => warn!("timed out storing the last error in the register"),
             }
         }
         end
@@ -228,7 +231,8 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
             return Err(EngineError::OtherOwner(owner));
         }
         if self.register.committed.batch == 0 && self.register.plan.is_none() {
-            // No slot of this job has run: what is there is that of another one, or of one of this name on another cluster.
+            // No slot of this job has run, so any batch files belong to another job, possibly a namesake on another
+            // cluster.
             let job = self.setup.job.clone();
             if let Some(folder) = blocking(move || shared::used(&job)).await?? {
                 return Err(EngineError::Used(folder));
@@ -259,11 +263,11 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
     async fn rest(&mut self) -> Result<(), EngineError> {
         self.publish().await?;
         self.settle().await?;
-        info!(batch = self.register.committed.batch, "everything committed is published; the job rests");
+        info!(batch = self.register.committed.batch, "all committed output is published; stopping");
         Ok(())
     }
 
-    /// Writes down that the last batch has been published, if nothing does so yet.
+    /// Records in the register that the last batch is published, unless it already does.
     async fn settle(&mut self) -> Result<(), EngineError> {
         if self.register.published || self.register.committed.batch == 0 {
             return Ok(());
@@ -279,7 +283,7 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
         self.waits.clone()
     }
 
-    // A plan that has just been made is run at once; without input the source is looked at once per interval.
+    // The first plan runs immediately. Without input, the source is polled once per interval.
     fn pause(&self) -> Duration {
         let fresh = self.register.plan.as_ref().is_some_and(|plan| plan.batch == 1);
         if fresh { Duration::ZERO } else { self.setup.job.batch.interval }
@@ -289,7 +293,7 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
         let limits = self.limits();
         let begins = self.register.committed.batch == 0;
         let scan = match self.scout.scan(&self.register.committed.position, limits, &self.waits).await {
-            // Later on it may be a mount that comes back; a folder that never was there is a mistake.
+            // Later, a missing directory may be a mount that comes back. At the start it is a configuration error.
             Err(SourceError::Io { file, source }) if begins && source.kind() == ErrorKind::NotFound => {
                 return Err(SourceError::Absent { path: file }.into());
             }
@@ -304,11 +308,11 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
         self.write(planned).await.map(drop)
     }
 
-    /// Positions mean nothing in another source.
+    /// Rejects a source that was replaced, since positions are meaningless in a different source.
     fn check_source(&self, scan: &Scan) -> Result<(), SourceError> {
         let known = self.register.source.as_ref().zip(scan.source.as_ref());
         if known.is_some_and(|(was, is)| was != is) {
-            let detail = "it was deleted, and another one has its name".to_owned();
+            let detail = "it was deleted and recreated under the same name".to_owned();
             return Err(SourceError::Changed { file: "the topic".to_owned(), detail });
         }
         Ok(())
@@ -325,7 +329,7 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
         let started = Instant::now();
         let ahead = self.register.planned_position();
         let work = self.work(&plan);
-        // The input of the batch after is looked for while this one runs.
+        // Scan the input of the next batch while this one runs.
         let (limits, scout, waits) = (self.limits(), &mut self.scout, &self.waits);
         let ran = CancellationToken::new();
         let scanning = async {
@@ -354,7 +358,7 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
         self.waits.begin(Awaited::Checkpoint);
         let outcome = self.merge(&plan, done).await?;
         self.waits.set(Awaited::Checkpoint, None);
-        // Without the time that its successor's input took to be found.
+        // Excludes the time spent scanning the next batch's input.
         let ms = millis(run_for + merging.elapsed());
         let next = if plan.end_of_input { None } else { self.plan(batch + 1, &scan) };
         let mut register = batch::next_register(&self.register, outcome, next)?;
@@ -367,7 +371,7 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
         register.warning = self.setup.slots.warning().map(|text| text.chars().take(MAX_TROUBLE).collect());
         self.setup.probe.reach(Point::BeforeCommit, batch).await?;
         let commit_ms = self.write(register).await?;
-        // Known only now, so it reaches the register with the next write.
+        // The commit latency is known only now, so it reaches the register with the next write.
         if let Some(stats) = self.register.stats.last_mut() {
             (stats.commit_ms, stats.at) = (commit_ms, now_ms());
         }
@@ -380,7 +384,8 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
         Ok(())
     }
 
-    /// A slot cannot tell a file that is gone from one that only its own host does not see. One that is not here either will not be read.
+    /// Classifies a slot failure. A slot cannot tell a deleted file from one that only its host cannot see. If the
+    /// driver cannot see it either, the error is permanent.
     async fn slot_failed(&self, plan: &Plan, failure: SlotFailure) -> EngineError {
         let Input::Files(folder) = &self.setup.job.source.input else { return failure.into() };
         if !failure.transient {
@@ -430,7 +435,7 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
         outcome
     }
 
-    /// Writes the register; returns how many milliseconds that took.
+    /// Writes the register and returns the latency in milliseconds.
     async fn write(&mut self, register: Register) -> Result<u64, EngineError> {
         let (bytes, spilled) = self.encode(&register).await?;
         let started = Instant::now();
@@ -440,7 +445,7 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
                 return Err(EngineError::Fenced { mine: self.setup.generation, current: generation });
             }
             CasOutcome::Conflict { version } => match self.setup.store.get().await? {
-                // The very bytes that were to be written: an earlier attempt of this write has been applied.
+                // The register holds exactly these bytes, so an earlier attempt of this write was applied.
                 Some(found) if found.value == bytes => found.version,
                 _ => return Err(EngineError::Superseded { version }),
             },
@@ -470,7 +475,7 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
         self.publisher.publish(&self.register, &self.setup.store, &self.setup.probe, &self.waits).await
     }
 
-    // Staged files are safe to remove two commits after their batch; all of them once the job has finished.
+    // Staged files can be removed two commits after their batch, and all of them once the job has finished.
     async fn sweep(&mut self) {
         let committed = &self.register.committed;
         let batch = if self.register.finished { committed.batch } else { committed.batch.saturating_sub(2) };
@@ -490,8 +495,8 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
         });
         match swept.await {
             Ok(Ok(0)) => {}
-            Ok(Ok(count)) => debug!(count, "left-over files removed"),
-            Ok(Err(error)) | Err(error) => warn!(%error, "cannot remove left-over files"),
+            Ok(Ok(count)) => debug!(count, "removed orphaned files"),
+            Ok(Err(error)) | Err(error) => warn!(%error, "failed to remove orphaned files"),
         }
     }
 
@@ -539,7 +544,7 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
     }
 }
 
-// File work runs on threads of its own, so that leases, heartbeats and connections go on beside it.
+// File I/O runs on blocking threads, so that it does not delay leases, heartbeats and connections.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, EngineError> {

@@ -1,4 +1,4 @@
-//! Why an engine stops before its input has ended.
+//! Errors that stop the engine before the end of its input.
 
 use std::path::PathBuf;
 
@@ -12,32 +12,33 @@ use crate::sink::Refused;
 use crate::source::SourceError;
 use crate::state::StateError;
 
-/// A reason to stop. What has been committed is safe with each of them.
+/// An error that stops the engine. Committed data is safe in every case.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
     #[error("generation {mine} of this driver has been replaced by generation {current}")]
     Fenced { mine: u64, current: u64 },
-    #[error("somebody else writes the register of this job (version {version} found)")]
+    #[error("another writer has changed this job's register (found version {version})")]
     Superseded { version: u64 },
     #[error(
-        "the register was written by another job description (topology {found}, this one is {mine}): \
-         its state cannot be continued; submit the old description again, or use another job name"
+        "the job's state was written by an incompatible job file (topology {found}, now {mine}); \
+         resubmit the old job file, or use a new job name"
     )]
     OtherTopology { found: String, mine: String },
     #[error("the register belongs to job `{0}`")]
     OtherJob(String),
     #[error(
-        "checkpoint.path: it belongs to job `{0}`; choose another one, or empty it if that job is gone for good"
+        "checkpoint.path: already used by job `{0}`; choose another path, \
+         or empty this one if that job is no longer needed"
     )]
     OtherOwner(String),
     #[error(
-        "{} has files of batches that these masters know nothing of; a job that begins needs `sink.path` and `checkpoint.path` \
-         for itself: choose others, or empty them",
+        "{} contains files from batches unknown to these masters; a new job needs its own \
+         `sink.path` and `checkpoint.path`, so choose other paths or empty these",
         .0.display()
     )]
     Used(PathBuf),
     #[error(
-        "{0}; `checkpoint.path` has to be the same folder on every agent, with all that the job has left in it"
+        "{0}; `checkpoint.path` must be the same directory on every agent and contain all of the job's files"
     )]
     NoState(FileFault),
     #[error(transparent)]
@@ -62,12 +63,12 @@ pub enum EngineError {
     Savepoint(#[from] SavepointError),
     #[error(transparent)]
     Stopped(#[from] Stopped),
-    #[error("a thread for file work has ended: {0}")]
+    #[error("a blocking I/O task failed: {0}")]
     Thread(String),
 }
 
 impl EngineError {
-    /// Whether the data, the job description or a target is at fault: another driver would find the same.
+    /// Returns whether the data, the job file or a sink is at fault, so that another driver would fail in the same way.
     pub(crate) fn is_final(&self) -> bool {
         match self {
             Self::OtherTopology { .. }

@@ -1,8 +1,8 @@
-//! Lets a real driver fail at the named points between its steps, and a receiver at its own: for tests on real processes.
+//! Fail points for tests with real processes: crash a driver at a named point between its steps, or crash a receiver.
 //!
-//! `TEPUI_STREAM_FAIL_POINTS=Planned:2,Committed:9` ends the first generation when it has planned batch 2 or a later one, the second when it
-//! has committed batch 9 or a later one, and no other. Without the variable, as everywhere but in tests, a point costs one comparison.
-//! A generation may have another fate instead: see [`FailPoint`].
+//! `TEPUI_STREAM_FAIL_POINTS=Planned:2,Committed:9` kills the first generation once it has planned batch 2 or later,
+//! and the second once it has committed batch 9 or later. Other generations are unaffected. Without the variable, a
+//! point costs one comparison. [`FailPoint`] lists the other faults.
 
 use anyhow::Context;
 use nix::sys::signal::{Signal, raise};
@@ -14,23 +14,26 @@ use crate::environment;
 const VARIABLE: &str = "TEPUI_STREAM_FAIL_POINTS";
 const APPENDED: &str = "Appended";
 
-/// What happens to this generation.
+/// The fault injected into this generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FailPoint {
     Nothing,
-    /// `Planned:2`: it dies there, from this batch on.
+    /// `Planned:2`: the driver is killed at this point, from this batch on.
     Dies(Point, u64),
-    /// `Planned:2:pause`: it stands still there until SIGCONT, and learns of a successor from nothing but its own writes.
+    /// `Planned:2:pause`: the driver stops there until SIGCONT, and learns of a successor only through its own writes.
     Pauses(Point, u64),
-    /// `Unanswered`: the first answer to each write of the job's register is lost.
+    /// `Unanswered`: the first response to each write of the job's register is dropped.
     Unanswered,
-    /// `Appended`: its receivers die between writing down a request that asks for it and answering.
+    /// `Appended`: a receiver is killed between persisting and acknowledging a request that has the `tepui-fail-point`
+    /// header.
     Appended,
 }
 
 impl FailPoint {
+    /// Reads this generation's fail point from the environment.
+    ///
     /// # Errors
-    /// The variable names something that is no point: a test would wait for it in vain.
+    /// If the variable names an unknown point, which a test would otherwise wait for forever.
     pub(super) fn from_env(generation: u64) -> anyhow::Result<Self> {
         std::env::var(VARIABLE).map_or(Ok(Self::Nothing), |list| Self::parse(&list, generation))
     }
@@ -41,7 +44,7 @@ impl FailPoint {
         Ok(turn.and_then(|turn| all.get(turn).copied()).unwrap_or(Self::Nothing))
     }
 
-    /// Keeps from a driver that pauses what would end it before it has tried to write.
+    /// Suppresses `news` for a driver that pauses, so that it does not exit before it has attempted its write.
     pub(super) async fn muffle<T>(self, news: impl Future<Output = T>) -> T {
         let news = news.await;
         if matches!(self, Self::Pauses(..)) { std::future::pending().await } else { news }
@@ -63,14 +66,14 @@ fn point(text: &str) -> anyhow::Result<FailPoint> {
     found.with_context(|| format!("{VARIABLE}: {text} is not one of {:?} and a number", Point::ALL))
 }
 
-/// Hands the receivers' point on to an executor, if this generation has it.
+/// Passes the receiver fail point to an executor, if this generation has it.
 pub(super) fn hand_on(generation: u64, command: &mut v1::CommandInfo) {
     if matches!(FailPoint::from_env(generation), Ok(FailPoint::Appended)) {
         environment::set(command, VARIABLE, APPENDED.to_owned());
     }
 }
 
-/// Ends an executor that was handed the point; any other one goes on.
+/// Kills this executor if it was given the receiver fail point.
 pub(crate) fn appended() {
     if std::env::var_os(VARIABLE).is_some_and(|point| point == APPENDED) {
         let _gone = raise(Signal::SIGKILL);
@@ -82,13 +85,13 @@ impl Probe for FailPoint {
         let signal = match *self {
             Self::Dies(at, from) if at == point && batch >= from => Signal::SIGKILL,
             Self::Pauses(at, from) if at == point && batch >= from => Signal::SIGSTOP,
-            // That was the write which it was to try: for another one it would need executors, and they refuse it.
+            // The write under test is done. Another would need executors, which reject this stale driver.
             Self::Pauses(Point::MidPublish, from) if point == Point::Published && batch >= from => {
                 return Err(Stopped(point));
             }
             _ => return Ok(()),
         };
-        // Nothing is flushed, closed or told, as when somebody else does it.
+        // As with an external signal, nothing is flushed, closed or reported.
         let _sent = raise(signal);
         Ok(())
     }
@@ -99,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_generation_has_its_turn() {
+    fn each_generation_gets_its_own_fail_point() {
         let turn = |generation| FailPoint::parse("Planned:2,Committed", generation).unwrap();
         assert_eq!(turn(1), FailPoint::Dies(Point::Planned, 2));
         assert_eq!(turn(2), FailPoint::Dies(Point::Committed, 0));

@@ -1,7 +1,7 @@
-//! How many executors there are, and how many there should be. Pure, with the time as an argument.
+//! Executor accounting: tracks running executors against the desired count. Pure, with time passed as an argument.
 //!
-//! A task counts while it is connected, or may still connect: it is on its way up, or it ran when a new driver took over and has
-//! not come back yet. Task ids are never used twice.
+//! A task counts while it is connected or may still connect: it is starting, or it was running when this driver took
+//! over and has not reconnected yet. Task IDs are never reused.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,17 +9,17 @@ use tepui_sdk::v1::TaskState;
 
 use crate::shared::Shared;
 
-/// A launched task that has not connected after this time is given up.
+/// Timeout for a launched task that is neither running nor connected.
 const STARTUP_MS: u64 = 60_000;
-/// The same for a task that is said to run, but has never connected: it may be waiting for the driver's folders.
+/// Timeout for a running task that has never connected. It may be waiting for the shared directories.
 const ARRIVAL_MS: u64 = 20_000;
-/// The same for one that has. Connected executors find a new driver within a second or two.
+/// Timeout for a running task to reconnect. Executors find a new driver within a second or two.
 const ABSENCE_MS: u64 = 5_000;
-/// An agent that does not have the driver's folders gets no other executor for this long: somebody may mend it meanwhile.
+/// An agent that lacks the shared directories gets no executor for this long, after which it may have been fixed.
 const ESTRANGED_MS: u64 = 300_000;
-/// If no agent has had them, another one is hoped for this long.
+/// If no agent has had the shared directories, how long to wait for one that does.
 const HOPE_MS: u64 = 10_000;
-/// A job that has run for this long is not stopped any more for what its first executors would have found.
+/// After this time, a job is no longer stopped because only its driver's agent has the shared directories.
 const BEGINNING_MS: u64 = 60_000;
 
 #[derive(Clone, Debug)]
@@ -28,12 +28,12 @@ struct Member {
     running: bool,
     /// Launched by this driver, and never connected.
     expected: bool,
-    /// Since when it is in this state and not connected.
+    /// When it entered its current state or lost its connection.
     since_ms: u64,
     killed: bool,
 }
 
-/// A task that has to be killed, and its agent if it is known.
+/// A task to kill, and its agent if known.
 pub(super) type Victim = (String, Option<String>);
 
 /// The executors of one job, as this driver generation knows them.
@@ -45,11 +45,11 @@ pub(super) struct Fleet {
     launched: u64,
     members: BTreeMap<String, Member>,
     connected: BTreeSet<String>,
-    /// The agent of the driver, if executors there prove nothing.
+    /// The driver's agent, while executors on it do not count as proof that the directories are shared.
     home: Option<String>,
-    /// Some executor has found what it needs.
+    /// An executor has found the shared directories.
     proved: bool,
-    /// Agents whose last executor has not, which folder it was, and when.
+    /// Agents whose last executor missed a shared directory: which directory, and when.
     estranged: BTreeMap<String, (Shared, u64)>,
 }
 
@@ -68,12 +68,13 @@ impl Fleet {
         }
     }
 
-    /// For a job that begins: that its driver's agent has the folders is not enough if others lack them, since it would end with that agent.
+    /// Sets the driver's agent for a new job. If only that agent has the directories, the job would not survive its
+    /// loss.
     pub(super) fn begins_on(self, home: Option<String>) -> Self {
         Self { home, ..self }
     }
 
-    /// Takes what the master says about a task.
+    /// Handles a task status update.
     pub(super) fn on_status(&mut self, now_ms: u64, task: &str, agent: Option<String>, state: TaskState) {
         if state.is_terminal() || state.is_unreachable() || state == TaskState::TaskUnknown {
             self.members.remove(task);
@@ -90,7 +91,7 @@ impl Fleet {
         }
     }
 
-    /// Takes who is connected now.
+    /// Updates the set of connected executors.
     pub(super) fn on_connected(&mut self, now_ms: u64, executors: impl IntoIterator<Item = String>) {
         let connected: BTreeSet<String> = executors.into_iter().collect();
         for gone in self.connected.difference(&connected) {
@@ -113,22 +114,23 @@ impl Fleet {
         self.connected = connected;
     }
 
-    /// Takes that an executor has not found one of the driver's folders on its agent.
+    /// Records that an executor did not find a shared directory on its agent.
     pub(super) fn on_estranged(&mut self, now_ms: u64, agent: &str, folder: Shared) {
         self.estranged.insert(agent.to_owned(), (folder, now_ms));
     }
 
-    /// Returns the agents that do not have the driver's folders, as far as is known, and which one each lacks.
+    /// Returns the agents known to lack a shared directory, each with that directory.
     pub(super) fn estranged(&self) -> impl ExactSizeIterator<Item = (&str, Shared)> {
         self.estranged.iter().map(|(agent, (folder, _))| (agent.as_str(), *folder))
     }
 
-    /// Whether it makes sense to launch an executor on `agent`.
+    /// Returns whether an executor may be launched on `agent`.
     pub(super) fn trusts(&self, now_ms: u64, agent: &str) -> bool {
         self.estranged.get(agent).is_none_or(|(_, at_ms)| now_ms.saturating_sub(*at_ms) >= ESTRANGED_MS)
     }
 
-    /// Whether no executor can work away from home: each that was launched there has missed a folder, and no other agent has taken one since.
+    /// Returns whether no executor can work outside the driver's agent: every one launched elsewhere missed a shared
+    /// directory, and no other agent has taken one since.
     pub(super) fn is_hopeless(&self, now_ms: u64) -> bool {
         let last_ms = self.estranged.values().map(|(_, at_ms)| *at_ms).max();
         !self.proved
@@ -137,7 +139,7 @@ impl Fleet {
             && last_ms.is_some_and(|at_ms| now_ms.saturating_sub(at_ms) >= HOPE_MS)
     }
 
-    /// Takes a launch that had no effect.
+    /// Handles a launch that had no effect.
     pub(super) fn on_not_launched(&mut self, task: &str) {
         self.members.remove(task);
     }
@@ -155,8 +157,8 @@ impl Fleet {
         self.wanted.saturating_sub(there)
     }
 
-    /// Returns the tasks that have to be killed: those that never came, and connected ones beyond the wanted number. Each is
-    /// returned once.
+    /// Returns the tasks to kill: those that did not connect in time, and connected ones above the desired count. Each
+    /// is returned once.
     pub(super) fn surplus(&mut self, now_ms: u64) -> Vec<Victim> {
         let excess = self.connected.len().saturating_sub(self.wanted as usize);
         let beyond: BTreeSet<String> = self.connected.iter().rev().take(excess).cloned().collect();
@@ -175,7 +177,7 @@ impl Fleet {
         victims
     }
 
-    /// Returns the id of an executor that is being launched on `agent`.
+    /// Records the launch of an executor on `agent` and returns its task ID.
     pub(super) fn launch(&mut self, now_ms: u64, agent: Option<String>) -> String {
         self.launched += 1;
         let task = format!("{}-x{}-{}", self.job, self.generation, self.launched);
@@ -184,23 +186,23 @@ impl Fleet {
         task
     }
 
-    /// Returns how many executors count on `agent`.
+    /// Returns the number of executors on `agent` that have not been killed.
     pub(super) fn on_agent(&self, agent: &str) -> u32 {
         let there = self.members.values().filter(|m| !m.killed && m.agent.as_deref() == Some(agent)).count();
         u32::try_from(there).unwrap_or(u32::MAX)
     }
 
-    /// Wants another number of executors.
+    /// Sets the desired number of executors.
     pub(super) fn want(&mut self, wanted: u32) {
         self.wanted = wanted;
     }
 
-    /// Wants no executors any more: none is launched, whatever happens to those that run.
+    /// Sets the desired number to zero, so that no executor is launched or replaced.
     pub(super) fn retire(&mut self) {
         self.wanted = 0;
     }
 
-    /// Returns every task that may still run.
+    /// Returns every task that may still be running.
     pub(super) fn all(&self) -> Vec<Victim> {
         self.members.iter().map(|(task, member)| (task.clone(), member.agent.clone())).collect()
     }
@@ -234,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn launches_what_is_missing_and_never_reuses_a_name() {
+    fn launches_missing_executors_and_never_reuses_a_task_id() {
         let mut fleet = Fleet::new("job", 3, 2);
         assert_eq!(fleet.missing(0), 2);
         assert_eq!(fleet.launch(0, Some("a1".into())), "job-x3-1");
@@ -249,20 +251,20 @@ mod tests {
     }
 
     #[test]
-    fn executors_of_older_generations_are_waited_for_and_used_again() {
+    fn executors_of_older_generations_are_awaited_and_reused() {
         let mut fleet = Fleet::new("job", 2, 2);
         fleet.on_status(0, "job-x1-1", Some("a1".into()), TaskRunning);
         fleet.on_status(0, "job-x1-2", Some("a2".into()), TaskRunning);
         assert_eq!(fleet.missing(ABSENCE_MS - 1), 0);
         connect(&mut fleet, 100, &["job-x1-1"]);
         assert!(fleet.surplus(ABSENCE_MS - 1).is_empty());
-        assert_eq!(fleet.missing(ABSENCE_MS), 1, "the other one has not come back");
+        assert_eq!(fleet.missing(ABSENCE_MS), 1, "the other executor has not reconnected");
         assert_eq!(names(fleet.surplus(ABSENCE_MS)), ["job-x1-2"]);
         assert!(fleet.surplus(ABSENCE_MS).is_empty(), "killed once");
     }
 
     #[test]
-    fn a_lost_connection_is_given_time_and_too_many_are_killed() {
+    fn a_disconnect_has_a_grace_period_and_surplus_executors_are_killed() {
         let mut fleet = Fleet::new("job", 1, 1);
         let first = fleet.launch(0, None);
         fleet.on_status(10, &first, Some("a".into()), TaskRunning);
@@ -277,13 +279,13 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_without_the_drivers_folders_costs_its_executor_alone() {
+    fn an_agent_without_the_shared_directories_loses_only_its_executor() {
         let mut fleet = Fleet::new("job", 1, 2);
         let (first, second) = (fleet.launch(0, Some("a1".into())), fleet.launch(0, Some("a2".into())));
         for (task, agent) in [(&first, "a1"), (&second, "a2")] {
             fleet.on_status(10, task, Some(agent.into()), TaskRunning);
         }
-        assert!(fleet.surplus(10 + ABSENCE_MS).is_empty(), "it may still look for them");
+        assert!(fleet.surplus(10 + ABSENCE_MS).is_empty(), "it may still be waiting for the directories");
         connect(&mut fleet, 20, &[&first]);
         fleet.on_estranged(10_000, "a2", Shared::Sink);
         fleet.on_status(10_000, &second, None, TaskFailed);
@@ -291,38 +293,38 @@ mod tests {
         assert_eq!((fleet.missing(10_000), fleet.trusts(10_000, "a1")), (1, true));
         assert!(!fleet.trusts(10_000, "a2") && fleet.trusts(10_000 + ESTRANGED_MS, "a2"));
         connect(&mut fleet, 50_000, &[]);
-        assert!(!fleet.is_hopeless(100_000), "there is an agent that will do");
+        assert!(!fleet.is_hopeless(100_000), "one agent has the directories");
         let third = fleet.launch(310_000, Some("a2".into()));
         connect(&mut fleet, 311_000, &[&third]);
-        assert_eq!(fleet.estranged().len(), 0, "it was mended");
+        assert_eq!(fleet.estranged().len(), 0, "the agent was fixed");
     }
 
     #[test]
-    fn there_is_no_hope_once_no_agent_has_had_the_folders() {
+    fn the_job_fails_if_no_agent_has_the_shared_directories() {
         let mut fleet = Fleet::new("job", 1, 2);
         let (first, second) = (fleet.launch(0, Some("a1".into())), fleet.launch(0, Some("a2".into())));
         fleet.on_estranged(100, "a1", Shared::Checkpoint);
         fleet.on_status(100, &first, None, TaskFailed);
-        assert!(!fleet.is_hopeless(100 + HOPE_MS), "the other one may do");
+        assert!(!fleet.is_hopeless(100 + HOPE_MS), "the other agent may have the directories");
         fleet.on_estranged(20_000, "a2", Shared::Checkpoint);
         fleet.on_status(20_000, &second, None, TaskFailed);
         assert!(!fleet.is_hopeless(19_999 + HOPE_MS) && fleet.is_hopeless(20_000 + HOPE_MS));
     }
 
     #[test]
-    fn a_job_does_not_begin_with_folders_that_only_its_drivers_agent_has() {
+    fn a_new_job_fails_if_only_its_drivers_agent_has_the_directories() {
         for (working, hopeless) in [("home", true), ("a3", false)] {
             let mut fleet = Fleet::new("job", 1, 2).begins_on(Some("home".into()));
             let (first, second) = (fleet.launch(0, Some(working.into())), fleet.launch(0, Some("a2".into())));
             connect(&mut fleet, 20, &[&first]);
-            assert!(!fleet.is_hopeless(30), "nobody has missed anything");
+            assert!(!fleet.is_hopeless(30), "no executor has missed a directory");
             fleet.on_estranged(100, "a2", Shared::Checkpoint);
             fleet.on_status(100, &second, None, TaskFailed);
             let third = fleet.launch(3_000, Some("home".into()));
             connect(&mut fleet, 4_000, &[&first, &third]);
             assert_eq!(fleet.is_hopeless(100 + HOPE_MS), hopeless, "an executor on {working}");
             connect(&mut fleet, BEGINNING_MS, &[&first, &third]);
-            assert!(!fleet.is_hopeless(BEGINNING_MS), "it has begun");
+            assert!(!fleet.is_hopeless(BEGINNING_MS), "the startup period is over");
         }
     }
 

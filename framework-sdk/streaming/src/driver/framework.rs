@@ -1,4 +1,5 @@
-//! The driver as a framework: subscribes under its fixed id, keeps the wanted number of executors, and sends them home at the end.
+//! The driver's framework scheduler: subscribes under a fixed framework ID, maintains the desired number of executors,
+//! and shuts them down when the job finishes.
 
 use std::time::Duration;
 
@@ -23,24 +24,24 @@ use crate::receiver;
 use crate::shared::{self, Shared};
 use crate::waits::{Awaited, Waits};
 
-/// After a restart the master's word on running tasks is waited for this long before anything is launched.
+/// After a driver restart, how long to wait for task reconciliation before launching executors.
 const SETTLE: Duration = Duration::from_millis(1500);
-/// For this long executors are spread over agents; then any agent will do.
+/// How long to try spreading executors across agents before accepting any agent.
 const SPREAD: Duration = Duration::from_secs(3);
-/// Executors that find no place for this long are worth a word.
+/// How long executors may be unplaced before the shortage is reported.
 const SHORT: Duration = Duration::from_secs(5);
 const COUNTED_EVERY: Duration = Duration::from_secs(1);
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
-/// Offers are refused for this long while nothing is missing; a new need asks for them again.
+/// Decline filter while no executor is missing. Offers are revived when one is needed.
 const REFUSE_SECONDS: f64 = 600.0;
-/// Executors get this long to end by themselves.
+/// How long to wait for executors to exit when the job finishes.
 const FAREWELL: Duration = Duration::from_secs(3);
 const KILL_GRACE_MS: u64 = 1000;
 const FAILOVER_TIMEOUT_SECONDS: f64 = 3600.0;
-/// Agents without the driver's folders that are named at most.
+/// Maximum number of agents listed in a message about missing shared directories.
 const NAMED: usize = 3;
 
-/// Describes the framework of one job.
+/// Returns the `FrameworkInfo` of a job.
 pub(super) fn info(job: &Job, environment: &DriverEnvironment) -> v1::FrameworkInfo {
     use v1::framework_info::capability::Type;
     let capability = |kind: Type| v1::framework_info::Capability { r#type: Some(kind as i32) };
@@ -65,9 +66,9 @@ fn user() -> String {
 pub(super) struct Framework {
     job: Job,
     environment: DriverEnvironment,
-    /// What this driver has left in the folders that it shares with executors.
+    /// Name of this driver's sentinel file in the shared directories.
     mark: Option<String>,
-    /// The folder in which it is not any more.
+    /// The shared directory from which the sentinel file has disappeared, if any.
     lost: Option<Shared>,
     fleet: Fleet,
     roster: Roster,
@@ -75,13 +76,13 @@ pub(super) struct Framework {
     pool: mpsc::Sender<PoolEvent>,
     handle: Handle,
     began: Instant,
-    /// When launching may begin; known once subscribed.
+    /// When launching may begin. Set on subscription.
     settled_at: Option<Instant>,
-    /// Since when executors are missing.
+    /// Since when executors have been missing.
     missing_since: Option<Instant>,
-    /// Offers have been asked for since something was missing.
+    /// Offers have been revived for the current shortage.
     asked: bool,
-    /// When the disks of receivers were counted last.
+    /// When the receivers' disks were last counted.
     counted: Option<Instant>,
 }
 
@@ -113,15 +114,15 @@ impl Framework {
         }
     }
 
-    /// For a job that has committed nothing yet.
+    /// Marks the job as one that has not committed anything yet.
     pub(super) fn beginning(self) -> Self {
         Self { fleet: self.fleet.begins_on(std::env::var("MESOS_SLAVE_ID").ok()), ..self }
     }
 
-    /// Runs until `finished` is cancelled; then ends all executors and returns.
+    /// Runs until `finished` is canceled, then shuts down all executors.
     ///
     /// # Errors
-    /// If the master refuses this framework.
+    /// If the master rejects this framework.
     pub(super) async fn run(mut self, mut events: Events, finished: CancellationToken) -> Result<(), String> {
         let mut look = interval(LOOK_INTERVAL);
         let mut changes = self.roster.changes();
@@ -150,7 +151,7 @@ impl Framework {
             Event::Subscribed { again, .. } => {
                 let wait = if self.environment.generation > 1 { SETTLE } else { Duration::ZERO };
                 self.settled_at.get_or_insert_with(|| Instant::now() + wait);
-                // Refusals outlive a connection.
+                // Decline filters outlive a connection, so revive again.
                 self.asked = false;
                 info!(again, "subscribed");
             }
@@ -158,14 +159,19 @@ impl Framework {
             Event::Update(status) => {
                 let task = status.task_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default();
                 let agent = status.agent_id.as_ref().map(|id| id.value().to_owned());
-                info!(task, state = status.state().as_str_name(), message = status.message(), "executor");
+                info!(
+                    task,
+                    state = status.state().as_str_name(),
+                    message = status.message(),
+                    "executor status update"
+                );
                 if let Some((folder, agent)) = Shared::missed(status.message()).zip(agent.as_deref()) {
                     self.on_missed(agent, folder).await;
                 }
                 self.fleet.on_status(self.now_ms(), &task, agent, status.state());
                 if was_killed(&status) {
                     let reason = status.message().to_owned();
-                    // A full inbox is one that nobody reads, and then no slot runs either.
+                    // The inbox is full only if the engine is not reading it, and then no slot is running.
                     let _ = self.pool.try_send(PoolEvent::Killed { executor: task, reason });
                 }
             }
@@ -185,12 +191,13 @@ impl Framework {
         Ok(())
     }
 
-    /// An executor has not found one of this driver's folders. If the driver does not either, that is not the fault of the agent.
+    /// Handles an executor that missed a shared directory. The agent is not at fault if the driver's sentinel file is
+    /// gone here too.
     async fn on_missed(&mut self, agent: &str, folder: Shared) {
         self.lost = shared::lacking(&self.job, self.mark.as_deref()).await;
         if self.lost.is_none() {
             let folder_there = folder.describe(&self.job);
-            warn!(agent, "{folder_there} is another folder there, or none: its executor cannot work");
+            warn!(agent, "{folder_there} is missing or not shared on this agent; its executor cannot work");
             self.fleet.on_estranged(self.now_ms(), agent, folder);
         }
     }
@@ -199,7 +206,7 @@ impl Framework {
         if let Some(folder) = self.lost {
             let folder = folder.describe(&self.job);
             return Err(SlotFailure::transient(format!(
-                "{folder} is not what it was when this driver began"
+                "{folder} was replaced or emptied after this driver started"
             )));
         }
         let estranged = self.fleet.estranged();
@@ -213,17 +220,17 @@ impl Framework {
             .collect();
         let more = if count > NAMED { format!(" and {} more", count - NAMED) } else { String::new() };
         let text = format!(
-            "all agents have to see the same folders, and executors did not find those of the driver: {}{more}",
+            "executors did not find the driver's directories, which all agents must share: {}{more}",
             named.join(", ")
         );
         if self.fleet.is_hopeless(now_ms) { Err(SlotFailure::fatal(text)) } else { Ok(Some(text)) }
     }
 
-    /// Says how many executors run, if no offer has had room for the others for a while.
+    /// Describes the executor shortage, if no offer has fit the missing executors for a while.
     fn shortage(&self) -> Option<String> {
         self.missing_since.filter(|since| since.elapsed() >= SHORT)?;
         let (there, wanted) = (self.roster.executors().len(), self.fleet.wanted());
-        let agent = if self.receives() { "no further agent" } else { "no agent" };
+        let agent = if self.receives() { "no other agent" } else { "no agent" };
         Some(format!(
             "{there} of {wanted} executors run: {agent} offers `executors.cpus` and `executors.mem`"
         ))
@@ -232,7 +239,7 @@ impl Framework {
     async fn look(&mut self) -> Result<(), DriverGone> {
         let now_ms = self.now_ms();
         if self.receives() && self.counted.is_none_or(|at| at.elapsed() >= COUNTED_EVERY) {
-            // Wherever something was received, nobody else can read that disk.
+            // Every agent with WALs needs an executor, because no other process can read its disk.
             if let Ok(disks) = receiver::known(&self.job.checkpoint.path) {
                 self.counted = Some(Instant::now());
                 let disks = u32::try_from(disks.len()).unwrap_or(u32::MAX);
@@ -242,12 +249,12 @@ impl Framework {
         self.fleet.on_connected(now_ms, self.roster.executors());
         self.roster.report(self.standing(now_ms));
         if let Input::Received(receiver) = &self.job.source.input {
-            // Senders are refused then, and without their records there is no batch that would wait.
+            // With too few receivers, senders are rejected, so no batch exists that would report the stall.
             let too_few = (self.roster.executors().len() as u64) < receiver.copies;
             self.waits.set(Awaited::Receivers, self.shortage().filter(|_| too_few).as_deref());
         }
         for (task, agent) in self.fleet.surplus(now_ms) {
-            info!(task, "executor is killed: it is not needed, or has not come");
+            info!(task, "killing executor that is surplus or did not connect");
             self.kill(&task, agent).await?;
         }
         if self.fleet.missing(now_ms) == 0 {
@@ -275,7 +282,7 @@ impl Framework {
         let now_ms = self.now_ms();
         self.fleet.on_connected(now_ms, self.roster.executors());
         let spread = self.missing_since.is_none_or(|since| since.elapsed() < SPREAD);
-        // Spread over at least two agents, if there are two; of receivers only one can use an agent's disk.
+        // Spread over at least two agents if possible. Only one receiver can use an agent's disk.
         let per_agent = match spread {
             _ if self.receives() => 1,
             true => self.fleet.wanted().div_ceil(2),
@@ -332,8 +339,8 @@ impl Framework {
         self.handle.kill(task, agent, Some(KILL_GRACE_MS)).await
     }
 
-    // Executors are told that they are done, and killed if they do not listen. What is left goes with the framework, which the
-    // masters remove when its driver has finished.
+    // Asks executors to exit, and kills those that do not. Any that remain are removed with the framework, which the
+    // masters tear down when its driver has finished.
     async fn farewell(&mut self, events: &mut Events) {
         self.fleet.retire();
         self.roster.dismiss("the job has finished");
@@ -358,8 +365,8 @@ impl Framework {
     }
 }
 
-/// Whether an executor has ended by what it did, as far as can be seen: not by itself, nor on request, nor with its agent or host, which
-/// sends SIGTERM to everybody as it goes down.
+/// Returns whether an executor was probably killed because of its work: by the memory limit or a signal. SIGTERM does
+/// not count, since it is sent on request and to every process when an agent or host shuts down.
 fn was_killed(status: &v1::TaskStatus) -> bool {
     let limited = status.reason() == v1::task_status::Reason::ContainerLimitationMemory;
     let message = status.message();

@@ -1,18 +1,20 @@
-//! The figures of the last thousand batches, for whoever wants to see what happened in the night. They stand in two registers of their own, which are
-//! written now and then: what is newer is in the job's register. Nothing depends on them.
+//! Statistics of the last 1000 batches, for later inspection.
+//!
+//! They are written periodically to two separate registers; newer entries are in the job's register. Processing does
+//! not depend on them.
 
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 
 use crate::register::{BatchStats, HISTORY_KEY, LAGS_KEY, MAX_STATS, RegisterStore};
 
-/// Batches that are kept.
+/// Number of batches kept.
 const KEPT: usize = 1_000;
 
-/// The figures of one batch; older builds have written fewer.
+/// The statistics of one batch. Older builds wrote fewer columns.
 type Row = Vec<Option<u64>>;
 
-/// What each of the registers holds. Its names, and the order within rows, are read by dashboards and command lines.
+/// The value of each history register. Dashboards and the CLI depend on its field names and column order.
 #[derive(Default, Serialize, Deserialize)]
 struct Document {
     format: u32,
@@ -20,7 +22,7 @@ struct Document {
     batches: Vec<Row>,
 }
 
-/// Collects figures until they are written.
+/// Buffers batch statistics until they are written.
 #[derive(Default)]
 pub(super) struct History {
     batches: Vec<BatchStats>,
@@ -28,10 +30,11 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Takes note of what the job's register says of its last batches, and writes all down before it forgets any.
+    /// Collects the recent batch statistics from the job's register, and writes the history before that register drops
+    /// any.
     pub(super) async fn look(&mut self, stats: &[BatchStats], store: &impl RegisterStore) {
         let known = self.batches.last().map_or(0, |last| last.batch);
-        // The newest one's commit is not known yet.
+        // Skip the newest batch, whose commit latency is not known yet.
         let news = stats.iter().rev().skip(1).take_while(|one| one.batch > known).count();
         if news < MAX_STATS / 2 {
             return;
@@ -54,9 +57,9 @@ impl History {
 
 async fn write(store: &impl RegisterStore, key: &str, batches: Vec<Row>) {
     let text =
-        serde_json::to_vec(&Document { format: 1, batches }).expect("plain data always has a JSON form");
+        serde_json::to_vec(&Document { format: 1, batches }).expect("plain data always serializes to JSON");
     if let Err(error) = store.note(key, text).await {
-        debug!(%error, key, "the history is written later");
+        debug!(%error, key, "failed to write batch history; will retry");
     }
 }
 
@@ -64,7 +67,7 @@ async fn read(store: &impl RegisterStore) -> Option<Vec<BatchStats>> {
     let rows = |text: Vec<u8>| serde_json::from_slice::<Document>(&text).unwrap_or_default().batches;
     let times = rows(store.read_note(HISTORY_KEY).await.ok()?);
     let lags = rows(store.read_note(LAGS_KEY).await.ok()?);
-    // A driver may have died between the two writes, or been of a build without the second register.
+    // Rows may be missing: a driver may have died between the two writes, or predate the second register.
     let lags_at = |row: &Row| match lags.binary_search_by(|other| other.first().cmp(&row.first())) {
         Ok(index) => lags[index].as_slice(),
         Err(_) => &[],
@@ -131,18 +134,18 @@ mod tests {
             history.look(&recent, &store).await;
         }
         for key in [HISTORY_KEY, LAGS_KEY] {
-            // With room for numbers of batches that have six more digits.
+            // Leave room for batch numbers with six more digits.
             let bytes = store.read_note(key).await.unwrap().len() + 6 * KEPT;
             assert!(bytes < crate::register::MAX_REGISTER_BYTES, "{key}: {bytes}");
         }
         let kept = read(&store).await.unwrap();
-        assert!(kept.iter().all(|one| *one == stats(one.batch)), "all of it is kept");
+        assert!(kept.iter().all(|one| *one == stats(one.batch)), "all statistics are preserved");
         store.note(HISTORY_KEY, br#"{"format":1,"batches":[[8,1,2,3,4,5]]}"#.to_vec()).await.unwrap();
         let short = read(&store).await.unwrap().remove(0);
         assert_eq!(
             (short.batch, short.generation, short.delay_ms, short.state_bytes),
             (8, 5, 0, None),
-            "of an older build"
+            "a row from an older build"
         );
         let numbers: Vec<u64> = kept.iter().map(|one| one.batch).collect();
         let last = numbers[KEPT - 1];

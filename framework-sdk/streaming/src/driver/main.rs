@@ -1,4 +1,5 @@
-//! The driver's process: engine, executors' connections, framework and lease side by side, until one of them says it is over.
+//! Entry point of the driver process. Runs the engine, the executor listener, the framework scheduler and the lease
+//! concurrently until one of them ends.
 
 use std::net::SocketAddr;
 
@@ -26,14 +27,14 @@ use crate::wire::auth::JobKey;
 
 /// The job has finished: the masters do not launch the driver again.
 pub const EXIT_FINISHED: u8 = 0;
-/// Something went wrong that another launch may mend.
+/// A failure that a relaunch may fix.
 pub const EXIT_FAILED: u8 = 1;
-/// The data or the job description is at fault; another launch would find the same.
+/// The data or the job file is at fault, so a relaunch would fail in the same way.
 pub const EXIT_DATA: u8 = 65;
-/// Another generation has taken over: this process is a left-over and has touched nothing since.
+/// Another generation has taken over. This process is stale and has changed nothing since.
 pub const EXIT_REPLACED: u8 = 75;
 
-/// Runs the hidden subcommand `stream-driver` of `program`: everything else comes from the environment. Returns the exit code.
+/// Runs the hidden `stream-driver` subcommand of `program`, configured by environment variables. Returns the exit code.
 ///
 /// # Errors
 /// If the environment is not that of a supervised driver.
@@ -50,9 +51,14 @@ fn boxed_main(program: &Program) -> BoxFuture<'_, anyhow::Result<u8>> {
 async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
     let environment = DriverEnvironment::from_env()?;
     let job = environment::job().context("read the job")?;
-    anyhow::ensure!(job.name == environment.name, "job {} runs as driver {}", job.name, environment.name);
+    anyhow::ensure!(
+        job.name == environment.name,
+        "job name {} does not match driver name {}",
+        job.name,
+        environment.name
+    );
     if let Some((key, path)) = job.relative_path() {
-        error!(key, path = %path.display(), "a path has to be absolute");
+        error!(key, path = %path.display(), "path must be absolute");
         return Ok(EXIT_DATA);
     }
     let job = match job.with_program(program) {
@@ -62,9 +68,9 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
             return Ok(EXIT_DATA);
         }
     };
-    info!(job = job.name, generation = environment.generation, "driver starts");
+    info!(job = job.name, generation = environment.generation, "driver starting");
     let code = Box::pin(run(&job, &environment, environment::orders())).await?;
-    info!(code, "driver ends");
+    info!(code, "driver exiting");
     Ok(code)
 }
 
@@ -75,7 +81,7 @@ pub(super) async fn run(job: &Job, environment: &DriverEnvironment, orders: Orde
     let listener = TcpListener::bind(SocketAddr::new(environment::own_address().await, 0))
         .await
         .context("listen for executors")?;
-    let address = listener.local_addr().context("read the own address")?.to_string();
+    let address = listener.local_addr().context("get the listen address")?.to_string();
     let (reports, inbox) = pool::events();
     let roster = Roster::default();
     let store = || anyhow::Ok(MastersRegister::new(RegisterClient::from_environment(environment)?, probe));
@@ -90,7 +96,7 @@ pub(super) async fn run(job: &Job, environment: &DriverEnvironment, orders: Orde
         orders,
     });
     let (lease, waits, notes) = (Lease::from_environment(environment)?, engine.waits(), store()?);
-    // Both are signs of life that go on wherever the engine stands.
+    // Lease renewal and stall reporting must continue while the engine is blocked.
     let lease = async {
         tokio::select! {
             code = probe.muffle(Box::pin(keep_lease(lease))) => code,
@@ -108,14 +114,14 @@ pub(super) async fn run(job: &Job, environment: &DriverEnvironment, orders: Orde
     };
     let key = match key {
         Err(fault) if fault.is_final() => {
-            error!(%fault, "the job's key is needed before anything can begin");
+            error!(%fault, "failed to load or create the job key");
             return Ok(EXIT_DATA);
         }
         key => key?,
     };
     let gate = Gate::new(job, environment.generation, key);
     let listener = Listener::new(listener, gate, roster.clone(), reports.clone());
-    // The claim comes first: it fences older generations, and a finished job needs no framework any more.
+    // Claim first: that fences older generations, and a finished job needs no framework.
     let claimed = tokio::select! {
         claimed = engine.claim() => claimed,
         code = &mut lease => return Ok(code),
@@ -123,7 +129,7 @@ pub(super) async fn run(job: &Job, environment: &DriverEnvironment, orders: Orde
     match claimed {
         Ok(false) if !rests => {}
         Ok(_) => {
-            // Its last output may still have to wait for its target; that needs no executors.
+            // The last output may still need publishing, which needs no executors.
             return tokio::select! {
                 end = engine.run() => Ok(exit_code(end)),
                 code = &mut lease => Ok(code),
@@ -147,7 +153,7 @@ pub(super) async fn run(job: &Job, environment: &DriverEnvironment, orders: Orde
         }
         end
     };
-    // Executors are sent home only by a job that has finished; after anything else the next generation needs them.
+    // Only a finished job shuts down its executors. In every other case the next generation reuses them.
     let framework_ends = async {
         tokio::select! {
             ended = framework => ended,
@@ -163,7 +169,7 @@ pub(super) async fn run(job: &Job, environment: &DriverEnvironment, orders: Orde
         end = work => end,
         code = &mut lease => return Ok(code),
         ended = probe.muffle(&mut framework_ends) => {
-            warn!(reason = ended.err().unwrap_or_default(), "the master refuses this driver");
+            warn!(reason = ended.err().unwrap_or_default(), "the master rejected this driver");
             return Ok(EXIT_REPLACED);
         }
         () = &mut listening => return Ok(EXIT_FAILED),
@@ -172,8 +178,8 @@ pub(super) async fn run(job: &Job, environment: &DriverEnvironment, orders: Orde
     if code == EXIT_FINISHED {
         tokio::select! {
             ended = framework_ends => if let Err(reason) = ended {
-                // The work is done; the masters remove the framework and what is left of it.
-                info!(reason, "executors were not all seen to end");
+                // The work is done, and the masters remove the framework with its remaining tasks.
+                info!(reason, "could not confirm that all executors exited");
             },
             _ = lease => {}
             () = listening => {}
@@ -182,8 +188,8 @@ pub(super) async fn run(job: &Job, environment: &DriverEnvironment, orders: Orde
     Ok(code)
 }
 
-/// Keeps the lease; returns only with the exit code of a driver that must stop. Masters that cannot be reached stop commits, not the driver: it
-/// goes on by itself when they are back.
+/// Renews the lease, and returns an exit code only when the driver must stop. Unreachable masters block commits but do
+/// not stop the driver, which resumes when they return.
 async fn keep_lease(lease: Lease) -> u8 {
     loop {
         match lease.clone().keep().await {
@@ -192,7 +198,7 @@ async fn keep_lease(lease: Lease) -> u8 {
                 return EXIT_REPLACED;
             }
             LeaseLost::Expired { unrenewed_ms } => {
-                // Nothing can be committed meanwhile, and a successor would fence the next write.
+                // Continuing is safe: nothing can be committed meanwhile, and a successor would fence the next write.
                 warn!(
                     unrenewed_ms,
                     "the masters have not renewed the lease; nothing is committed until they do"

@@ -1,4 +1,4 @@
-//! The job's register in the masters' log.
+//! `RegisterStore` backed by the masters' replicated log.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use tracing::warn;
 use super::fail_point::FailPoint;
 use crate::register::{CasOutcome, REGISTER_KEY, RegisterStore, StoreError, Versioned};
 
-/// Between two tries while the masters cannot be reached. The client has its own, shorter ones.
+/// Retry interval while the masters are unreachable. The client also retries internally, at shorter intervals.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// Reads and writes through the masters, for as long as it takes: without them nothing can be committed, and what runs goes on.
-/// A driver that is not wanted any more learns so from its lease.
+/// Reads and writes the register through the masters, retrying without a limit. Nothing can be committed without them,
+/// but running work continues. A replaced driver finds out through its lease.
 pub(super) struct MastersRegister {
     client: RegisterClient,
     fail_point: FailPoint,
@@ -41,10 +41,10 @@ impl RegisterStore for MastersRegister {
         let value = bytes::Bytes::from(value);
         if self.fail_point == FailPoint::Unanswered {
             let answer = self.client.cas(REGISTER_KEY, expected, value.clone()).await;
-            warn!("an answer is lost on purpose: {answer:?}");
+            warn!("fail point: response lost on purpose: {answer:?}");
         }
         loop {
-            // The same bytes again: the masters recognise a write that was applied before its answer got lost.
+            // Retrying the same bytes is idempotent: the masters recognize a write whose response was lost.
             match self.client.cas(REGISTER_KEY, expected, value.clone()).await {
                 Ok(Cas::Ok(version)) => return Ok(CasOutcome::Ok { version }),
                 Ok(Cas::Conflict { version }) => return Ok(CasOutcome::Conflict { version }),
@@ -64,7 +64,7 @@ impl RegisterStore for MastersRegister {
         let found = self.client.get(key).await.map_err(failed)?;
         match self.client.cas(key, found.version, value.into()).await.map_err(failed)? {
             Cas::Ok(_) => Ok(()),
-            refused => Err(StoreError(format!("the register `{key}` is not written: {refused:?}"))),
+            refused => Err(StoreError(format!("failed to write register `{key}`: {refused:?}"))),
         }
     }
 }
@@ -73,7 +73,7 @@ async fn wait(error: &tepui_sdk::state::RegisterError) -> Result<(), StoreError>
     if let tepui_sdk::state::RegisterError::TooLarge(_) = error {
         return Err(StoreError(error.to_string()));
     }
-    warn!(%error, "the masters do not answer for the register; trying again");
+    warn!(%error, "register request to the masters failed; retrying");
     tokio::time::sleep(RETRY).await;
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Merges the slots' answers into the keyed state, and closes windows. File I/O and exact arithmetic, no decisions.
+//! Merges slot results into the keyed state and closes windows. Only file I/O and exact arithmetic; the engine makes
+//! the decisions.
 
 use super::error::EngineError;
 use crate::batch::{Outcome, SlotDone};
@@ -6,7 +7,7 @@ use crate::files::Disk;
 use crate::sink::files::FileSink;
 use crate::state::Shards;
 
-/// What merging needs to know.
+/// The parameters of one batch's merge.
 pub(super) struct Merger {
     pub(super) sink: FileSink,
     pub(super) disk: Disk,
@@ -16,7 +17,8 @@ pub(super) struct Merger {
 }
 
 impl Merger {
-    /// Adds the deltas of `done` to `shards`, closes what has ended at the watermark and stages its rows.
+    /// Merges the deltas of `done` into `shards`, closes the windows that have ended at the watermark, and stages their
+    /// rows.
     pub(super) fn merge(&self, shards: &mut Shards, done: Vec<SlotDone>) -> Result<Outcome, EngineError> {
         let mut deltas: Vec<_> =
             done.iter().filter_map(|answer| Some((answer.slot, answer.delta.as_ref()?))).collect();

@@ -1,15 +1,15 @@
-//! The driver: the one process that decides what a job's next batch is, and commits it.
+//! The driver: the single process that plans and commits a job's batches.
 //!
 //! ```text
-//! main.rs       the process: everything below side by side
-//! engine.rs     claim → recover → (run slots → commit → publish)*: generic over register, executors and probe
-//! merge.rs      slots' answers into keyed state and output files
-//! publisher.rs  committed output → the job's target, with patience
+//! main.rs              entry point: runs the parts below concurrently
+//! engine.rs            claim → recover → (run slots → commit → publish)*; generic over register, executors and probe
+//! merge.rs             slot results → keyed state and output files
+//! publisher.rs         committed output → the sink, with retries
 //! masters_register.rs  the register in the masters' log
-//! pool/         executors' connections, and which slot runs where
-//! framework.rs  offers, launches, reconciliation; fleet.rs counts
-//! probe.rs      the named points between the steps, for crash tests; fail_point.rs ends real drivers there
-//! error.rs      why an engine stops
+//! pool/                executor connections and slot scheduling
+//! framework.rs         offers, launches, reconciliation; fleet.rs: executor accounting
+//! probe.rs             named points between the steps, for crash tests; fail_point.rs kills real drivers there
+//! error.rs             errors that stop the engine
 //! ```
 
 mod engine;

@@ -1,21 +1,21 @@
-//! The named points between the steps of a batch: a driver may die at, or wake up late from, each of them.
+//! Hooks for crash tests: named points between the steps of a batch, at which a driver can be stopped or paused.
 
 use std::future::Future;
 
-/// Where the engine is.
+/// A point between two steps of the engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Point {
-    /// The register names this driver; nothing has been done yet.
+    /// This driver has claimed the register and done nothing else.
     Claimed,
-    /// Files of the last committed batch are published again.
+    /// The last committed batch has been republished.
     Recovered,
-    /// The batch to run is durable in the register.
+    /// The plan of the next batch is durable in the register.
     Planned,
-    /// Some slots have answered.
+    /// Some slots have returned results.
     MidSlots,
     /// Everything is staged.
     BeforeCommit,
-    /// The register has the batch; nothing of it is published.
+    /// The batch is committed, but none of it is published.
     Committed,
     /// Some files are published.
     MidPublish,
@@ -35,17 +35,17 @@ impl Point {
     ];
 }
 
-/// The engine has to stop where it is, as if its process had died.
+/// Makes the engine stop where it is, as if its process had died.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("stopped at {0:?}")]
 pub struct Stopped(pub Point);
 
-/// Is told of every point that is reached, and may hold the engine there or stop it.
+/// Called at every point. It may pause or stop the engine there.
 pub trait Probe: Send + Sync {
     fn reach(&self, point: Point, batch: u64) -> impl Future<Output = Result<(), Stopped>> + Send;
 }
 
-/// The probe of production: nothing happens.
+/// The no-op probe used in production.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NoProbe;
 

@@ -1,4 +1,5 @@
-//! Brings what a committed batch has staged to the job's target, for as long as that takes.
+//! Publisher: delivers the staged output of a committed batch to the job's sink, retrying transient errors without a
+//! limit.
 
 use tokio::task::JoinSet;
 
@@ -17,10 +18,10 @@ use crate::sink::table::TablePublisher;
 use crate::sink::webhook::WebhookPublisher;
 use crate::waits::Waits;
 
-/// Files that are published at one time: each waits for the disk.
+/// Number of files published concurrently. Each waits for an fsync.
 const FILES_AT_ONCE: usize = 8;
 
-/// The way out for one job's output. Publishing a batch again is harmless with each of them.
+/// The publisher for a job's sink. With every variant it is safe to publish a batch again.
 pub(super) enum Publisher {
     Files(FileSink),
     Postgres(Box<PostgresPublisher>),
@@ -47,10 +48,10 @@ impl Publisher {
         }
     }
 
-    /// Publishes the last committed batch of `register`.
+    /// Publishes the last committed batch of `register`, retrying transient errors.
     ///
     /// # Errors
-    /// If the target will never take it, or the probe says stop. Trouble that may pass is waited for.
+    /// If the sink rejects it permanently, or the probe stops the engine.
     pub(super) async fn publish(
         &mut self,
         register: &Register,
@@ -63,7 +64,7 @@ impl Publisher {
         match self {
             Self::Files(sink) => {
                 if batch == 0 {
-                    // Nothing has been committed yet: the last moment to find out that nothing could be published.
+                    // Check that publishing works before anything is committed.
                     let (sink, generation) = (sink.clone(), register.generation);
                     blocking(move || sink.try_out(generation)).await??;
                 }

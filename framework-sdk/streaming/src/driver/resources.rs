@@ -1,12 +1,12 @@
-//! What an executor takes out of an offer.
+//! Resource selection for executors and drivers.
 
 use tepui_proto::resources::{Amount, Millis, Resources};
 use tepui_sdk::v1;
 
 use crate::job::Executors;
 
-/// Returns the resources of one executor, taken from `offered`; `None` if there is not enough. Whatever is reserved for the
-/// role is taken like the rest, revocable resources are left.
+/// Takes the resources of one executor from `offered`, or returns `None` if they do not fit. Reserved and unreserved
+/// resources are treated alike; revocable ones are never used.
 pub(super) fn take(offered: &Resources, executors: &Executors) -> Option<Resources> {
     let mut taken = Resources::new();
     let mem = Millis(i64::try_from(executors.mem_mib).ok()?.checked_mul(1000)?);
@@ -28,7 +28,7 @@ pub(super) fn take(offered: &Resources, executors: &Executors) -> Option<Resourc
     Some(taken)
 }
 
-/// Returns the resources of a driver or executor before anybody has offered them.
+/// Returns plain CPU and memory resources for a driver or executor, not tied to an offer.
 pub(crate) fn scalars(cpus: f64, mem_mib: u64) -> Vec<v1::Resource> {
     let mem = i64::try_from(mem_mib).unwrap_or(i64::MAX).saturating_mul(1000);
     let cpus = Millis::from_f64(cpus).unwrap_or_default();
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn takes_from_several_pieces_or_nothing() {
+    fn combines_reserved_and_unreserved_resources_or_takes_nothing() {
         let executors = Executors { count: 1, cpus: 1.5, mem_mib: 64 };
         let offered = Resources::parse("cpus(web):1;cpus:1;mem:64;disk:100").unwrap();
         let taken = take(&offered, &executors).unwrap();

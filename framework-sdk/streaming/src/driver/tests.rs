@@ -1,4 +1,4 @@
-//! A whole driver against a scripted master, with executors in the same process.
+//! Tests of a complete driver against a scripted master, with in-process executors.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -27,13 +27,13 @@ use crate::wire::{FromExecutor, ToExecutor, read_frame, write_frame};
 const TOKEN: &str = "secret";
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Runs a driver to its end.
+/// Runs a driver until it exits.
 async fn run(job: &Job, environment: &DriverEnvironment) -> u8 {
     let end = timeout(PATIENCE, Box::pin(super::main::run(job, environment, Orders::default()))).await;
     end.expect("the driver is stuck").unwrap()
 }
 
-/// What the masters' log would hold.
+/// The job's register, as the masters' log would hold it.
 #[derive(Default)]
 struct Log {
     generation: u64,
@@ -43,7 +43,7 @@ struct Log {
 
 fn answer(log: &Mutex<Log>, call: &tepui::Call, token: Option<&str>) -> tepui::Response {
     let mut log = log.lock().unwrap();
-    // What is written to the job's other registers is forgotten.
+    // Writes to the job's other registers are discarded.
     let mut other = Log { generation: log.generation, ..Log::default() };
     let key =
         call.state_get.as_ref().map(call::StateGet::key).or(call.state_cas.as_ref().map(call::StateCas::key));
@@ -134,7 +134,7 @@ fn running(task: &v1::TaskInfo) -> v1::TaskStatus {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_driver_launches_executors_and_sends_them_home() {
+async fn a_driver_launches_executors_and_shuts_them_down() {
     let folder = tempfile::tempdir().unwrap();
     let job = job(folder.path(), true);
     let (mut master, log) = master(1).await;
@@ -179,7 +179,7 @@ async fn a_driver_launches_executors_and_sends_them_home() {
     };
     let (code, ()) = tokio::join!(run(&job, &environment), script);
     assert_eq!(code, EXIT_FINISHED);
-    while let Some(end) = timeout(PATIENCE, executors.join_next()).await.expect("executors end") {
+    while let Some(end) = timeout(PATIENCE, executors.join_next()).await.expect("executors exit") {
         assert_eq!(end.unwrap(), ExecutorEnd::Dismissed);
     }
     let mut seen: Vec<String> = Vec::new();
@@ -195,14 +195,14 @@ async fn a_driver_launches_executors_and_sends_them_home() {
     );
     assert_eq!(register["totals"]["filtered"], 10);
 
-    // Launched once more, a finished job only makes sure of its output.
+    // When relaunched, a finished job only verifies its output.
     log.lock().unwrap().generation = 2;
     let again = DriverEnvironment { generation: 2, ..environment };
     assert_eq!(run(&job, &again).await, EXIT_FINISHED);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_driver_that_subscribes_again_asks_for_offers_again() {
+async fn a_driver_revives_offers_after_resubscribing() {
     let folder = tempfile::tempdir().unwrap();
     let job = job(folder.path(), false);
     let (mut master, _log) = master(1).await;
@@ -215,13 +215,13 @@ async fn a_driver_that_subscribes_again_asks_for_offers_again() {
         }
     };
     tokio::select! {
-        code = run(&job, &environment) => panic!("the driver ends with {code}"),
+        code = run(&job, &environment) => panic!("the driver exited with {code}"),
         () = script => {}
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replaced_driver_leaves() {
+async fn a_replaced_driver_exits() {
     let folder = tempfile::tempdir().unwrap();
     let job = job(folder.path(), false);
     let (mut master, log) = master(1).await;
@@ -232,11 +232,11 @@ async fn a_replaced_driver_leaves() {
     };
     let (code, ()) = tokio::join!(run(&job, &environment), replace);
     assert_eq!(code, EXIT_REPLACED);
-    assert_eq!(run(&job, &environment).await, EXIT_REPLACED, "nor does it come back");
+    assert_eq!(run(&job, &environment).await, EXIT_REPLACED, "a rerun is fenced too");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_job_whose_folders_no_executor_sees_stops_and_says_where() {
+async fn a_job_whose_directories_no_executor_sees_stops_and_names_them() {
     let folder = tempfile::tempdir().unwrap();
     let job = job(folder.path(), true);
     let (mut master, log) = master(1).await;
@@ -247,7 +247,7 @@ async fn a_job_whose_folders_no_executor_sees_stops_and_says_where() {
                 Type::Revive => master.offer(vec![offer("a1"), offer("a2")]),
                 Type::Accept => {
                     for task in &call.call.accept.unwrap().operations[0].launch.clone().unwrap().task_infos {
-                        // What agents say of an executor that has not found the checkpoint folder.
+                        // The status of an executor that did not find the checkpoint directory.
                         let message = Some("command exited with status 66".to_owned());
                         let state = Some(v1::TaskState::TaskFailed as i32);
                         master.update(v1::TaskStatus { state, message, ..running(task) });
@@ -256,12 +256,12 @@ async fn a_job_whose_folders_no_executor_sees_stops_and_says_where() {
                 _ => {}
             }
         }
-        // The driver has hung up, and still has to end.
+        // The driver has disconnected but not exited yet.
         std::future::pending::<()>().await;
     };
     let code = tokio::select! {
         code = run(&job, &environment) => code,
-        () = script => unreachable!("it goes on until it is dropped"),
+        () = script => unreachable!("it runs until it is dropped"),
     };
     assert_eq!(code, EXIT_DATA);
     let register: serde_json::Value = serde_json::from_slice(&log.lock().unwrap().value).unwrap();
@@ -271,7 +271,7 @@ async fn a_job_whose_folders_no_executor_sees_stops_and_says_where() {
     }
 }
 
-/// Takes a slot as the executor `name` would, and hangs up.
+/// Connects as executor `name`, receives a slot, and disconnects.
 async fn take_a_slot(job: &Job, name: &str, log: &Mutex<Log>) {
     let register: serde_json::Value = serde_json::from_slice(&log.lock().unwrap().value).unwrap();
     let mut stream = TcpStream::connect(register["driver"]["address"].as_str().unwrap()).await.unwrap();
@@ -314,12 +314,12 @@ async fn a_slot_that_kills_every_executor_stops_the_job_and_is_named() {
                 _ => {}
             }
         }
-        // The driver has hung up, and still has to end.
+        // The driver has disconnected but not exited yet.
         std::future::pending::<()>().await;
     };
     let code = tokio::select! {
         code = run(&job, &environment) => code,
-        () = script => unreachable!("it goes on until it is dropped"),
+        () = script => unreachable!("it runs until it is dropped"),
     };
     assert_eq!(code, EXIT_DATA);
     let register: serde_json::Value = serde_json::from_slice(&log.lock().unwrap().value).unwrap();
@@ -330,7 +330,7 @@ async fn a_slot_that_kills_every_executor_stops_the_job_and_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sink_that_refuses_is_the_jobs_fault() {
+async fn a_permanent_sink_error_exits_with_the_data_error_code() {
     let folder = tempfile::tempdir().unwrap();
     let text = job(folder.path(), false).as_toml().to_owned();
     let (head, tail) = text.split_once("[sink]").unwrap();

@@ -1,5 +1,7 @@
-//! The highest driver generation that this executor has worked for. It never goes back, not even when the process restarts in
-//! its sandbox: a driver of a lower generation is a left-over.
+//! Fencing state of an executor: the highest driver generation that it has served.
+//!
+//! The value is stored in the sandbox and never decreases, even if the process restarts. A driver of a lower generation
+//! is stale.
 
 use std::fs;
 use std::io::{self, Write};
@@ -26,7 +28,7 @@ pub(crate) struct HighestGeneration {
 }
 
 impl HighestGeneration {
-    /// Reads what the sandbox remembers; nothing yet is generation 0.
+    /// Loads the value from the sandbox. A missing file means generation 0.
     pub(crate) fn load(sandbox: &Path) -> Result<Self, FileFault> {
         let path = sandbox.join(FILE);
         let generation = match fs::read(&path) {
@@ -36,8 +38,7 @@ impl HighestGeneration {
                 let content: Content =
                     serde_json::from_slice(&bytes).map_err(|e| FileFault::corrupt(&path, e.to_string()))?;
                 if content.format != FORMAT {
-                    let detail =
-                        format!("it has format {}, this version knows format {FORMAT}", content.format);
+                    let detail = format!("unsupported format {}, expected format {FORMAT}", content.format);
                     return Err(FileFault::corrupt(&path, detail));
                 }
                 content.generation
@@ -50,7 +51,7 @@ impl HighestGeneration {
         self.generation
     }
 
-    /// Remembers `generation`, durably, before anything is done for it. Returns false for a lower one.
+    /// Durably records `generation` before any work is done for it. Returns `false` if it is stale.
     pub(super) fn raise(&mut self, generation: u64) -> Result<bool, FileFault> {
         if generation <= self.generation {
             return Ok(generation == self.generation);
@@ -75,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_never_goes_back() {
+    fn the_generation_never_decreases() {
         let sandbox = tempfile::tempdir().unwrap();
         let mut highest = HighestGeneration::load(sandbox.path()).unwrap();
         assert_eq!(highest.get(), 0);

@@ -1,4 +1,4 @@
-//! Where the job's driver listens. The register says so; it is read at the leading master.
+//! Driver discovery: reads the driver's address from the job's register at the leading master.
 
 use std::future::Future;
 
@@ -7,24 +7,24 @@ use tepui_sdk::operator::Client;
 
 use crate::register::REGISTER_KEY;
 
-/// What the register says about the driver.
+/// The driver's location according to the register.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Location {
     Driver {
         address: String,
         generation: u64,
-        /// What it has left in the folders that it shares with executors.
+        /// Name of the driver's sentinel file in the shared directories.
         mark: Option<String>,
     },
     /// No driver has written the register yet.
     Nowhere,
-    /// The job has finished: executors are not needed any more.
+    /// The job has finished, so executors are no longer needed.
     Finished,
 }
 
 /// Finds the driver.
 pub(crate) trait Locate: Send + Sync {
-    /// Returns where the driver is, or why nobody can say.
+    /// Returns the driver's location, or why the lookup failed.
     fn locate(&self) -> impl Future<Output = Result<Location, String>> + Send;
 }
 
@@ -51,7 +51,7 @@ impl Locate for MastersLocate {
     }
 }
 
-/// Reads the address out of a register's value. Only the fields that executors need: the rest may be of a newer format.
+/// Parses only the register fields that executors need, since the rest may be in a newer format.
 fn read(value: &[u8]) -> Result<Location, String> {
     #[derive(Deserialize)]
     struct Part {
@@ -65,7 +65,7 @@ fn read(value: &[u8]) -> Result<Location, String> {
         mark: Option<String>,
     }
     let part: Part =
-        serde_json::from_slice(value).map_err(|error| format!("the register is not readable: {error}"))?;
+        serde_json::from_slice(value).map_err(|error| format!("failed to parse the register: {error}"))?;
     Ok(match part.driver {
         _ if part.finished => Location::Finished,
         None => Location::Nowhere,
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_register_says_where() {
+    fn the_driver_location_is_read_from_the_register() {
         let at = |text: &str| read(text.as_bytes());
         let found = at(r#"{"format":9,"finished":false,"driver":{"address":"h:1","generation":3},"new":1}"#);
         assert_eq!(found, Ok(Location::Driver { address: "h:1".into(), generation: 3, mark: None }));

@@ -1,4 +1,5 @@
-//! The executor's process: locate the driver, connect, serve, and again, until it is dismissed or nobody has needed it for long.
+//! Entry point of the executor process. Repeatedly locates the driver, connects and runs its slots, until it is
+//! dismissed or has had no driver for too long.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -23,28 +24,29 @@ use crate::shared::{self, Shared};
 
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_millis(500);
-/// Without any driver for this long, the executor gives its resources back.
+/// After this long without a driver, the executor exits to release its resources.
 const ORPHANED: Duration = Duration::from_secs(15 * 60);
-/// Network file systems may show a file some seconds after it was written elsewhere.
+/// How long to wait for the driver's sentinel file. Network file systems may show a new file only after some seconds.
 const HESITATION: Duration = Duration::from_secs(10);
 
-/// An executor whose receiver has failed goes on with its slots for this long.
+/// How long an executor keeps running slots after its receiver has failed.
 const FAILED: Duration = Duration::from_secs(5);
 
-/// Why an executor ended.
+/// Why an executor exited.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ExecutorEnd {
-    /// Nobody needs it any more: the job has finished, or the driver said so.
+    /// It is no longer needed: the job has finished, or the driver dismissed it.
     Dismissed,
     Orphaned,
-    /// The driver's folder is not the one that this agent has under the same path.
+    /// On this agent, the path does not lead to the directory that the driver uses.
     Estranged(Shared),
 }
 
-/// Runs the hidden subcommand `stream-executor` of `program`: everything else comes from the environment. Returns the exit code.
+/// Runs the hidden `stream-executor` subcommand of `program`, configured by environment variables. Returns the exit
+/// code.
 ///
 /// # Errors
-/// If the environment is not that of an executor's task.
+/// If the environment is not that of an executor task.
 pub async fn executor_main(program: &Program) -> anyhow::Result<u8> {
     boxed_main(program).await
 }
@@ -57,22 +59,22 @@ fn boxed_main(program: &Program) -> BoxFuture<'_, anyhow::Result<u8>> {
 
 async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
     let variable =
-        |name: &str| std::env::var(name).with_context(|| format!("the variable {name} is not set"));
+        |name: &str| std::env::var(name).with_context(|| format!("environment variable {name} is not set"));
     let job = environment::job().context("read the job")?;
     let job = job.with_program(program).context("find the functions that the job calls")?;
     let scope = variable(DRIVER_NAME)?;
     let masters = parse_masters(&variable(MASTERS)?);
     let name = variable("MESOS_TASK_ID")?;
     let sandbox = PathBuf::from(variable("MESOS_SANDBOX")?);
-    let client = Client::new(masters).context("make a client")?.patience(Duration::from_secs(3));
+    let client = Client::new(masters).context("create the master client")?.patience(Duration::from_secs(3));
     let mut highest = HighestGeneration::load(&sandbox).context("read the highest generation")?;
-    info!(executor = name, job = job.name, generation = highest.get(), "executor starts");
+    info!(executor = name, job = job.name, generation = highest.get(), "executor starting");
     let locate = MastersLocate::new(client, &scope);
     let receiving = async {
         let Input::Received(receiver) = &job.source.input else { return std::future::pending().await };
         let agent = std::env::var("MESOS_SLAVE_ID").unwrap_or_default();
         let reason = receive(&job, receiver, &agent, environment::own_address().await, Disk::DURABLE).await;
-        // The driver launches another one at once, and what is wrong here may last.
+        // Delay the exit: the driver relaunches immediately, and the problem may persist.
         tokio::time::sleep(FAILED).await;
         reason
     };
@@ -80,7 +82,7 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
         end = serve_driver(&job, &name, &locate, &mut highest, Disk::DURABLE, ORPHANED) => end,
         reason = receiving => anyhow::bail!("the receiver of this agent has failed: {reason}"),
     };
-    info!(?end, "executor ends");
+    info!(?end, "executor exiting");
     Ok(match end {
         ExecutorEnd::Dismissed => 0,
         ExecutorEnd::Orphaned => 1,
@@ -89,14 +91,14 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
             let folder_here = folder.describe(&job);
             error!(
                 agent,
-                "{folder_here} is not the folder in which the driver works: all agents have to see the same one"
+                "{folder_here} is not the directory that the driver uses; all agents must share it"
             );
             folder.exit_code()
         }
     })
 }
 
-/// Serves one driver after the other.
+/// Serves successive driver generations.
 pub(crate) async fn serve_driver(
     job: &Job,
     name: &str,
@@ -118,7 +120,7 @@ pub(crate) async fn serve_driver(
                     if since.elapsed() >= HESITATION {
                         return ExecutorEnd::Estranged(folder);
                     }
-                    debug!(?folder, "the driver's mark is not there, or not yet");
+                    debug!(?folder, "the driver's sentinel file is not visible yet");
                     tokio::time::sleep(RETRY_MAX).await;
                     continue;
                 }
@@ -129,9 +131,9 @@ pub(crate) async fn serve_driver(
                         info!(reason, "dismissed");
                         return ExecutorEnd::Dismissed;
                     }
-                    // A driver that was served is news; one that cannot be found yet is looked for many times.
+                    // Log a lost driver at info level. Failed connection attempts are frequent, so use debug level.
                     SessionEnd::Lost(reason) if proved => info!(address, reason, "driver lost"),
-                    SessionEnd::Lost(reason) => debug!(address, reason, "no driver"),
+                    SessionEnd::Lost(reason) => debug!(address, reason, "failed to connect to the driver"),
                 }
                 if proved {
                     wanted_at = Instant::now();
@@ -139,14 +141,14 @@ pub(crate) async fn serve_driver(
                 }
             }
             Ok(location) => debug!(?location, "no driver yet"),
-            Err(reason) => debug!(reason, "cannot read the job's register"),
+            Err(reason) => debug!(reason, "failed to read the job's register"),
         }
         tokio::time::sleep(backoff.next(rand::random())).await;
     }
     ExecutorEnd::Orphaned
 }
 
-/// Slots at once: one per whole processor, at least one.
+/// Returns the number of concurrent slots: one per whole CPU, and at least one.
 fn capacity(job: &Job) -> u32 {
     #[expect(
         clippy::cast_possible_truncation,

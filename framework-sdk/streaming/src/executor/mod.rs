@@ -1,10 +1,10 @@
-//! An executor: a command task that runs slots for whatever driver generation is the newest, and outlives its driver.
+//! The stream executor: a command task that runs slots for the newest driver generation and survives driver restarts.
 //!
 //! ```text
-//! locate.rs     where is the driver: the job's register
-//! generation.rs the highest generation seen, kept in the sandbox
-//! session.rs    one connection: prove, run slots, answer
-//! main.rs       locate, connect, serve, again
+//! locate.rs     finds the driver through the job's register
+//! generation.rs the highest generation seen, stored in the sandbox
+//! session.rs    one connection: handshake, run slots, return results
+//! main.rs       the locate, connect and serve loop
 //! ```
 
 mod generation;

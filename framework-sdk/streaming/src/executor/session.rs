@@ -1,4 +1,5 @@
-//! One connection to a driver: both prove who they are, then slots are run and answered until it ends.
+//! An executor's session with one driver: mutual authentication, then running slots and returning results until the
+//! connection ends.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -21,25 +22,25 @@ use crate::wire::{
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Answers that wait to be sent.
+/// Capacity of the queue of messages to the driver.
 const OUTBOX: usize = 64;
 
 /// How a session ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum SessionEnd {
-    /// The driver is gone, or cannot be talked to; a successor may be.
+    /// The driver is gone or unreachable. A successor may appear.
     Lost(String),
-    /// The driver does not need this executor any more.
+    /// The driver no longer needs this executor.
     Dismissed(String),
 }
 
-/// What an executor is, for all sessions.
+/// Executor state that is shared by all sessions.
 pub(super) struct Worker {
     job: Job,
     name: String,
     capacity: u32,
     disk: Disk,
-    /// Runners that nobody uses. They keep input files open.
+    /// Idle slot runners, kept because they hold input files open.
     idle: Arc<Mutex<Vec<SlotRunner>>>,
 }
 
@@ -48,7 +49,7 @@ impl Worker {
         Self { job: job.clone(), name: name.to_owned(), capacity, disk, idle: Arc::default() }
     }
 
-    /// Connects and serves one driver until the connection ends. `proved` is called once both sides have proved who they are.
+    /// Connects to a driver and serves it until the connection ends. Calls `proved` once the handshake has succeeded.
     pub(super) async fn serve(
         &self,
         address: &str,
@@ -57,18 +58,18 @@ impl Worker {
     ) -> SessionEnd {
         let stream = match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => stream,
-            Ok(Err(error)) => return SessionEnd::Lost(format!("connect to {address}: {error}")),
-            Err(_) => return SessionEnd::Lost(format!("connect to {address}: no answer")),
+            Ok(Err(error)) => return SessionEnd::Lost(format!("failed to connect to {address}: {error}")),
+            Err(_) => return SessionEnd::Lost(format!("failed to connect to {address}: timed out")),
         };
         drop(stream.set_nodelay(true));
         match timeout(HANDSHAKE_TIMEOUT, self.greet(stream, highest)).await {
             Ok(Ok((stream, generation))) => {
-                info!(address, generation, "driver found");
+                info!(address, generation, "connected to the driver");
                 proved();
                 self.work(stream, generation).await
             }
             Ok(Err(reason)) => SessionEnd::Lost(reason),
-            Err(_) => SessionEnd::Lost("the driver does not answer".to_owned()),
+            Err(_) => SessionEnd::Lost("the handshake with the driver timed out".to_owned()),
         }
     }
 
@@ -92,14 +93,14 @@ impl Worker {
         write_frame(&mut stream, &hello).await.map_err(broken)?;
         let welcome = read_frame(&mut stream).await.map_err(broken)?;
         let ToExecutor::Welcome { generation, nonce: theirs, mac } = welcome else {
-            return Err("the driver does not begin with a greeting".to_owned());
+            return Err("the driver's first message is not Welcome".to_owned());
         };
         let text = generation.to_string();
         if !key.verify(&auth::welcome_parts(&self.job.name, &text, &mine, &theirs), &mac) {
-            return Err("the driver does not know the job's key".to_owned());
+            return Err("the driver does not have the job key".to_owned());
         }
         if !highest.raise(generation).map_err(|error| error.to_string())? {
-            return Err(format!("a driver of generation {generation} is a left-over of {}", highest.get()));
+            return Err(format!("driver generation {generation} is stale, already saw {}", highest.get()));
         }
         let mac = key.mac(&auth::proof_parts(&self.job.name, &self.name, &theirs, &mine));
         write_frame(&mut stream, &FromExecutor::Proof { mac }).await.map_err(broken)?;
@@ -121,34 +122,36 @@ impl Worker {
         generation: u64,
         answers: mpsc::Sender<FromExecutor>,
     ) -> SessionEnd {
-        // Dropped with the session: what still runs for this driver then answers to nobody.
+        // Dropped with the session, which discards the results of slots that are still running.
         let mut slots = JoinSet::new();
         loop {
             while let Some(ended) = slots.try_join_next() {
                 if let Err(error) = ended {
-                    warn!(%error, "a slot ended badly");
+                    warn!(%error, "slot task failed");
                 }
             }
             let message = match timeout(SILENCE, read_frame(&mut reader)).await {
-                Err(_) => return SessionEnd::Lost(format!("the driver has been silent for {SILENCE:?}")),
+                Err(_) => return SessionEnd::Lost(format!("no message from the driver for {SILENCE:?}")),
                 Ok(Err(error)) => return SessionEnd::Lost(error.to_string()),
                 Ok(Ok(message)) => message,
             };
             match message {
                 ToExecutor::Ping => {
-                    // A full outbox is traffic enough.
+                    // If the queue is full, its messages serve as heartbeats.
                     let _ = answers.try_send(FromExecutor::Pong);
                 }
                 ToExecutor::Run { task } if task.generation == generation => {
-                    debug!(batch = task.batch, slot = task.slot, "slot begins");
+                    debug!(batch = task.batch, slot = task.slot, "slot started");
                     slots.spawn(self.run(task, answers.clone()));
                 }
                 ToExecutor::Run { task } => {
-                    return SessionEnd::Lost(format!("it orders work of generation {}", task.generation));
+                    return SessionEnd::Lost(format!("received a task of generation {}", task.generation));
                 }
                 ToExecutor::Stop { reason, exit: true } => return SessionEnd::Dismissed(reason),
                 ToExecutor::Stop { reason, exit: false } => return SessionEnd::Lost(reason),
-                ToExecutor::Welcome { .. } => return SessionEnd::Lost("it greets twice".to_owned()),
+                ToExecutor::Welcome { .. } => {
+                    return SessionEnd::Lost("unexpected second handshake".to_owned());
+                }
             }
         }
     }
@@ -172,7 +175,7 @@ impl Worker {
                 Err(failure) => FromExecutor::Failed { attempt, failure },
             };
             if answers.send(answer).await.is_err() {
-                debug!("the driver that asked is gone");
+                debug!("the session has ended; dropping the slot result");
             }
         }
     }
@@ -188,5 +191,5 @@ async fn send(mut writer: OwnedWriteHalf, mut outbox: mpsc::Receiver<FromExecuto
             return error.to_string();
         }
     }
-    "the session is over".to_owned()
+    "the session has ended".to_owned()
 }

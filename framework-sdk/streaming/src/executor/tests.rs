@@ -1,5 +1,5 @@
-//! Drivers and executors over real connections in one process: executors outlive their driver, lost ones are replaced by the
-//! others, and strangers get nowhere.
+//! In-process tests of drivers and executors over real connections: executors outlive their driver, the slots of lost
+//! executors are reassigned, and unauthenticated peers are rejected.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -44,7 +44,8 @@ impl Probe for StopAt {
     }
 }
 
-/// Holds a driver of this generation until the executor with this sandbox has met it: another one might do all the work before.
+/// Pauses a driver of this generation until the executor with this sandbox has connected. Otherwise another executor
+/// might do all the work first.
 #[derive(Clone, Copy)]
 struct Meets<'a>(u64, &'a Path);
 
@@ -112,7 +113,7 @@ impl World {
         })
     }
 
-    /// Runs one driver generation to its end.
+    /// Runs one driver generation until it ends.
     async fn drive(&self, stop: impl Probe + Copy) -> (Result<(), EngineError>, Register) {
         let generation = self.register.next_generation();
         let key = JobKey::load_or_create(&self.job.checkpoint.place()).unwrap();
@@ -164,13 +165,13 @@ async fn executors_outlive_their_drivers() {
     world.start_executor("e2");
     for (point, batch) in [(Point::MidSlots, 3), (Point::BeforeCommit, 5), (Point::Committed, 9)] {
         let (end, _) = world.drive(StopAt(Some((point, batch)))).await;
-        assert!(end.is_err(), "it was to stop at {point:?}");
+        assert!(end.is_err(), "the driver should have stopped at {point:?}");
     }
     let (end, register) = world.drive(Meets(4, &world.folder.path().join("e1"))).await;
     end.unwrap();
     assert_eq!(register.totals.records, RECORDS as u64);
     world.assert_counted_once();
-    while let Some(end) = timeout(PATIENCE, world.executors.join_next()).await.expect("executors end") {
+    while let Some(end) = timeout(PATIENCE, world.executors.join_next()).await.expect("executors exit") {
         assert_eq!(end.unwrap(), ExecutorEnd::Dismissed, "the same executors served all four drivers");
     }
     let highest = HighestGeneration::load(&world.folder.path().join("e1")).unwrap();
@@ -207,7 +208,7 @@ async fn a_lost_executors_slots_are_run_by_the_others() {
     world.assert_counted_once();
 }
 
-/// Finds the driver behind a relay.
+/// Locates the driver through a relay.
 struct Detour(MemoryLocate, String);
 
 impl Locate for Detour {
@@ -221,8 +222,8 @@ impl Locate for Detour {
     }
 }
 
-/// Passes on what executors and the driver say, until it keeps everything to itself: connections stay open, as behind a firewall that
-/// drops packets.
+/// Relays traffic between executors and the driver until `silent` is set. Connections then stay open, as behind a
+/// firewall that drops packets.
 async fn relay(listener: TcpListener, locate: MemoryLocate, silent: Arc<AtomicBool>) {
     async fn pass(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, silent: Arc<AtomicBool>) {
         let mut piece = [0; 4096];
@@ -276,7 +277,7 @@ async fn slots_of_an_executor_that_is_cut_off_from_its_driver_run_elsewhere() {
     end.unwrap();
     assert_eq!(end_of_other, ExecutorEnd::Dismissed);
     world.assert_counted_once();
-    let end = timeout(PATIENCE, world.executors.join_next()).await.expect("the executor ends");
+    let end = timeout(PATIENCE, world.executors.join_next()).await.expect("the executor exits");
     assert_eq!(
         end.unwrap().unwrap(),
         ExecutorEnd::Dismissed,
@@ -296,7 +297,7 @@ fn hello(job: &Job, highest_generation: u64, nonce: &str) -> FromExecutor {
     }
 }
 
-/// Greets a listener of generation 5, and returns what it says after the proof; none if it hangs up.
+/// Runs a handshake with a listener of generation 5. Returns its message after the proof, or `None` if it disconnects.
 async fn knock(job: &Job, greeting: FromExecutor, proof: impl Fn(&str) -> String) -> Option<ToExecutor> {
     let key = JobKey::load_or_create(&job.checkpoint.place()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -319,7 +320,7 @@ async fn knock(job: &Job, greeting: FromExecutor, proof: impl Fn(&str) -> String
 }
 
 #[tokio::test]
-async fn strangers_and_newer_executors_are_refused() {
+async fn unauthenticated_and_newer_executors_are_rejected() {
     let world = World::new();
     let job = &world.job;
     let key = JobKey::load_or_create(&job.checkpoint.place()).unwrap();
@@ -334,7 +335,7 @@ async fn strangers_and_newer_executors_are_refused() {
     let newer = knock(job, hello(job, 6, "mine"), knows).await;
     assert!(
         matches!(newer, Some(ToExecutor::Stop { exit: false, .. })),
-        "the driver is the left-over: {newer:?}"
+        "the driver is the stale side: {newer:?}"
     );
     let changed = |work_hash: Option<String>| FromExecutor::Hello {
         job: job.name.clone(),
@@ -350,11 +351,11 @@ async fn strangers_and_newer_executors_are_refused() {
         assert!(matches!(other, Some(ToExecutor::Stop { exit: true, .. })), "{other:?}");
     }
     let scaled = knock(job, changed(Some(job.work_hash())), knows).await;
-    assert_eq!(scaled, Some(ToExecutor::Ping), "only the number of executors is another one");
+    assert_eq!(scaled, Some(ToExecutor::Ping), "only the executor count differs");
 }
 
 #[tokio::test]
-async fn a_driver_of_a_lower_generation_is_refused() {
+async fn a_driver_of_a_lower_generation_is_rejected() {
     let world = World::new();
     let sandbox = tempfile::tempdir().unwrap();
     let mut highest = HighestGeneration::load(sandbox.path()).unwrap();
@@ -366,7 +367,7 @@ async fn a_driver_of_a_lower_generation_is_refused() {
         let (mut stream, _) = listener.accept().await.unwrap();
         let Ok(FromExecutor::Hello { highest_generation: 7, nonce, .. }) = read_frame(&mut stream).await
         else {
-            panic!("no greeting")
+            panic!("expected Hello")
         };
         let mac = key.mac(&crate::wire::auth::welcome_parts("net", "6", &nonce, "mine"));
         let welcome = ToExecutor::Welcome { generation: 6, nonce: "mine".into(), mac };
@@ -374,13 +375,13 @@ async fn a_driver_of_a_lower_generation_is_refused() {
         read_frame::<FromExecutor>(&mut stream).await.is_err()
     };
     let worker = super::session::Worker::new(&world.job, "x", 1, Disk::VOLATILE);
-    let serve = worker.serve(&address, &mut highest, || panic!("nothing was proved"));
+    let serve = worker.serve(&address, &mut highest, || panic!("the handshake must not succeed"));
     let (hung_up, end) = tokio::join!(driver, serve);
     assert!(hung_up);
-    assert!(format!("{end:?}").contains("left-over"), "{end:?}");
+    assert!(format!("{end:?}").contains("is stale"), "{end:?}");
 }
 
-/// Finds a driver that has left this mark, and does not answer.
+/// Locates an unreachable driver that has written this sentinel file.
 struct Marked(String);
 
 impl Locate for Marked {
@@ -390,7 +391,7 @@ impl Locate for Marked {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_executor_that_has_other_folders_than_its_driver_refuses_to_work() {
+async fn an_executor_that_does_not_share_the_drivers_directories_exits() {
     let (driver, here) = (World::new(), World::new());
     for world in [&driver, &here] {
         std::fs::create_dir_all(world.job.checkpoint.state_folder().path).unwrap();

@@ -1,4 +1,4 @@
-//! What a job does with data that is late, bad, changed, growing or spread over many files, and when its state is compacted.
+//! In-process engine tests: input that is late, bad, modified, growing or spread over many files, and state compaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,7 +15,7 @@ use crate::job::{Job, edit};
 use crate::register::{Register, RegisterStore};
 use crate::testing::{EACH_ONCE, recount_lines};
 
-/// Calls a function at every point; it may stop the engine.
+/// Probe that calls a function at every point. Returning `true` stops the engine.
 #[derive(Clone)]
 struct Watch(Arc<Mutex<dyn FnMut(Point, u64) -> bool + Send>>);
 
@@ -63,7 +63,7 @@ impl World {
         serde_json::from_slice(&found.value).unwrap()
     }
 
-    /// Every published file and every file of dead letters, with its content.
+    /// Returns every published file and dead-letter file, with its content.
     fn output(&self) -> BTreeMap<PathBuf, String> {
         let root = self.folder.path();
         let files = published_files(&root.join("out")).unwrap().into_iter().chain(self.dead_letters());
@@ -77,7 +77,7 @@ impl World {
         folder.map(|file| file.unwrap().path()).collect()
     }
 
-    /// Sums over all windows by key: (count, sum).
+    /// Returns (count, sum) per key, over all windows.
     fn sums(&self) -> BTreeMap<String, (i64, i64)> {
         let mut sums: BTreeMap<String, (i64, i64)> = BTreeMap::new();
         for file in published_files(&self.folder.path().join("out")).unwrap() {
@@ -104,9 +104,9 @@ fn write(path: &Path, body: &str) {
 }
 
 #[tokio::test]
-async fn late_records_are_counted_and_left_out() {
+async fn late_records_are_counted_and_dropped() {
     let world = World::new();
-    // The first batch reaches time 1000; the second holds two stragglers, one of a window that is still open.
+    // The first batch reaches time 1000. The second has two out-of-order records, one in a window that is still open.
     let body = records(0..9, |n| n * 10) + "9,k1,1000\n10,k0,899\n11,k0,995\n" + &records(12..20, |_| 1000);
     write(&world.input("a.csv"), &body);
     let register = world.peace(&[]).await.unwrap();
@@ -124,7 +124,7 @@ async fn bad_records_stop_the_job_or_are_counted() {
     let reason = "a.csv, record at byte 13: column `n`: `x` is no int";
     assert!(error.to_string().contains(reason), "{error}");
     let told = world.stored().await["trouble"].to_string();
-    assert!(told.contains(reason), "whoever looks at the register knows as well: {told}");
+    assert!(told.contains(reason), "the register must hold the error too: {told}");
 
     let other = World::new();
     fs::copy(world.input("a.csv"), other.input("a.csv")).unwrap();
@@ -152,7 +152,7 @@ async fn bad_records_stop_the_job_or_are_counted() {
 }
 
 #[tokio::test]
-async fn too_many_dead_letters_stop_the_job_until_it_is_told_to_skip() {
+async fn too_many_dead_letters_stop_the_job_until_it_is_set_to_skip() {
     let world = World::new();
     write(&world.input("a.csv"), &"x,k0,5\n".repeat(10_001));
     let changes = [("batch.max_records", Value::Integer(20_000)), ("slots", Value::Integer(1))];
@@ -163,7 +163,7 @@ async fn too_many_dead_letters_stop_the_job_until_it_is_told_to_skip() {
 }
 
 #[tokio::test]
-async fn a_dead_letter_says_where_its_line_begins() {
+async fn a_dead_letter_has_the_offset_of_its_line() {
     let world = World::new();
     fs::write(world.input("a.csv"), "n,k,t\r\n1,k0,5\r\n\r\nx,k0,5\r\ny,k0,5\r\n").unwrap();
     world.peace(&[("source.on_bad_record", text("dead_letter"))]).await.unwrap();
@@ -172,7 +172,7 @@ async fn a_dead_letter_says_where_its_line_begins() {
 }
 
 #[tokio::test]
-async fn output_arrives_without_hard_links_or_the_job_stops_before_it_begins() {
+async fn publishing_works_without_hard_links_or_fails_before_the_first_commit() {
     async fn run(world: &World, disk: Disk) -> Result<Register, EngineError> {
         write(&world.input("a.csv"), &records(0..40, |n| n * 9));
         let job = Job::from_toml_str(JOB).unwrap().with_base(world.folder.path()).unwrap();
@@ -217,21 +217,21 @@ async fn a_file_that_changes_after_it_was_planned_is_named() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_gone_before_it_was_read_stops_the_job() {
+async fn a_file_deleted_before_it_was_read_stops_the_job() {
     let world = World::new();
     write(&world.input("a.csv"), &records(0..5, |n| n));
     world.run(&[], Watch::new(|point, _| point == Point::Planned)).await.unwrap_err();
     fs::remove_file(world.input("a.csv")).unwrap();
-    // An empty folder may be one on which nothing is mounted at the moment.
+    // An empty directory may be an unmounted mount point.
     let error = world.peace(&[]).await.unwrap_err();
     assert!(!error.is_final(), "{error}");
     write(&world.input("other.txt"), "");
     let error = world.peace(&[]).await.unwrap_err();
-    assert!(error.is_final() && error.to_string().contains("a.csv is gone"), "{error}");
+    assert!(error.is_final() && error.to_string().contains("a.csv was removed"), "{error}");
 }
 
 #[tokio::test]
-async fn another_description_does_not_continue_the_register() {
+async fn an_incompatible_job_file_cannot_resume_the_register() {
     let world = World::new();
     write(&world.input("a.csv"), &records(0..40, |n| n));
     world.run(&[], Watch::new(|point, batch| point == Point::Published && batch == 1)).await.unwrap_err();
@@ -257,7 +257,7 @@ async fn state_is_compacted_and_survives_a_restart() {
     assert_eq!(deltas as u64, (27 - base) * 3);
     let files = fs::read_dir(world.folder.path().join("state/state")).unwrap().count();
     assert!(files <= 1 + deltas + 2 * 3, "{files} files are left");
-    // As a driver that knew no shards would have left it; the next two have eight.
+    // Rewrite the register in format 1, which has no shards. The next two drivers use eight.
     let mut old = stored.clone();
     old["format"] = 1.into();
     old["committed"]["state"] = serde_json::json!({ "base": state["shards"][0]["base"], "base_batch": base, "deltas": state["deltas"] });
@@ -275,7 +275,7 @@ async fn state_is_compacted_and_survives_a_restart() {
 }
 
 #[tokio::test]
-async fn a_driver_that_stops_anywhere_changes_nothing_of_the_output() {
+async fn a_driver_crash_at_any_point_leaves_the_output_unchanged() {
     let hopping = vec![("window.every", text("30ms"))];
     let session = vec![("window", toml::toml! { session_gap = "20ms" }.into())];
     for mut changes in [vec![], hopping, session] {
@@ -291,7 +291,7 @@ async fn a_driver_that_stops_anywhere_changes_nothing_of_the_output() {
             let world = World::new();
             write(&world.input("a.csv"), &body);
             let mut generations = 0;
-            // Every other generation gets one batch further; those between do not.
+            // Only every other generation advances by one batch.
             loop {
                 generations += 1;
                 let mut reached = BTreeSet::new();
@@ -306,7 +306,7 @@ async fn a_driver_that_stops_anywhere_changes_nothing_of_the_output() {
                     }
                     Err(error) => assert!(error.to_string().contains("stopped at"), "{error}"),
                 }
-                assert!(generations < 30, "{stop:?}: the job does not get on");
+                assert!(generations < 30, "{stop:?}: the job makes no progress");
             }
             assert_eq!(world.output(), expected, "{stop:?}, {changes:?}");
         }
@@ -314,9 +314,9 @@ async fn a_driver_that_stops_anywhere_changes_nothing_of_the_output() {
 }
 
 #[tokio::test]
-async fn a_time_in_the_far_future_is_bad_and_makes_nobody_late() {
+async fn a_far_future_event_time_is_a_bad_record_and_makes_no_record_late() {
     let world = World::new();
-    // Microseconds in the place of milliseconds.
+    // Microseconds instead of milliseconds.
     write(&world.input("a.csv"), &records(0..40, |n| if n == 3 { 1_734_701_000_000_000 } else { n }));
     let error = world.peace(&[]).await.unwrap_err().to_string();
     assert!(error.contains("column `t`") && error.contains("max_ahead"), "{error}");
@@ -324,12 +324,12 @@ async fn a_time_in_the_far_future_is_bad_and_makes_nobody_late() {
     assert_eq!((totals.records, totals.bad_records, totals.dropped_late), (40, 1, 0));
 }
 
-/// What is planned anew after a death has other records under the same number.
+/// Negative control: a batch that is replanned after a crash has different records under the same number.
 #[tokio::test]
-async fn without_the_durable_plan_a_dead_letter_is_there_twice() {
+async fn without_the_durable_plan_dead_letters_are_duplicated() {
     for plan_is_kept in [true, false] {
         let world = World::new();
-        // No time can be read, so every record is a dead letter.
+        // No event time can be parsed, so every record is a dead letter.
         write(
             &world.input("a.csv"),
             &records(1..41, |n| n).replace(",k0,", ",k0,x").replace(",k1,", ",k1,x"),
@@ -359,7 +359,7 @@ async fn without_the_durable_plan_a_dead_letter_is_there_twice() {
 }
 
 #[tokio::test]
-async fn generated_records_go_on_where_they_were() {
+async fn the_generator_resumes_from_its_position() {
     let generator =
         toml::toml! { kind = "generator" partitions = 3 records = 50 records_per_second = 100_000 };
     let values = toml::toml! {
@@ -384,7 +384,7 @@ async fn generated_records_go_on_where_they_were() {
 }
 
 #[tokio::test]
-async fn a_damaged_state_file_stops_the_job_and_is_named() {
+async fn a_corrupt_state_file_stops_the_job_and_is_named() {
     let world = World::new();
     write(&world.input("a.csv"), &records(0..40, |n| n));
     let long = [("window.size", text("1h"))];
@@ -400,13 +400,13 @@ async fn a_damaged_state_file_stops_the_job_and_is_named() {
 }
 
 #[tokio::test]
-async fn an_endless_source_takes_new_files_and_growing_ones() {
+async fn an_unbounded_source_reads_new_and_growing_files() {
     let world = World::new();
     write(&world.input("a.csv"), &(records(0..5, |n| n) + "5,k1"));
     let (grown, later) = (world.input("a.csv"), world.input("b.csv"));
     let watch = Watch::new(move |point, batch| {
         match (point, batch) {
-            // The half record is completed, another follows, and a second file appears.
+            // The partial record is completed, more follow, and a second file appears.
             (Point::Published, 1) => {
                 write(&grown, &records(0..8, |n| n));
                 write(&later, &records(8..20, |n| n));
@@ -418,7 +418,7 @@ async fn an_endless_source_takes_new_files_and_growing_ones() {
     });
     let end = world.run(&[("source.finite", Value::Boolean(false))], watch).await;
     assert!(matches!(end, Err(EngineError::Stopped(_))));
-    // The last commit stands in the register, whatever came after.
+    // The register holds the last commit, regardless of what happened after it.
     let register = world.peace(&[]).await.unwrap();
     assert_eq!((register.totals.records, register.finished), (20, true));
     let sum = |parity: i64| (0..20).filter(|n| n % 2 == parity).sum::<i64>();
@@ -426,7 +426,7 @@ async fn an_endless_source_takes_new_files_and_growing_ones() {
 }
 
 #[tokio::test]
-async fn many_files_go_beside_the_register() {
+async fn the_position_of_many_files_spills_out_of_the_register() {
     let world = World::new();
     for file in 0..900 {
         write(&world.input(&format!("part-of-a-longer-name-{file:06}.csv")), &records(file..file + 1, |n| n));
@@ -434,7 +434,7 @@ async fn many_files_go_beside_the_register() {
     let large = [("batch.max_records", Value::Integer(1000))];
     world.run(&large, Watch::new(|point, batch| point == Point::Committed && batch == 14)).await.unwrap_err();
     let stored = world.stored().await;
-    assert!(stored["committed"]["position"]["$file"]["sha256"].is_string(), "the position went to a file");
+    assert!(stored["committed"]["position"]["$file"]["sha256"].is_string(), "the position was spilled");
     let register = world.peace(&large).await.unwrap();
     assert_eq!((register.totals.records, register.committed.position.len()), (900, 900));
     let sums = world.sums();
@@ -442,7 +442,7 @@ async fn many_files_go_beside_the_register() {
 }
 
 #[tokio::test]
-async fn rows_get_the_columns_of_a_table() {
+async fn a_join_appends_the_columns_of_a_table() {
     let world = World::new();
     write(&world.input("a.csv"), &records(0..20, |n| n));
     let table = world.folder.path().join("names.csv");
@@ -484,7 +484,7 @@ async fn rows_get_the_columns_of_a_table() {
     assert!(error.contains("names.csv: No such file"), "{error}");
     fs::write(other.folder.path().join("names.csv"), "id,name,weight\nk1,one,x\n").unwrap();
     let error = other.peace(&with("drop")).await.unwrap_err().to_string();
-    assert!(error.contains("names.csv: line 2: `x` is no int"), "{error}");
+    assert!(error.contains("names.csv: line 2: `x` is not a valid int"), "{error}");
     fs::copy(&table, other.folder.path().join("names.csv")).unwrap();
     assert_eq!(other.peace(&with("drop")).await.unwrap().totals.filtered, 10);
     assert_eq!(rows(&other), BTreeSet::from([pair("k1", "one")]));

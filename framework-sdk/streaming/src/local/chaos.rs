@@ -1,9 +1,11 @@
-//! Crash tests: drivers die at named points or fall asleep there, successors take over, left-overs wake up and go on.
+//! Crash tests: drivers die or pause at named points, successors take over, and stale drivers wake up and continue.
 //!
-//! Each seed is one run over its own numbered records: from files to files, a PostgreSQL table or a register, or from one Kafka topic to
-//! another. The recount at the end reads only the input and what was published. The negative controls switch off what protects
-//! the output: for files the register's fence and the sink's refusal to replace files (which alone stops most left-overs), for
-//! tables and topics their markers; the recount then has to find something, and so has `recount.py`.
+//! Each seed is one run over its own numbered records: from files to files, to a PostgreSQL table or to a register, or
+//! from one Kafka topic to another. The final recount reads only the input and the published output.
+//!
+//! The negative controls disable the protections. For files these are the register's fencing and the sink's no-replace
+//! rule (which alone stops most stale drivers); for tables and topics, the commit markers. Both the recount and
+//! `recount.py` must then find errors.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,13 +28,13 @@ use crate::testing::{Apache, Broker, EACH_ONCE, Minio, Postgres as Server, recou
 
 const MAX_GENERATIONS: u32 = 12;
 
-/// What happens to one generation.
+/// The fault injected into one generation.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fate {
     Lives,
-    /// Ends at the n-th time that it reaches the point.
+    /// Dies the n-th time it reaches the point.
     Dies(Point, u32),
-    /// Sleeps there until it is woken, and then goes on as if nothing had happened.
+    /// Pauses there until it is woken, and then continues as if nothing had happened.
     Sleeps(Point, u32),
 }
 
@@ -59,7 +61,7 @@ impl Probe for ChaosProbe {
     }
 }
 
-/// Where a seed's output goes; with Kafka its input comes from there as well.
+/// The sink of a seed. With Kafka it is also the source.
 #[derive(Clone)]
 enum Place {
     Files,
@@ -68,13 +70,13 @@ enum Place {
     Kafka(Arc<Broker>),
 }
 
-/// What a seed runs on, and what protects its output.
+/// The environment of a seed, and which protections are enabled.
 #[derive(Clone)]
 struct World {
     place: Place,
     fenced: bool,
     disk: Disk,
-    /// Has the state, instead of a folder.
+    /// If set, state is stored here instead of in a directory.
     bucket: Option<Arc<Minio>>,
 }
 
@@ -84,7 +86,7 @@ impl World {
     }
 }
 
-/// The input of one seed, and the answer.
+/// The input of one seed, from which the expected output is computed.
 struct Data {
     seed: u64,
     aggregate: bool,
@@ -110,7 +112,7 @@ impl Data {
         Self { seed, aggregate: rng.random_bool(0.6), records }
     }
 
-    /// Writes the same into partitions of a topic, by transactions, some of which are given up and begun again.
+    /// Writes the records to a topic's partitions in transactions, some of which are aborted and repeated.
     async fn produce(&self, rng: &mut SmallRng, broker: &Broker) {
         let topic = format!("in-{}", self.seed);
         let partitions = rng.random_range(1..4);
@@ -174,7 +176,7 @@ impl Data {
         world.bucket.as_ref().map(|server| server.keep(&job)).unwrap_or(job)
     }
 
-    /// Reads the output alone.
+    /// Reads the published output directly from the sink.
     async fn output(&self, out: &Path, register: &MemoryRegister, world: &World) -> Vec<Vec<String>> {
         let url = match &world.place {
             Place::Postgres(url) => url,
@@ -219,7 +221,7 @@ impl Data {
         rows.into_iter().map(|row| columns.iter().map(|name| text(&row[*name])).collect()).collect()
     }
 
-    /// Says what is lost, doubled or wrong.
+    /// Compares the output with the input and reports lost, duplicated or wrong rows.
     fn recount(&self, output: Vec<Vec<String>>) -> Result<(), String> {
         let mut seen: BTreeMap<(String, String), (i64, i64)> = BTreeMap::new();
         for record in output {
@@ -251,7 +253,7 @@ impl Data {
         Err(format!("{lost} lost, {wrong} wrong, {} of {} rows", seen.len(), expected.len()))
     }
 
-    /// The window of a job that aggregates: as in its description, and what that means.
+    /// Returns the window of an aggregating job, as job file text and as a value.
     fn window(&self) -> (&'static str, Window) {
         match self.records.len() % 3 {
             0 => ("size = '100ms'", Window::Tumbling { size_ms: 100, offset_ms: 0 }),
@@ -264,16 +266,16 @@ impl Data {
     }
 }
 
-/// How a seed went.
+/// The outcome of one seed.
 #[derive(Default)]
 struct Report {
     generations: u32,
     slept: u32,
     refused: u64,
-    /// What no left-over may say.
+    /// Unexpected errors from drivers.
     complaints: Vec<String>,
     recount: Option<String>,
-    /// Of a job that passes records on: its output as `recount.py` takes it, and how many there were.
+    /// For a pass-through job: its output in the format of `recount.py`, and the number of input records.
     passed: Option<(Vec<String>, u64)>,
 }
 
@@ -315,7 +317,7 @@ async fn run_seed(seed: u64, world: &World) -> Report {
             all_ends.lock().unwrap().push((generation, end));
             generation
         });
-        // Left-overs wake up beside the new generation.
+        // Stale drivers wake up while the new generation runs.
         sleepers.retain(|(_, wake)| {
             let now = rng.random_bool(0.5);
             if now {
@@ -360,14 +362,14 @@ async fn run_seed(seed: u64, world: &World) -> Report {
     }
     for (generation, end) in ends.lock().unwrap().iter().filter(|(generation, _)| *generation != current) {
         match end {
-            // A left-over that slept after the last commit has nothing left to do.
+            // A stale driver that paused after the last commit has nothing left to do.
             Ok(()) | Err(EngineError::Stopped(_) | EngineError::Fenced { .. }) => {}
             Err(EngineError::Slot(failure)) if failure.message.contains("stopped at") => {}
-            // Its staged files and state may have been swept meanwhile: it stops, which is all it may do.
+            // Its staged files and state may have been swept meanwhile. Stopping is then correct.
             Err(EngineError::File(_) | EngineError::State(_) | EngineError::Slot(_)) if world.fenced => {}
             Err(EngineError::Sink(lost))
                 if matches!(world.place, Place::Register) && lost.key == "checkpoint.path" => {}
-            Err(error) => report.complaints.push(format!("left-over {generation}: {error}")),
+            Err(error) => report.complaints.push(format!("stale driver {generation}: {error}")),
         }
     }
     report.refused = register.refused();
@@ -378,7 +380,7 @@ async fn run_seed(seed: u64, world: &World) -> Report {
     report
 }
 
-/// Runs seeds, several at a time: most of each is waiting.
+/// Runs several seeds concurrently, since each one mostly waits.
 async fn run_seeds(seeds: std::ops::Range<u64>, world: World) -> Vec<(u64, Report)> {
     const AT_ONCE: usize = 8;
     let (mut running, mut reports) = (JoinSet::new(), Vec::new());
@@ -387,7 +389,7 @@ async fn run_seeds(seeds: std::ops::Range<u64>, world: World) -> Vec<(u64, Repor
             reports.push(running.join_next().await.unwrap().unwrap());
         }
         let mut world = world.clone();
-        // A broker that keeps the topics of all seeds makes each one slower than the one before.
+        // A fake broker gets slower with every topic, so use one per seed.
         if matches!(&world.place, Place::Kafka(broker) if matches!(**broker, Broker::Fake(_))) {
             world.place = Place::Kafka(Arc::new(Broker::fake().await));
         }
@@ -397,7 +399,7 @@ async fn run_seeds(seeds: std::ops::Range<u64>, world: World) -> Vec<(u64, Repor
     reports
 }
 
-/// Fails if anything was lost or doubled; returns how many left-overs there were, and how many of their writes were refused.
+/// Panics if any record was lost or duplicated. Returns the number of stale drivers and of their rejected writes.
 fn judge(reports: Vec<(u64, Report)>) -> (u32, u64) {
     let (mut generations, mut slept, mut refused) = (0, 0, 0);
     for (seed, report) in reports {
@@ -408,11 +410,12 @@ fn judge(reports: Vec<(u64, Report)>) -> (u32, u64) {
         slept += report.slept;
         refused += report.refused;
     }
-    println!("{generations} generations, {slept} left-overs, {refused} writes refused");
+    println!("{generations} generations, {slept} stale drivers, {refused} writes rejected");
     (slept, refused)
 }
 
-/// Fails unless both recounts find something, and say `word` of it. Who wins a race a seed does not decide, so seeds are run until then.
+/// Panics unless both recounts report an error that contains `word`. A seed does not determine who wins a race, so this
+/// tries seeds until one fails.
 async fn convict(world: World, word: &str) {
     for first in (0..400).step_by(10) {
         let reports = run_seeds(first..first + 10, world.clone()).await.into_iter().map(|(_, report)| report);
@@ -426,7 +429,7 @@ async fn convict(world: World, word: &str) {
             return;
         }
     }
-    panic!("the recount cannot fail");
+    panic!("the recount found no error with the protection disabled");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -434,7 +437,7 @@ async fn a_register_has_each_row_whatever_dies_or_wakes_up() {
     let world = World::of(Place::Register);
     let (slept, refused) = judge(run_seeds(seeds(60), world).await);
     if std::env::var_os("TEPUI_STREAM_SEED").is_none() {
-        assert!(slept > 15 && refused > 5, "the seeds do not reach what they are for");
+        assert!(slept > 15 && refused > 5, "the seeds produced too few stale drivers or fenced writes");
     }
 }
 
@@ -443,12 +446,12 @@ async fn nothing_is_lost_or_doubled_whatever_dies_or_wakes_up() {
     let world = World::of(Place::Files);
     let (slept, refused) = judge(run_seeds(seeds(220), world).await);
     if std::env::var_os("TEPUI_STREAM_SEED").is_none() {
-        assert!(slept > 100 && refused > 50, "the seeds do not reach what they are for");
+        assert!(slept > 100 && refused > 50, "the seeds produced too few stale drivers or fenced writes");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_the_fence_the_recount_finds_it() {
+async fn without_fencing_the_recount_finds_errors() {
     let world = World { fenced: false, disk: Disk::CARELESS, ..World::of(Place::Files) };
     convict(world, "").await;
 }
@@ -459,12 +462,12 @@ async fn a_table_has_each_row_once_whatever_dies_or_wakes_up() {
     let world = World::of(Place::Postgres(server.url()));
     let (slept, refused) = judge(run_seeds(seeds(40), world).await);
     if std::env::var_os("TEPUI_STREAM_SEED").is_none() {
-        assert!(slept > 20 && refused > 10, "the seeds do not reach what they are for");
+        assert!(slept > 20 && refused > 10, "the seeds produced too few stale drivers or fenced writes");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_the_marker_the_recount_finds_it() {
+async fn without_the_marker_the_recount_finds_duplicate_rows() {
     let Some(server) = Server::start().await else { return };
     let world = World { disk: Disk::CARELESS, ..World::of(Place::Postgres(server.url())) };
     convict(world, "twice").await;
@@ -476,18 +479,18 @@ async fn a_topic_has_each_message_once_whatever_dies_or_wakes_up() {
     let world = World::of(Place::Kafka(broker));
     let (slept, refused) = judge(run_seeds(seeds(30), world).await);
     if std::env::var_os("TEPUI_STREAM_SEED").is_none() {
-        assert!(slept > 15 && refused > 5, "the seeds do not reach what they are for");
+        assert!(slept > 15 && refused > 5, "the seeds produced too few stale drivers or fenced writes");
     }
 }
 
-/// In this seed a driver wakes up to publish a batch whose staged files were swept.
+/// In this seed a stale driver wakes up to publish a batch whose staged files have been swept.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_left_over_does_not_take_published_messages_for_lost() {
+async fn a_stale_driver_does_not_report_published_messages_as_lost() {
     let broker = Arc::new(Broker::fake().await);
     judge(run_seeds(38..39, World::of(Place::Kafka(broker))).await);
 }
 
-/// Four seeds unless `TEPUI_STREAM_SEEDS` says otherwise: nobody dies in the first two.
+/// Runs four seeds unless `TEPUI_STREAM_SEEDS` is set. No driver dies in the first two.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn apache_kafka_has_each_message_once_as_well() {
     let Some(server) = Apache::start() else { return };

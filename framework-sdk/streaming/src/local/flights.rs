@@ -1,4 +1,4 @@
-//! The example job over the real data gives the known answers.
+//! Test that the flights example job produces the known results on the real data set.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ fn examples() -> PathBuf {
 }
 
 #[tokio::test]
-async fn the_known_answers() {
+async fn the_flights_example_gives_the_known_results() {
     let folder = tempfile::tempdir().unwrap();
     let text = std::fs::read_to_string(examples().join("flights.toml")).unwrap();
     let path = |path: PathBuf| toml::Value::String(path.display().to_string());

@@ -1,4 +1,4 @@
-//! The generated records of the example job add up to what their closed forms say.
+//! Test that the sums of the generator example job match their closed forms.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,10 +9,10 @@ use super::{published_files, run};
 use crate::job::{Job, edit};
 
 #[tokio::test]
-async fn the_sums_are_those_of_the_closed_forms() {
+async fn the_sums_match_their_closed_forms() {
     let folder = tempfile::tempdir().unwrap();
     let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/numbers.toml");
-    // The same records as those of a minute, each stamped for a hundredth of it.
+    // The example's one minute of records, with event times compressed by a factor of 100.
     let changes = [
         ("source.records_per_second", Value::Integer(100_000)),
         ("window.size", Value::String("100ms".into())),

@@ -1,4 +1,5 @@
-//! The register in memory, with the same fence as the masters': generation and version are compared where the write is applied.
+//! In-memory register with the same fencing as the masters': generation and version are checked when a write is
+//! applied.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,9 +17,9 @@ struct Inner {
     version: u64,
     generation: u64,
     value: Vec<u8>,
-    /// Off only in tests that have to fail.
+    /// False only in negative-control tests.
     fenced: bool,
-    /// Writes that were refused because of their generation.
+    /// Number of writes rejected because of a stale generation.
     refused: u64,
     notes: BTreeMap<String, Vec<u8>>,
 }
@@ -32,14 +33,14 @@ impl Default for MemoryRegister {
 }
 
 impl MemoryRegister {
-    /// Begins a new generation: writers of older ones are refused from now on.
+    /// Starts a new generation. Writes from older ones are rejected from now on.
     pub fn next_generation(&self) -> u64 {
         let mut inner = self.lock();
         inner.generation += 1;
         inner.generation
     }
 
-    /// The register as `generation` sees it.
+    /// Returns a handle that writes as `generation`.
     pub(crate) fn writer(&self, generation: u64) -> MemoryWriter {
         MemoryWriter { register: self.clone(), generation }
     }
@@ -51,14 +52,14 @@ impl MemoryRegister {
 
 #[cfg(test)]
 impl MemoryRegister {
-    /// A register that takes every write: the negative control of crash tests.
+    /// Returns a register that accepts every write, for the negative control of crash tests.
     pub(crate) fn without_fence() -> Self {
         let register = Self::default();
         register.lock().fenced = false;
         register
     }
 
-    /// Changes it behind the back of all drivers.
+    /// Overwrites the value without changing the version.
     pub(crate) fn replace(&self, register: &serde_json::Value) {
         self.lock().value = register.to_string().into_bytes();
     }
@@ -68,7 +69,7 @@ impl MemoryRegister {
     }
 }
 
-/// The register as one generation sees it.
+/// A handle to the register for one generation.
 #[derive(Clone, Debug)]
 pub(crate) struct MemoryWriter {
     register: MemoryRegister,
@@ -101,10 +102,7 @@ impl RegisterStore for MemoryWriter {
     async fn note(&self, key: &str, value: Vec<u8>) -> Result<(), StoreError> {
         let mut inner = self.register.lock();
         if inner.fenced && self.generation != inner.generation {
-            return Err(StoreError(format!(
-                "the register `{key}` is that of generation {}",
-                inner.generation
-            )));
+            return Err(StoreError(format!("register `{key}` is fenced by generation {}", inner.generation)));
         }
         inner.notes.insert(key.to_owned(), value);
         Ok(())

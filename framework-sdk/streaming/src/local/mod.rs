@@ -1,7 +1,7 @@
-//! A job in one process: the same engine over a register in memory and slots in the same process.
+//! Local mode: runs a job in one process, with the same engine, an in-memory register and in-process slots.
 //!
-//! For trying out a job description, and for crash tests: the engine stops or sleeps at named points, successors take over,
-//! left-overs wake up late.
+//! It is for trying out a job file, and for crash tests in which the engine stops or pauses at named points, successors
+//! take over, and stale drivers wake up late.
 
 #[cfg(test)]
 mod behaviour;
@@ -38,7 +38,7 @@ pub use memory_register::MemoryRegister;
 pub(crate) use slots::LocalSlots;
 use twice::Twice;
 
-/// Counts and sums by key, in windows of 100 ms: what most tests here begin with.
+/// The base job of most tests here: counts and sums by key in 100 ms windows.
 #[cfg(test)]
 const JOB: &str = r#"
     name = "t"
@@ -66,18 +66,19 @@ const JOB: &str = r#"
     enabled = false
 "#;
 
-/// Runs a finite job to its end in this process, and returns the last register.
+/// Runs a finite job to completion in this process and returns the final register. Does not return for an unbounded
+/// source.
 ///
 /// # Errors
-/// Whatever stops the engine, or functions that the job calls and does not have; a source that never ends is waited for.
+/// Any error that stops the engine, or if the job calls functions that its program lacks.
 pub async fn run(job: &Job) -> Result<Register, EngineError> {
     run_alone(job, LocalSlots::new(job, Disk::DURABLE, NoProbe)).await
 }
 
-/// Does the same, but runs every slot twice: for tests of jobs with functions of their own.
+/// Runs a finite job like `run`, but runs every slot twice, to test that user-defined functions are deterministic.
 ///
 /// # Errors
-/// Also if a slot's output, state or counts are not the same both times.
+/// As for `run`, and if a slot's output, state or counts differ between the two runs.
 pub async fn check(job: &Job) -> Result<Register, EngineError> {
     let slots = || LocalSlots::new(job, Disk::DURABLE, NoProbe);
     run_alone(job, Twice(slots(), slots())).await
@@ -90,10 +91,11 @@ async fn run_alone(job: &Job, slots: impl Slots) -> Result<Register, EngineError
     Box::pin(run_on(job, &register, generation, slots, NoProbe, Disk::DURABLE, Orders::default())).await
 }
 
-/// Runs a job as one driver generation, which the probe may stop as if its process had died: the next generation goes on from there.
+/// Runs a job as one driver generation. The probe may stop it as if its process had died, and the next generation
+/// resumes from there.
 ///
 /// # Errors
-/// Whatever stops the engine.
+/// Any error that stops the engine.
 pub async fn run_generation<P: Probe + Clone>(
     job: &Job,
     register: &MemoryRegister,
@@ -104,7 +106,7 @@ pub async fn run_generation<P: Probe + Clone>(
     run_ordered(job, register, generation, probe, disk, Orders::default()).await
 }
 
-/// Does the same with a driver that is told something beside its job.
+/// Runs one driver generation with start options.
 pub(crate) async fn run_ordered<P: Probe + Clone>(
     job: &Job,
     register: &MemoryRegister,
@@ -141,10 +143,10 @@ async fn run_on(
     Ok(engine.register().clone())
 }
 
-/// Returns the published files of a sink folder, by name.
+/// Returns the published files of a sink directory, sorted by name.
 ///
 /// # Errors
-/// If the folder cannot be read.
+/// If the directory cannot be read.
 pub fn published_files(sink: &std::path::Path) -> std::io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for batch in std::fs::read_dir(sink)? {

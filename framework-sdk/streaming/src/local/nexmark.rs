@@ -1,4 +1,4 @@
-//! The queries of NEXMark and the word count, as they stand in `examples/`, give what plain loops over the same input give.
+//! Tests that the NEXMark queries and the word count in `examples/` match plain loops over the same input.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use crate::job::{Job, edit};
 use crate::source::{Piece, Range, RangeReader};
 use crate::time::{format_rfc3339_ms, parse_rfc3339_ms};
 
-/// Half a minute of them.
+/// 30 seconds of events.
 const EVENTS: u64 = 30_000;
 
 struct Event {
@@ -29,7 +29,7 @@ fn examples() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples")
 }
 
-/// Runs an example in small batches; returns the job and the lines that it has written, in order.
+/// Runs an example in small batches. Returns the job and its output lines, in order.
 async fn output(example: &str, changes: &[(&str, Value)]) -> (Job, Vec<String>) {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| Value::String(folder.path().join(name).display().to_string());
@@ -51,7 +51,7 @@ async fn output(example: &str, changes: &[(&str, Value)]) -> (Job, Vec<String>) 
     (job, lines)
 }
 
-/// Runs a query; returns what it has read and what it has written.
+/// Runs a query and returns its input and its output.
 async fn query(name: &str) -> (Vec<Event>, Vec<String>) {
     let count = i64::try_from(EVENTS).unwrap();
     let changes = [
@@ -61,7 +61,9 @@ async fn query(name: &str) -> (Vec<Event>, Vec<String>) {
     ];
     let (job, lines) = output(&format!("nexmark/{name}.toml"), &changes).await;
     let range = Range { file: "generator".into(), start: 0, end: EVENTS, records: EVENTS, crc: 0 };
-    let Piece::Lines(read) = RangeReader::new(&job).read(&range, &mut 0).unwrap() else { panic!("messages") };
+    let Piece::Lines(read) = RangeReader::new(&job).read(&range, &mut 0).unwrap() else {
+        panic!("expected lines")
+    };
     let events = String::from_utf8(read.data).unwrap().lines().map(event).collect();
     (events, lines)
 }
@@ -80,7 +82,7 @@ fn event(line: &str) -> Event {
     }
 }
 
-/// The bids of each window of ten seconds, with its start and end as they are written.
+/// Returns the events of each ten-second window, with its formatted start and end.
 fn windows(events: &[Event], every_ms: usize) -> Vec<(String, Vec<&Event>)> {
     let starts = (-10_000..30_000).step_by(every_ms);
     let within = |start: i64| events.iter().filter(move |event| (start..start + 10_000).contains(&event.ms));
@@ -90,7 +92,7 @@ fn windows(events: &[Event], every_ms: usize) -> Vec<(String, Vec<&Event>)> {
 }
 
 #[tokio::test]
-async fn queries_0_to_2_write_events_bids_and_some_of_them() {
+async fn queries_0_to_2_pass_through_convert_and_filter() {
     let (events, lines) = query("q0").await;
     assert!(lines.iter().eq(events.iter().map(|event| &event.line)));
     let (events, lines) = query("q1").await;

@@ -1,4 +1,5 @@
-//! The PostgreSQL sink against a real server: two drivers at once, a server that goes away, keys, and what is refused.
+//! Tests of the PostgreSQL sink against a real server: concurrent drivers, server outages, upserts and permanent
+//! errors.
 
 use std::time::Duration;
 
@@ -48,7 +49,7 @@ struct World {
     register: MemoryRegister,
 }
 
-/// Tells somebody of each batch that has been published.
+/// Probe that sends the number of each published batch to a channel.
 #[derive(Clone)]
 struct Tell(tokio::sync::mpsc::UnboundedSender<u64>);
 
@@ -62,7 +63,7 @@ impl Probe for Tell {
 }
 
 impl World {
-    /// Begins with `records` records; every third has the same key.
+    /// Creates an input of `records` records that cycle through three keys.
     fn new(records: u32) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let line = |n| format!("{n},k{},{n}.5,2013-01-01T00:00:00Z,{}\n", n % 3, n % 2 == 0);
@@ -94,7 +95,7 @@ fn texts(values: &[&str]) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tables_are_made_filled_and_updated() {
+async fn tables_are_created_filled_and_updated() {
     let Some(server) = Server::start().await else { return };
     let (url, world) = (server.url(), World::new(45));
     Server::query(&url, "ALTER ROLE tepui PASSWORD 'a secret'").await;
@@ -111,11 +112,11 @@ async fn tables_are_made_filled_and_updated() {
     assert_eq!(Server::query(&url, sums).await, [["45", "45", "1012.5", "23", "1356998400"]]);
     let marker = "SELECT job, batch FROM tepui_stream_commit";
     assert_eq!(Server::query(&url, marker).await, [["t", "6"]], "five batches and the end");
-    // A finished job that is launched again finds its marker.
+    // A relaunched finished job finds its marker.
     world.run(&url, &[]).await.unwrap();
     assert_eq!(Server::query(&url, "SELECT count(*) FROM rows").await, [["45"]]);
 
-    // Nobody gets in any more without encryption.
+    // From here on, TCP connections require TLS.
     let rules = server.ca_file().with_file_name("pg_hba.conf");
     std::fs::write(rules, "local all all trust\nhostssl all all 127.0.0.1/32 scram-sha-256\n").unwrap();
     Server::query(&url, "SELECT pg_reload_conf()").await;
@@ -127,7 +128,7 @@ async fn tables_are_made_filled_and_updated() {
     World::new(10).run(&server.tcp_url(), &encrypted).await.unwrap();
     assert_eq!(Server::query(&url, "SELECT count(*) FROM encrypted").await, [["10"]]);
 
-    // The last row of a key counts, within a batch and over all of them; a schema may be named.
+    // The last row of a key wins, within a batch and across batches. The table name may include a schema.
     Server::query(&url, "CREATE SCHEMA s").await;
     let other = World::new(45);
     let keyed = [("name", text("keyed")), ("sink.table", text("s.latest")), ("sink.key", texts(&["k"]))];
@@ -137,7 +138,7 @@ async fn tables_are_made_filled_and_updated() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_server_cannot_hold_is_a_bad_record() {
+async fn a_value_that_postgres_cannot_store_is_a_bad_record() {
     let Some(server) = Server::start().await else { return };
     let world = World::new(0);
     let lines = "1,a\0b,1,2013-01-01T00:00:00Z,true\n2,ab,1,0000-01-01T00:00:00Z,true\n3,ab,1,,true\n";
@@ -150,7 +151,7 @@ async fn what_the_server_cannot_hold_is_a_bad_record() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_stream_outlasts_its_server() {
+async fn the_stream_survives_server_outages() {
     let Some(mut server) = Server::start().await else { return };
     let (url, world) = (server.url(), World::new(300));
     let (tell, mut told) = tokio::sync::mpsc::unbounded_channel();
@@ -177,7 +178,7 @@ async fn two_drivers_that_publish_the_same_batch_at_once_have_one_effect() {
     let Some(server) = Server::start().await else { return };
     let world = World::new(0);
     let job = world.job(&server.url(), &[]);
-    let SinkTarget::Postgres(target) = &job.sink.target else { panic!("another target") };
+    let SinkTarget::Postgres(target) = &job.sink.target else { panic!("unexpected sink kind") };
     let sink = FileSink::new(&job, Disk::VOLATILE);
     sink.prepare().unwrap();
     let publisher = || PostgresPublisher::new(&job, target, sink.staging().to_owned(), true);
@@ -188,7 +189,7 @@ async fn two_drivers_that_publish_the_same_batch_at_once_have_one_effect() {
         let rows: Vec<_> = (0..50).map(|n| [row(n), vec![value::Value::Null]].concat()).collect();
         register.committed.batch = batch;
         register.committed.outputs = vec![sink.stage(batch, 1, 0, &rows).unwrap().unwrap()];
-        // Both have seen that the batch is not published yet.
+        // Both drivers see that the batch is not published yet.
         let filled =
             (one.fill(&register).await.unwrap().unwrap(), other.fill(&register).await.unwrap().unwrap());
         let (first, second) = tokio::join!(filled.0.apply(), filled.1.apply());
@@ -200,7 +201,7 @@ async fn two_drivers_that_publish_the_same_batch_at_once_have_one_effect() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_no_patience_mends_stops_the_job_and_names_the_key() {
+async fn permanent_errors_stop_the_job_and_name_the_key() {
     let Some(server) = Server::start().await else { return };
     let url = server.url();
     Server::query(
@@ -224,7 +225,10 @@ async fn what_no_patience_mends_stops_the_job_and_names_the_key() {
             "sink.url: database \"nowhere\" does not exist",
         ),
         (vec![("sink.url", text(&server.tcp_url()))], "sink.url: invalid configuration: password missing"),
-        (vec![("sink.password_file", text("/nowhere"))], "sink.password_file: read /nowhere: No such file"),
+        (
+            vec![("sink.password_file", text("/nowhere"))],
+            "sink.password_file: failed to read /nowhere: No such file",
+        ),
     ];
     for (changes, expected) in cases {
         let error = World::new(10)
@@ -234,15 +238,18 @@ async fn what_no_patience_mends_stops_the_job_and_names_the_key() {
         assert!(matches!(error, EngineError::Sink(_)) && error.to_string().contains(expected), "{error}");
         Server::query(&url, "DROP TABLE IF EXISTS tepui_stream_commit").await;
     }
-    // A cluster founded anew has forgotten the job; the database has not.
+    // A newly bootstrapped cluster does not know the job, but the database does.
     World::new(10).run(&url, &[]).await.unwrap();
     let error = World::new(10).run(&url, &[]).await.unwrap_err().to_string();
-    assert!(error.contains("has a row of another job `t`") && error.contains("another `name`"), "{error}");
-    // The database was taken back to a time before the last batches.
+    assert!(
+        error.contains("has a row of a different job named `t`") && error.contains("a new `name`"),
+        "{error}"
+    );
+    // The database was restored to a point before the last batches.
     let world = World::new(30);
     let name = [("name", text("restored"))];
     world.run(&url, &name).await.unwrap();
     Server::query(&url, "UPDATE tepui_stream_commit SET batch = 2 WHERE job = 'restored'").await;
     let error = world.run(&url, &name).await.unwrap_err().to_string();
-    assert!(error.contains("has batch 2 of job `restored` as the last one, and batch 4"), "{error}");
+    assert!(error.contains("batch 2 of job `restored`, but the next batch to publish is 4"), "{error}");
 }

@@ -1,4 +1,5 @@
-//! Savepoints: made while a job runs, begun from under another name, and refused where something does not fit.
+//! Savepoint tests: taking one from a running job, starting from it under another name, and rejecting incompatible or
+//! corrupt ones.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,7 +20,7 @@ use crate::submit::{begin_from, driver_spec};
 use crate::testing::{Minio, Postgres as Server};
 use crate::time::format_rfc3339_ms;
 
-/// Three milliseconds apart, so ten batches see three windows end.
+/// Records are 3 ms apart, so three windows close every ten batches.
 const RECORDS: i64 = 600;
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -55,7 +56,7 @@ impl World {
         Job::from_toml_str(&edit(JOB, changes).unwrap()).unwrap().with_base(self.folder.path()).unwrap()
     }
 
-    /// The same job under another name, with folders of its own.
+    /// Returns the same job with another name and its own directories.
     fn second(&self) -> Job {
         let changes = [("name", "second"), ("sink.path", "out-second"), ("checkpoint.path", "state-second")];
         self.job(&changes.map(|(key, value)| (key, text(value))))
@@ -74,7 +75,7 @@ impl World {
         take(job, &self.savepoint(), patience, async || read(register).await).await
     }
 
-    /// A savepoint after the seventh batch of the first job.
+    /// Takes a savepoint after the seventh batch of the first job.
     async fn rested(&self) -> MemoryRegister {
         let (job, register) = (self.job(&[]), MemoryRegister::default());
         run(&job, &register, Orders::default(), StopAt(Point::Published, 7)).await.unwrap_err();
@@ -109,7 +110,7 @@ async fn read(register: &MemoryRegister) -> Result<Vec<u8>, StoreError> {
     Ok(register.writer(0).get().await?.map(|found| found.value).unwrap_or_default())
 }
 
-/// Adds what a job has published up to a batch; no row may be there twice.
+/// Adds the rows that a job has published up to a batch. Panics on duplicates.
 fn add_rows(rows: &mut Rows, job: &Job, up_to: u64) {
     for file in published_files(&job.sink.path).unwrap() {
         let folder = file.parent().unwrap().file_name().unwrap().to_str().unwrap();
@@ -136,7 +137,7 @@ fn expected() -> Rows {
 }
 
 #[tokio::test]
-async fn a_job_begins_where_a_running_one_was() {
+async fn a_job_starts_from_the_savepoint_of_a_running_job() {
     let world = World::new();
     let (endless, register) =
         (world.job(&[("source.finite", Value::Boolean(false))]), MemoryRegister::default());
@@ -161,9 +162,9 @@ async fn a_job_begins_where_a_running_one_was() {
     let mut rows = Rows::new();
     add_rows(&mut rows, &world.job(&[]), batch);
     add_rows(&mut rows, &second, u64::MAX);
-    assert_eq!(rows, expected(), "what the one had published up to batch {batch}, and what the other did");
+    assert_eq!(rows, expected(), "the first job's output up to batch {batch}, plus the second's");
 
-    // The first one knows nothing of it.
+    // The first job is unaffected.
     run(&world.job(&[]), &register, Orders::default(), NEVER).await.unwrap();
     let mut rows = Rows::new();
     add_rows(&mut rows, &world.job(&[]), u64::MAX);
@@ -171,11 +172,11 @@ async fn a_job_begins_where_a_running_one_was() {
 }
 
 #[tokio::test]
-async fn there_is_no_savepoint_whose_output_is_still_to_come() {
+async fn a_savepoint_requires_published_output() {
     let world = World::new();
     let (job, register) = (world.job(&[]), MemoryRegister::default());
     assert!(matches!(world.take(&job, &register, PATIENCE).await, Err(SavepointError::Nothing)));
-    // The fourth batch ends the first window, and its driver dies before anybody sees that.
+    // The fourth batch closes the first window, and its driver dies before publishing it.
     run(&job, &register, Orders::default(), StopAt(Point::Committed, 4)).await.unwrap_err();
     let mut rows = Rows::new();
     add_rows(&mut rows, &job, u64::MAX);
@@ -183,7 +184,7 @@ async fn there_is_no_savepoint_whose_output_is_still_to_come() {
     let error = world.take(&job, &register, Duration::ZERO).await.unwrap_err();
     assert!(matches!(error, SavepointError::NotPublished { batch: 4 }), "{error}");
     assert!(
-        error.to_string().starts_with("nothing says yet"),
+        error.to_string().starts_with("the output of batch 4 is not confirmed"),
         "a dead driver may have published it: {error}"
     );
     let left = fs::read_dir(world.savepoint().parent().unwrap()).unwrap().count();
@@ -225,16 +226,16 @@ async fn two_jobs_fill_one_table_once() {
 }
 
 #[tokio::test]
-async fn a_driver_that_dies_while_it_begins_does_no_harm() {
+async fn a_driver_crash_during_restore_is_harmless() {
     let world = World::new();
     let first = world.rested().await;
     let (second, register, orders) = (world.second(), MemoryRegister::default(), from(world.savepoint()));
-    // One that died before the register was written has left copies.
+    // A driver that died before writing the register has left copies behind.
     let left = second.checkpoint.path.join("state/b0000000000-g000001-savepoint-0");
     fs::create_dir_all(left.parent().unwrap()).unwrap();
     fs::write(&left, "").unwrap();
     run(&second, &register, orders.clone(), StopAt(Point::Claimed, 0)).await.unwrap_err();
-    // From now on nobody needs the savepoint.
+    // The savepoint is no longer needed.
     fs::remove_dir_all(world.savepoint()).unwrap();
     run(&second, &register, orders.clone(), StopAt(Point::Published, 5)).await.unwrap_err();
     assert!(!left.exists(), "it was swept");
@@ -244,7 +245,7 @@ async fn a_driver_that_dies_while_it_begins_does_no_harm() {
 }
 
 #[tokio::test]
-async fn another_kind_of_job_is_refused_and_told_why() {
+async fn an_incompatible_job_is_rejected_with_the_differing_keys() {
     let world = World::new();
     world.rested().await;
     let savepoint = Savepoint::open(&world.savepoint()).unwrap();
@@ -274,7 +275,7 @@ async fn another_kind_of_job_is_refused_and_told_why() {
 }
 
 #[tokio::test]
-async fn what_is_damaged_or_no_savepoint_is_refused() {
+async fn corrupt_or_invalid_savepoints_are_rejected() {
     let world = World::new();
     world.rested().await;
     let folder = world.savepoint();
@@ -295,7 +296,7 @@ async fn what_is_damaged_or_no_savepoint_is_refused() {
     for (text, expected) in [
         (whole.replacen("\"batch\":7", "\"batch\":8", 1), "SHA-256"),
         (whole.replacen("\"format\":2", "\"format\":9", 1), "format 9"),
-        ("{}".to_owned(), "is no savepoint"),
+        ("{}".to_owned(), "is not a valid savepoint"),
     ] {
         assert_ne!(text, whole);
         fs::write(&file, text).unwrap();
@@ -324,7 +325,7 @@ async fn state_moves_from_a_bucket_to_a_bucket_which_keeps_dead_letters_and_is_s
     let taken = world.take(&first, &register, Duration::ZERO).await.unwrap();
     assert_ne!(taken.committed.state.files().count(), 0);
     let used = Savepoint::open(&world.savepoint()).unwrap().check(&first).unwrap_err();
-    assert!(used.to_string().starts_with("s3://streams/jobs/t/state has files"), "{used}");
+    assert!(used.to_string().starts_with("s3://streams/jobs/t/state contains files"), "{used}");
 
     let second = server.keep(&world.second());
     run(&second, &MemoryRegister::default(), from(world.savepoint()), NEVER).await.unwrap();
@@ -333,11 +334,11 @@ async fn state_moves_from_a_bucket_to_a_bucket_which_keeps_dead_letters_and_is_s
     add_rows(&mut rows, &second, u64::MAX);
     assert_eq!(rows, expected());
     assert_eq!(second.checkpoint.state_folder().names().unwrap(), [""; 0]);
-    assert!(!second.checkpoint.path.exists(), "a bucket was taken for a folder");
+    assert!(!second.checkpoint.path.exists(), "a bucket URI was used as a local path");
 }
 
 #[tokio::test]
-async fn a_job_says_that_its_folder_is_another_ones_or_lacks_its_state() {
+async fn a_job_reports_directories_that_are_in_use_or_lack_its_state() {
     let world = World::new();
     let (register, other) = (world.rested().await, MemoryRegister::default());
     let copied = world.job(&[("name", text("copied")), ("sink.path", text("out-copied"))]);
@@ -348,11 +349,11 @@ async fn a_job_says_that_its_folder_is_another_ones_or_lacks_its_state() {
     let no_input = world.job(&paths.map(|(key, path)| (key, text(path))));
     let [beside, elsewhere, fresh] = [(); 3].map(|()| MemoryRegister::default());
     for (job, register, words) in [
-        (copied, &other, "belongs to job `t`"),
+        (copied, &other, "already used by job `t`"),
         (mistyped, &register, "/stat/state/b"),
-        (same_sink, &beside, "has files of batches"),
-        (same_name, &elsewhere, "/state has files of batches"),
-        (no_input, &fresh, "/nope is not there"),
+        (same_sink, &beside, "contains files from batches"),
+        (same_name, &elsewhere, "/state contains files from batches"),
+        (no_input, &fresh, "/nope does not exist"),
     ] {
         let error = run(&job, register, Orders::default(), NEVER).await.unwrap_err();
         assert!(error.is_final(), "{error}");

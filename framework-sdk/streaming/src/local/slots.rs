@@ -1,4 +1,4 @@
-//! Runs slots in this process, one after the other.
+//! The engine's `Slots` implementation for local mode: runs slots in this process, one at a time.
 
 use crate::batch::slot::SlotRunner;
 use crate::batch::{SlotDone, SlotFailure};

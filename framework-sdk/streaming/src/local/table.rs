@@ -1,4 +1,4 @@
-//! The table in the masters' registers, written by drivers that die between commit and output.
+//! Tests of the register sink, with drivers that die between commit and publish.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -49,7 +49,7 @@ async fn run(records: u64) -> (Result<(), EngineError>, String) {
 }
 
 #[tokio::test]
-async fn the_newest_row_of_each_key_is_there() {
+async fn the_table_holds_the_latest_row_of_each_key() {
     let (end, text) = run(60).await;
     end.unwrap();
     let table: Value = serde_json::from_str(&text).unwrap();
@@ -62,8 +62,8 @@ async fn the_newest_row_of_each_key_is_there() {
 }
 
 #[tokio::test]
-async fn more_than_a_register_holds_is_refused() {
+async fn a_table_larger_than_a_register_is_rejected() {
     let (end, _) = run(30_000).await;
     let error = end.unwrap_err().to_string();
-    assert!(error.contains("sink.key") && error.contains("bytes of a register"), "{error}");
+    assert!(error.contains("sink.key") && error.contains("exceed the register size limit"), "{error}");
 }

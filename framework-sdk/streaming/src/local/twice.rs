@@ -1,29 +1,29 @@
-//! Checks the contract on which retries rest: a slot that is run again gives the same bytes of output and of state, and the same counts.
+//! Determinism check for slots. Retries rely on a rerun giving the same output bytes, state bytes and counts.
 
 use crate::batch::{SlotDone, SlotFailure};
 use crate::driver::{BatchWork, Slots};
 use crate::waits::Waits;
 
-/// Runs each slot on both, as two executors might.
+/// Runs each slot on both runners, as two executors might, and compares the results.
 pub(super) struct Twice<X>(pub(super) X, pub(super) X);
 
 impl<X: Slots> Slots for Twice<X> {
     async fn run(&mut self, mut work: BatchWork, waits: &Waits) -> Result<Vec<SlotDone>, SlotFailure> {
         let done = self.0.run(work.clone(), waits).await?;
-        // What an executor has run before must not matter either.
+        // Reverse the order: the result must not depend on what an executor ran before.
         work.tasks.reverse();
         let again: Vec<SlotDone> = self.1.run(work, waits).await?.iter().map(nameless).collect();
         match done.iter().find(|answer| !again.contains(&nameless(answer))) {
             Some(SlotDone { slot, batch, .. }) => Err(SlotFailure::fatal(format!(
-                "slot {slot} of batch {batch} gave another result when it was run again: a function depends on more than its record, \
-                 or a table has changed"
+                "slot {slot} of batch {batch} gave a different result when run again: \
+                 a function is not deterministic, or a lookup table has changed"
             ))),
             None => Ok(done),
         }
     }
 }
 
-/// Leaves out what each attempt has of its own; lengths and checksums of its files stay.
+/// Clears the attempt-specific names in a result. File lengths and checksums remain.
 fn nameless(answer: &SlotDone) -> SlotDone {
     let mut answer = SlotDone { attempt: String::new(), ..answer.clone() };
     answer.delta.iter_mut().for_each(|file| file.name.clear());
@@ -49,7 +49,7 @@ mod tests {
         amount: i64,
     }
 
-    /// Calls `function` alone, and before each kind of window.
+    /// Checks `function` with each window type, and without a window.
     async fn checked(function: fn(Row) -> Option<Row>) -> Vec<Result<Register, EngineError>> {
         let windows = ["size = '2ms'", "size = '4ms', every = '2ms'", "session_gap = '2ms'"];
         let windows = windows.map(|window| format!("window = {{ {window} }}\n{SUMS}"));
@@ -78,10 +78,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_function_that_draws_lots_is_found_out() {
+    async fn a_nondeterministic_function_is_detected() {
         for end in checked(|row| Some(Row { amount: rand::random_range(0..1_000_000), ..row })).await {
             let error = end.unwrap_err().to_string();
-            assert!(error.contains("of batch 1 gave another result"), "{error}");
+            assert!(error.contains("of batch 1 gave a different result"), "{error}");
         }
     }
 }

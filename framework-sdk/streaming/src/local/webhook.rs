@@ -1,4 +1,4 @@
-//! The webhook sink against an address that answers as it likes.
+//! Tests of the webhook sink against a server with scripted responses.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ impl Probe for StopOnce {
     }
 }
 
-/// Runs `job` by as many drivers as it takes.
+/// Runs `job` to completion, starting a new driver after each stop.
 async fn run(job: &Job) -> Result<(), EngineError> {
     let (register, probe) = (MemoryRegister::default(), StopOnce::default());
     loop {
@@ -67,7 +67,8 @@ async fn request(stream: &mut BufReader<TcpStream>) -> Option<(String, String)> 
     Some((key, String::from_utf8(body).unwrap()))
 }
 
-/// Runs a job over 40 records; `answer` gives the status for the n-th request, or none. Returns what came, by key.
+/// Runs a job over 40 records. `answer` returns the status for the n-th request, or `None` to disconnect. Returns the
+/// request bodies by key.
 async fn serve(
     bucket: Option<&Minio>,
     answer: impl Fn(usize) -> Option<&'static str>,
@@ -96,24 +97,24 @@ async fn serve(
     };
     let end = tokio::select! {
         end = run(&job) => end,
-        () = hook => unreachable!("it serves for ever"),
+        () = hook => unreachable!("it serves forever"),
     };
     (end, came)
 }
 
 #[tokio::test]
-async fn each_part_comes_under_its_key_until_it_is_taken() {
+async fn each_part_is_retried_with_the_same_key_until_accepted() {
     let (end, came) = serve(None, |count| match count {
         2 => Some("503 Service Unavailable"),
         4 => Some("429 Too Many Requests"),
-        // Taken, but nobody hears of it.
+        // Accepted, but the response is lost.
         6 => None,
         _ => Some("204 No Content"),
     })
     .await;
     end.unwrap();
     let run = came.keys().next().unwrap().split('/').nth(1).unwrap().to_owned();
-    assert_eq!(run.len(), 36, "a job that begins afresh has other keys: {came:?}");
+    assert_eq!(run.len(), 36, "the key must contain a unique run ID: {came:?}");
     let keys: Vec<&str> = came.keys().map(String::as_str).collect();
     let key = |batch, part| format!("hook/{run}/{batch}/{part}");
     let expected: Vec<String> = (1..=4).flat_map(|batch| [key(batch, 0), key(batch, 1)]).collect();
@@ -121,7 +122,7 @@ async fn each_part_comes_under_its_key_until_it_is_taken() {
     assert_eq!(
         came.values().map(Vec::len).sum::<usize>(),
         8 + 3,
-        "three parts came twice; what the first driver had sent did not"
+        "three parts were retried, and none was resent after the driver restart"
     );
     for bodies in came.values() {
         assert!(bodies.iter().all(|body| *body == bodies[0]), "the same key, the same part: {bodies:?}");
@@ -131,7 +132,7 @@ async fn each_part_comes_under_its_key_until_it_is_taken() {
 }
 
 #[tokio::test]
-async fn a_bucket_remembers_as_well_what_was_taken() {
+async fn accepted_parts_are_not_resent_when_staged_in_a_bucket() {
     let Some(server) = Minio::start(false) else { return };
     let (end, came) = serve(Some(&server), |_| Some("204 No Content")).await;
     end.unwrap();
@@ -143,16 +144,16 @@ async fn an_address_that_refuses_stops_the_job() {
     for status in ["400 Bad Request", "301 Moved Permanently"] {
         let (end, _) = serve(None, |_| Some(status)).await;
         let error = end.unwrap_err();
-        let expected = format!("/1/0 is answered with {status}");
+        let expected = format!("/1/0 with {status}");
         assert!(matches!(error, EngineError::Sink(_)) && error.to_string().ends_with(&expected), "{error}");
     }
 }
 
-/// The environment says where certificates are, so these run again in a process of their own.
+/// CA certificate locations come from the environment, so these tests are rerun in a separate process.
 #[test]
 fn webhooks_and_receivers_need_no_certificates() {
     let mut tests = std::process::Command::new(std::env::current_exe().unwrap());
-    tests.args(["an_address_that_refuses_stops_the_job", "what_is_not_on_two_disks_is_not_acknowledged"]);
+    tests.args(["an_address_that_refuses_stops_the_job", "unreplicated_invalid_and_unauthenticated"]);
     let output = tests.env("SSL_CERT_FILE", "/dev/null").env("SSL_CERT_DIR", "/dev/null").output().unwrap();
     let said = String::from_utf8_lossy(&output.stdout);
     assert!(said.contains("ok. 2 passed"), "{said}");

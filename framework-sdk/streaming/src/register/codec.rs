@@ -1,5 +1,7 @@
-//! The register as JSON of at most 64 KiB. What grows with the number of files goes to a file of its own if it has to, and
-//! the register then holds its name, length and SHA-256.
+//! Register encoding: JSON of at most 64 KiB.
+//!
+//! Parts that grow with the number of input files are spilled to separate files when necessary. The register then holds
+//! each file's name, length and SHA-256.
 
 use serde_json::Value;
 
@@ -7,31 +9,31 @@ use super::document::Register;
 use crate::files::{Disk, FileFault, FileRef, read_verified};
 use crate::place::Place;
 
-/// Version of the document; older ones are read as well. 2 has state in shards.
+/// Format version of the document. Older versions can still be read. Version 2 has sharded state.
 pub const FORMAT: u32 = 2;
 /// The masters' limit for a register's value.
 pub const MAX_REGISTER_BYTES: usize = 64 * 1024;
-/// Above this size, parts go to files.
+/// Above this size, parts are spilled to files.
 const SPILL_ABOVE_BYTES: usize = 48 * 1024;
-/// Parts that may go to a file, in the order in which they do.
+/// JSON pointers of the parts that can be spilled, in the order in which they are spilled.
 const SPILLABLE: [&str; 3] = ["/committed/position", "/plan/slots", "/plan/after"];
 /// Key that marks a spilled part; no part has a key that starts with `$`.
 const FILE_KEY: &str = "$file";
 
-/// A register that cannot be written or read.
+/// An error encoding or decoding a register.
 #[derive(Debug, thiserror::Error)]
 pub enum CodecError {
-    #[error("the register has format {found}, this version knows format {FORMAT}")]
+    #[error("the register has unsupported format {found}; this version supports up to {FORMAT}")]
     UnknownFormat { found: u64 },
-    #[error("the register is not readable: {0}")]
+    #[error("failed to parse the register: {0}")]
     Unreadable(#[from] serde_json::Error),
-    #[error("the register would have {0} bytes, at most {MAX_REGISTER_BYTES} are possible")]
+    #[error("the register would be {0} bytes, above the limit of {MAX_REGISTER_BYTES}")]
     TooLarge(usize),
-    #[error("a part of the register: {0}")]
+    #[error("spilled part of the register: {0}")]
     Part(#[from] FileFault),
 }
 
-/// Encodes; `spill_name` gives a new name below `folder` for each part that has to go to a file.
+/// Encodes a register. `spill_name` returns a new file name in `folder` for each spilled part.
 pub(crate) fn encode(
     register: &Register,
     disk: Disk,
@@ -39,7 +41,7 @@ pub(crate) fn encode(
     mut spill_name: impl FnMut() -> String,
 ) -> Result<Vec<u8>, CodecError> {
     let mut bytes = serde_json::to_vec(register)?;
-    // The tree costs many times what the text does, with each batch, and few registers need it.
+    // Fast path: a JSON tree costs many times more than the text, on every batch, and few registers need spilling.
     if bytes.len() <= SPILL_ABOVE_BYTES {
         return Ok(bytes);
     }
@@ -57,7 +59,7 @@ pub(crate) fn encode(
     if bytes.len() > MAX_REGISTER_BYTES { Err(CodecError::TooLarge(bytes.len())) } else { Ok(bytes) }
 }
 
-/// Decodes, and reads parts that went to files.
+/// Decodes a register and loads its spilled parts.
 pub(crate) fn decode(bytes: &[u8], folder: &Place) -> Result<Register, CodecError> {
     let mut value: Value = serde_json::from_slice(bytes)?;
     let found = value.get("format").and_then(Value::as_u64).unwrap_or(0);
@@ -103,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn large_parts_go_to_files_and_come_back() {
+    fn large_parts_are_spilled_to_files_and_restored() {
         let folder = tempfile::tempdir().unwrap();
         for (files, spilled) in [(3, 0), (5000, 1)] {
             let register = register(files);
@@ -124,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn jobs_with_files_keep_their_document() {
+    fn the_register_keys_of_file_jobs_are_stable() {
         let value = serde_json::to_value(register(1)).unwrap();
         let mut keys: Vec<&str> = value.as_object().unwrap().keys().map(String::as_str).collect();
         keys.sort_unstable();
@@ -134,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_format_is_refused_with_its_number() {
+    fn an_unknown_format_is_rejected_with_its_number() {
         let folder = tempfile::tempdir().unwrap();
         let mut value = serde_json::to_value(register(1)).unwrap();
         value["format"] = 7.into();

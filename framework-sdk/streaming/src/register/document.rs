@@ -1,4 +1,5 @@
-//! What stands in the register. Field names are read by dashboards and command lines, so they change only with the format.
+//! Schema of the job's register. Dashboards and the CLI read its field names, so they change only with the format
+//! version.
 
 use std::path::PathBuf;
 
@@ -10,56 +11,57 @@ use crate::job::{Job, SinkTarget};
 use crate::source::{FORGOTTEN, FilePosition, Position, Range};
 use crate::state::StateRefs;
 
-/// Batches whose figures are kept.
+/// Number of recent batches whose statistics the register keeps.
 pub(crate) const MAX_STATS: usize = 60;
 
-/// The whole document.
+/// The job's register: its committed state and the next plan.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Register {
     pub format: u32,
     pub job: String,
     pub topology_hash: String,
-    /// Tells this job from others of its name, for targets that outlive the cluster. Absent for files.
+    /// Run ID that distinguishes this job from others with the same name, for sinks that outlive the cluster. `None`
+    /// for the file sink.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run: Option<String>,
-    /// Tells the source from another one of its name, for sources that have something like that.
+    /// Unique ID of the source, if it has one. Distinguishes it from another with the same name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<String>,
-    /// What positions are of, for whoever shows them: `files`, `kafka`, `generator` or `receivers`.
+    /// The source kind, for displaying positions: `files`, `kafka`, `generator` or `receivers`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source_kind: Option<String>,
-    /// How often a record counts in the output, whatever fails; in words.
+    /// The processing guarantee, as text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guarantee: Option<String>,
-    /// The savepoint that the job began from.
+    /// The savepoint that the job started from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<PathBuf>,
-    /// The driver that wrote it.
+    /// Generation of the driver that wrote this value.
     pub generation: u64,
-    /// Where executors find the driver; absent before the first one runs.
+    /// Where executors connect to the driver. `None` before the first driver runs.
     pub driver: Option<DriverAddress>,
-    /// Why the last driver stopped, if somebody has to mend it.
+    /// The error that stopped the last driver, if an operator must fix it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
-    /// What somebody should mend although the stream goes on.
+    /// A problem that an operator should fix, although the stream is still running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
     /// The input has ended, every window is closed and every file is published or about to be.
     pub finished: bool,
     pub committed: Committed,
-    /// The output of the last committed batch has arrived for certain. Written only where no other batch follows at once: that one would
-    /// say so as well.
+    /// The output of the last committed batch is known to be published. Set only if no batch follows immediately, since
+    /// the next commit implies it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub published: bool,
-    /// The batch that is allowed to run next; absent while there is no input.
+    /// The next batch to run. `None` while there is no input.
     pub plan: Option<Plan>,
-    /// What of the source lies behind the committed position, as it was when the next batch was planned; for files and receivers.
+    /// Backlog in bytes after the committed position, as of the last planning. Only for files and receivers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unread_bytes: Option<u64>,
-    /// Batch size that back-pressure has arrived at.
+    /// Current batch size limit, set by back-pressure.
     pub limit_records: u64,
     pub totals: Totals,
-    /// The newest batches, oldest first. How long the newest one's commit took stands in the register from the next write on.
+    /// Statistics of recent batches, oldest first. The newest batch's commit latency appears with the next write.
     pub stats: Vec<BatchStats>,
 }
 
@@ -68,55 +70,56 @@ pub struct DriverAddress {
     /// `host:port`.
     pub address: String,
     pub generation: u64,
-    /// Name of a file in the folders that executors have to see as the driver does; absent if the driver is of an older build.
+    /// Name of the sentinel file that executors must find in the shared directories. `None` if the driver is from an
+    /// older build.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mark: Option<String>,
 }
 
-/// Everything that is true after the last committed batch.
+/// The job's state as of the last committed batch.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Committed {
-    /// 0 before the first.
+    /// Number of the last committed batch, or 0 before the first.
     pub batch: u64,
     pub position: Position,
     pub max_event_ms: Option<i64>,
     pub watermark_ms: Option<i64>,
     pub state: StateRefs,
-    /// Files of this batch, published right after it was committed. Those of older batches are published for certain.
+    /// Output files of this batch, published right after its commit. Those of older batches are always published.
     pub outputs: Vec<OutputFile>,
 }
 
-/// A batch that is allowed to run: exactly what is read, and by which slot.
+/// The plan of a batch: exactly which ranges each slot reads.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Plan {
     pub batch: u64,
-    /// Wall clock when it was planned, milliseconds since 1970.
+    /// Wall-clock time of planning, in milliseconds since the Unix epoch.
     pub batch_time_ms: i64,
     pub records: u64,
     /// The source has ended: the batch has no input, and closes every window.
     pub end_of_input: bool,
     pub slots: Vec<SlotRanges>,
-    /// Positions of the touched files once the batch is committed.
+    /// The positions of the affected files after the batch is committed.
     pub after: Position,
 }
 
-/// What one slot reads, in this order.
+/// The ranges that one slot reads, in order.
 pub type SlotRanges = Vec<Range>;
 
 impl Plan {
-    /// Identifies the plan: answers to another one are not counted.
+    /// Returns a hash that identifies the plan. Results for a different plan are rejected.
     pub fn hash(&self) -> String {
-        let bytes = serde_json::to_vec(self).expect("plain data with text keys always has a JSON form");
+        let bytes = serde_json::to_vec(self).expect("plain data with string keys always serializes to JSON");
         hex_sha256(&bytes)[..16].to_owned()
     }
 }
 
-/// A file of a batch: written under its staged name, then moved to its published one.
+/// An output file of a batch. It is written under its staged name and then moved to its published name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutputFile {
-    /// Name in the staging folder.
+    /// Name in the staging directory.
     pub staged: String,
-    /// Path below the sink's folder.
+    /// Path relative to the sink directory.
     pub published: String,
     pub rows: u64,
     pub bytes: u64,
@@ -124,7 +127,7 @@ pub struct OutputFile {
 }
 
 impl OutputFile {
-    /// Returns what has to be in the staged file.
+    /// Returns a reference to the staged file, for verification.
     pub(crate) fn reference(&self) -> FileRef {
         FileRef { name: self.staged.clone(), bytes: self.bytes, sha256: self.sha256.clone() }
     }
@@ -135,48 +138,48 @@ impl OutputFile {
 pub struct Totals {
     /// Records read, each once.
     pub records: u64,
-    /// Records that a filter held back.
+    /// Records dropped by a filter.
     pub filtered: u64,
-    /// Records whose window had ended.
+    /// Records dropped because their window had closed.
     pub dropped_late: u64,
-    /// Records that did not fit the declared types, and were left out.
+    /// Bad records that were skipped.
     pub bad_records: u64,
     pub windows_closed: u64,
     pub output_rows: u64,
     pub output_files: u64,
 }
 
-/// Figures of one batch.
+/// Statistics of one batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BatchStats {
     pub batch: u64,
     pub records: u64,
-    /// From the start of the slots to the last answer, milliseconds.
+    /// Processing time in milliseconds, from the start of the slots until their results are merged.
     pub ms: u64,
-    /// How much later it began than it was due, because the one before took longer than the interval; milliseconds.
+    /// Scheduling delay in milliseconds: how late the batch started because the previous one overran the interval.
     #[serde(default)]
     pub delay_ms: u64,
-    /// Duration of the compare-and-set, milliseconds; 0 while it is not known.
+    /// Latency of the compare-and-set in milliseconds, or 0 while unknown.
     pub commit_ms: u64,
-    /// Wall clock of the commit, milliseconds since 1970.
+    /// Wall-clock time of the commit, in milliseconds since the Unix epoch.
     pub at: i64,
     pub generation: u64,
-    /// How far the watermark was behind the clock then, milliseconds.
+    /// How far the watermark was behind the wall clock at the commit, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub watermark_lag_ms: Option<u64>,
-    /// Messages of a topic that were left.
+    /// Backlog of a Kafka source, in messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ahead: Option<u64>,
-    /// Bytes of files, or of received records, that were left.
+    /// Backlog of a file or receiver source, in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ahead_bytes: Option<u64>,
-    /// Of the files with keyed state, if there were any.
+    /// Total size of the keyed state files, if there are any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state_bytes: Option<u64>,
 }
 
 impl Register {
-    /// The register of a job that has never run.
+    /// Returns the register of a job that has never run.
     pub fn new(job: &Job) -> Self {
         Self {
             format: FORMAT,
@@ -202,7 +205,7 @@ impl Register {
         }
     }
 
-    /// The register with which a job begins.
+    /// Returns the initial register of a job, with a new run ID if its sink needs one.
     pub(crate) fn begin(job: &Job) -> Self {
         let needs_run = !matches!(job.sink.target, SinkTarget::Files);
         Self { run: needs_run.then(|| uuid::Uuid::new_v4().to_string()), ..Self::new(job) }
@@ -212,11 +215,11 @@ impl Register {
         self.run.as_deref().unwrap_or_default()
     }
 
-    /// Position once the planned batch is committed.
+    /// Returns the position after the planned batch is committed.
     pub(crate) fn planned_position(&self) -> Position {
         let mut position = self.committed.position.clone();
         for (name, after) in self.plan.iter().flat_map(|plan| &plan.after) {
-            // It was planned while the batch before was still running.
+            // The plan was made while the previous batch was still running, so its event time may be outdated.
             let known = position.get(name).and_then(|at| at.event_ms);
             let after = FilePosition { event_ms: after.event_ms.max(known), ..after.clone() };
             if after.offset == FORGOTTEN {
@@ -228,7 +231,7 @@ impl Register {
         position
     }
 
-    /// Returns the figures of the last batch that the register itself tells, at this wall clock time.
+    /// Returns the statistics of the last batch that can be derived from the register, at wall-clock time `at`.
     pub(crate) fn figures(&self, at: i64) -> BatchStats {
         let Committed { batch, position, watermark_ms, state, .. } = &self.committed;
         let lag_ms = |mark: i64| u64::try_from(at.saturating_sub(mark)).unwrap_or_default();
@@ -245,7 +248,7 @@ impl Register {
         }
     }
 
-    /// Adds the figures of a batch, and forgets the oldest beyond the limit.
+    /// Appends the statistics of a batch, dropping the oldest above the limit.
     pub(crate) fn push_stats(&mut self, stats: BatchStats) {
         self.stats.push(stats);
         let excess = self.stats.len().saturating_sub(MAX_STATS);

@@ -1,10 +1,10 @@
-//! The job's register: the one small document in the masters' log that says what has been committed, and what runs next.
+//! The job's register: a single small document in the masters' log that records what is committed and what runs next.
 //!
 //! ```text
 //! committed N ── plan N+1 (durable) ── slots run ── one compare-and-set ──▶ committed N+1, plan N+2
 //! ```
 //!
-//! Holds data only: positions, references, names; never code, and never a framework id.
+//! It holds only data, such as positions, references and names. It never holds code or a framework ID.
 
 mod codec;
 mod document;
@@ -19,11 +19,12 @@ pub use store::{CasOutcome, RegisterStore, StoreError, Versioned};
 
 /// Key of the register within the scope of the job's name.
 pub const REGISTER_KEY: &str = "stream";
-/// Key of the register with the output of a job that keeps it there.
+/// Key of the register that holds the output of the register sink.
 pub const TABLE_KEY: &str = "output";
-/// Key of the register with the figures of older batches.
+/// Key of the register that holds the statistics of older batches.
 pub const HISTORY_KEY: &str = "history";
-/// Key of the register with how far behind the stream was after each of them: one register has no room for both.
+/// Key of the register that holds the lag and backlog after each of those batches. Both sets do not fit in one
+/// register.
 pub const LAGS_KEY: &str = "history-lags";
-/// Key of the register with what the stream is waiting for.
+/// Key of the register that holds the reason why the stream is stalled.
 pub const WAITING_KEY: &str = "waiting";

@@ -1,31 +1,31 @@
-//! Where the register lives, as the driver's engine sees it: the masters' log in production, memory in tests.
+//! The engine's interface to register storage: the masters' log in production, memory in tests.
 
 use std::future::Future;
 
-/// A value and the number of writes that led to it.
+/// A value and its version, which counts the writes so far.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Versioned {
     pub version: u64,
     pub value: Vec<u8>,
 }
 
-/// The answer to a compare-and-set.
+/// The outcome of a compare-and-set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CasOutcome {
     Ok {
         version: u64,
     },
-    /// Somebody else has written since.
+    /// Another writer has changed the value.
     Conflict {
         version: u64,
     },
-    /// A newer driver generation exists: the caller is a left-over and must stop.
+    /// A newer driver generation exists. The caller is stale and must stop.
     Fenced {
         generation: u64,
     },
 }
 
-/// The register could not be reached, in the time that the store allows itself.
+/// The register could not be accessed within the store's retry limits.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct StoreError(pub String);
@@ -35,17 +35,17 @@ pub trait RegisterStore: Send + Sync {
     /// Returns the newest committed value; `None` if it was never written.
     fn get(&self) -> impl Future<Output = Result<Option<Versioned>, StoreError>> + Send;
 
-    /// Writes `value` if the register still has version `expected` (0: does not exist) and the caller's generation is the
-    /// current one. Retries unknown outcomes by itself: the same write of the same generation counts once.
+    /// Writes `value` if the register still has version `expected` (0 if it does not exist) and the caller's generation
+    /// is current. Retries unknown outcomes internally: repeating a write within a generation is idempotent.
     fn cas(
         &self,
         expected: u64,
         value: Vec<u8>,
     ) -> impl Future<Output = Result<CasOutcome, StoreError>> + Send;
 
-    /// Returns what another register of the job holds; nothing if it was never written.
+    /// Returns the value of one of the job's auxiliary registers, or an empty value if it was never written.
     fn read_note(&self, key: &str) -> impl Future<Output = Result<Vec<u8>, StoreError>> + Send;
 
-    /// Writes another register of the job, whatever it holds. Tried once: nothing depends on it.
+    /// Overwrites one of the job's auxiliary registers. Best effort: it is tried once, since nothing depends on it.
     fn note(&self, key: &str, value: Vec<u8>) -> impl Future<Output = Result<(), StoreError>> + Send;
 }

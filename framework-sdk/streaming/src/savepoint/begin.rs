@@ -1,4 +1,4 @@
-//! A savepoint as a job begins from it.
+//! Restoring a savepoint: verifies it, checks that a job is compatible, and builds the job's initial register.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +11,7 @@ use crate::place::Place;
 use crate::register::{Committed, Register};
 use crate::shared;
 
-/// A savepoint in which nothing is missing or damaged.
+/// A savepoint whose files have all been verified.
 #[derive(Clone, Debug)]
 pub struct Savepoint {
     folder: PathBuf,
@@ -22,7 +22,7 @@ impl Savepoint {
     /// Opens a savepoint and verifies all its files.
     ///
     /// # Errors
-    /// If `folder` holds none, or a damaged one, or one of another version.
+    /// If `folder` holds no savepoint, a corrupt one, or one in an unsupported format.
     pub fn open(folder: &Path) -> Result<Self, SavepointError> {
         let document = Document::read(folder)?;
         for reference in document.register.committed.state.files() {
@@ -31,10 +31,10 @@ impl Savepoint {
         Ok(Self { folder: folder.to_owned(), document })
     }
 
-    /// Checks whether `job` can begin from here.
+    /// Checks that `job` can start from this savepoint.
     ///
     /// # Errors
-    /// If its state would mean something else, or its folders are in use.
+    /// If the job's topology is incompatible, or its directories are in use.
     pub fn check(&self, job: &Job) -> Result<(), SavepointError> {
         let register = &self.document.register;
         if !job.continues(&register.topology_hash) {
@@ -46,7 +46,7 @@ impl Savepoint {
                 .map(|key| format!("`{key}`"))
                 .collect();
             if keys.is_empty() {
-                keys.push("something that this version has no name for".to_owned());
+                keys.push("a setting that this version cannot identify".to_owned());
             }
             return Err(SavepointError::OtherTopology(keys.join(", ")));
         }
@@ -56,8 +56,8 @@ impl Savepoint {
         shared::used(job)?.map_or(Ok(()), |folder| Err(SavepointError::Used(folder)))
     }
 
-    /// Copies the state to the job's own folder, and returns its first register. That this is done again after a crash does no harm: until the
-    /// register is written, the copies are orphans.
+    /// Copies the state into the job's checkpoint location and returns its initial register. Safe to repeat after a
+    /// crash: the copies are orphans until the register is written.
     pub(crate) fn begin(&self, job: &Job, generation: u64, disk: Disk) -> Result<Register, SavepointError> {
         self.check(job)?;
         let (from, to) = (Place::local(&self.folder).below(STATE), job.checkpoint.state_folder());

@@ -1,4 +1,4 @@
-//! `savepoint.json`. It is written last, so a folder without it is none, whatever else is in it.
+//! The savepoint manifest, `savepoint.json`. It is written last, so a directory without it is not a savepoint.
 
 use std::fs;
 use std::path::Path;
@@ -11,11 +11,11 @@ use crate::files::{Disk, FileFault, hex_sha256};
 use crate::place::Place;
 use crate::register::Register;
 
-/// Version of the file. Raised with that of the register, which is a part of it.
+/// Format version of the file. It increases with that of the register, which the file contains.
 const FORMAT: u32 = 2;
 const FILE: &str = "savepoint.json";
 
-/// The file as it is written. The checksum is over the text of `savepoint`, so that nothing in it changes unnoticed.
+/// The on-disk envelope. The checksum covers the exact text of `savepoint`, so any modification is detected.
 #[derive(Serialize, Deserialize)]
 struct Sealed {
     format: u32,
@@ -23,23 +23,23 @@ struct Sealed {
     savepoint: Box<RawValue>,
 }
 
-/// A job as it was after one of its batches.
+/// A snapshot of a job after one of its batches.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Document {
-    /// Wall clock, milliseconds since 1970.
+    /// Wall-clock time, in milliseconds since the Unix epoch.
     pub(super) taken_at: i64,
-    /// The TOML that the job was made from.
+    /// The job's TOML.
     pub(super) description: String,
-    /// Name, topology, position, watermark and state of the job, and the number of its batch. Nothing is planned, and nothing to be published.
+    /// The job's name, topology, position, watermark, state and batch number. It has no plan and no pending output.
     pub(super) register: Register,
 }
 
 impl Document {
     pub(super) fn write(&self, disk: Disk, folder: &Path) -> Result<(), FileFault> {
-        let savepoint = to_raw_value(self).expect("plain data with text keys always has a JSON form");
+        let savepoint = to_raw_value(self).expect("plain data with string keys always serializes to JSON");
         let sha256 = hex_sha256(savepoint.get().as_bytes());
         let text = serde_json::to_vec(&Sealed { format: FORMAT, sha256, savepoint })
-            .expect("plain data with text keys always has a JSON form");
+            .expect("plain data with string keys always serializes to JSON");
         disk.write_new(&Place::local(folder), FILE, &text).map(drop)
     }
 
@@ -55,7 +55,7 @@ impl Document {
             return Err(SavepointError::UnknownFormat { path, found: sealed.format });
         }
         if hex_sha256(sealed.savepoint.get().as_bytes()) != sealed.sha256 {
-            return Err(FileFault::corrupt(&path, "its SHA-256 differs").into());
+            return Err(FileFault::corrupt(&path, "SHA-256 mismatch").into());
         }
         serde_json::from_str(sealed.savepoint.get()).map_err(foreign)
     }

@@ -1,43 +1,46 @@
-//! Why a savepoint cannot be made, or not be begun from.
+//! Savepoint errors.
 
 use std::path::PathBuf;
 
 use crate::files::FileFault;
 use crate::register::{CodecError, StoreError};
 
-/// What stands in the way of a savepoint.
+/// An error taking or restoring a savepoint.
 #[derive(Debug, thiserror::Error)]
 pub enum SavepointError {
-    #[error("{} is there already: a savepoint gets a folder of its own", .0.display())]
+    #[error("{} already exists; a savepoint needs a new directory", .0.display())]
     Occupied(PathBuf),
     #[error("the job has not committed anything yet")]
     Nothing,
-    #[error("the job has finished: there is nothing to go on with")]
+    #[error("the job has finished, so there is nothing to resume")]
     Finished,
     #[error(
-        "nothing says yet that the output of batch {batch} has arrived at its target, and it might be missing; \
-         `tepui stream stop NAME --savepoint FOLDER` sees to it first"
+        "the output of batch {batch} is not confirmed as published and might be missing; \
+         `tepui stream stop NAME --savepoint DIR` publishes it first"
     )]
     NotPublished { batch: u64 },
-    #[error("the job's state is not that of the description that was submitted last")]
+    #[error("the job's state does not match the last submitted job file")]
     OtherDescription,
-    #[error("{} is no savepoint: {detail}", path.display())]
+    #[error("{} is not a valid savepoint: {detail}", path.display())]
     Foreign { path: PathBuf, detail: String },
-    #[error("{} has format {found}, which this version does not know", path.display())]
+    #[error("{} has format {found}, which this version does not support", path.display())]
     UnknownFormat { path: PathBuf, found: u32 },
-    #[error("it is of another kind of job: the descriptions differ in {0}")]
+    #[error("the savepoint is from an incompatible job: the job files differ in {0}")]
     OtherTopology(String),
     #[error(
-        "what was received lies on the agents' disks under the name of job `{0}`: only a job of that name can go on with it"
+        "received records are stored on the agents under job name `{0}`, \
+         so only a job with that name can start from this savepoint"
     )]
     Received(String),
     #[error(
-        "{} has files of other batches; a job that begins from a savepoint needs `sink.path` and `checkpoint.path` for itself",
+        "{} contains files from other batches; a job that starts from a savepoint needs its own \
+         `sink.path` and `checkpoint.path`",
         .0.display()
     )]
     Used(PathBuf),
     #[error(
-        "job `{0}` has a position already, and can only go on from there; give the new one another `name`, and folders of its own"
+        "job `{0}` has a position already and can only resume from it; \
+         give the new job another `name` and its own directories"
     )]
     HasPosition(String),
     #[error(transparent)]
@@ -49,7 +52,7 @@ pub enum SavepointError {
 }
 
 impl SavepointError {
-    /// Whether another attempt may succeed: a file that cannot be read may have been swept, or lie where nobody gets at the moment.
+    /// Returns whether a retry may succeed. An unreadable file may have been swept, or be temporarily inaccessible.
     pub(crate) fn may_pass(&self) -> bool {
         matches!(self, Self::File(FileFault::Io { .. }) | Self::Codec(CodecError::Part(FileFault::Io { .. })))
     }

@@ -1,19 +1,19 @@
-//! Savepoints: the last committed point of a job, copied to a folder of its own, from which another job can begin.
+//! Savepoints: a job's last commit, copied to a separate directory from which another job can start.
 //!
 //! ```text
-//! <folder>/savepoint.json   the job's register as far as it counts for others, sealed by a checksum
-//!          state/<name>     copies of the state files that it names
-//!          job.toml         the description that the job had: for people, read by nobody else
+//! <dir>/savepoint.json   the portable part of the job's register, with a checksum
+//!       state/<name>     copies of the state files that it references
+//!       job.toml         the job file, for reference only; never read back
 //! ```
 //!
-//! Holds no output. A savepoint is only made of a batch whose output has arrived at its target, so whoever begins from it owes nothing
-//! to anybody: its batches and markers are counted from 1, like those of every new job.
+//! A savepoint holds no output. It is only taken of a batch whose output is published, so a job that starts from it has
+//! nothing left to publish. Its batches and commit markers count from 1, like those of any new job.
 //!
 //! ```text
-//! take.rs      register and state files of a job → a folder
+//! take.rs      a job's register and state files → a savepoint directory
 //! document.rs  savepoint.json
-//! begin.rs     a folder → the register with which a job begins, if it fits
-//! error.rs     why there is none, or none that fits
+//! begin.rs     a savepoint directory → the initial register of a compatible job
+//! error.rs     errors
 //! ```
 
 mod begin;
@@ -25,5 +25,5 @@ pub use begin::Savepoint;
 pub use error::SavepointError;
 pub use take::take;
 
-/// The folder of the state files, below that of the savepoint.
+/// Subdirectory of a savepoint that holds the state files.
 const STATE: &str = "state";

@@ -1,7 +1,8 @@
-//! Makes a savepoint, of a job that runs or of one that rests.
+//! Taking a savepoint of a running or stopped job.
 //!
-//! The register names files that never change, so copying them is all there is to it; but a job that runs removes them once it has committed others.
-//! They are all opened first, and what is open can be read to its end. If one was faster all the same, the register is read again.
+//! The register references immutable files, so copying them is enough. But a running job deletes them after later
+//! commits, so all are opened first: an open file stays readable. If one is deleted before it is opened, the register
+//! is read again.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,20 +19,21 @@ use crate::place::Place;
 use crate::register::{self, Committed, Register, StoreError};
 
 const DISK: Disk = Disk::DURABLE;
-/// Registers that are read before it is given up to be faster than the job.
+/// Maximum number of attempts to open the state files before the job deletes them.
 const MAX_ATTEMPTS: u32 = 20;
-/// No attempt begins later: with a bucket that is away each is a long one.
+/// No attempt starts after this time. With an unreachable bucket, each one takes long.
 const MAX_TIME: Duration = Duration::from_secs(60);
-/// Between two looks at whether the output has arrived.
+/// Interval between checks that the output is published.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// Makes a savepoint of `job` in `folder`, which must not be there yet, and returns what the job's register said. `read` returns the
-/// register's newest value, empty if there is none. The output of the savepoint's batch is waited for as long as `patience` says.
+/// Takes a savepoint of `job` in `folder`, which must not exist, and returns the saved register. `read` returns the
+/// register's latest value, or an empty one if there is none. Waits up to `patience` for the output of the savepoint's
+/// batch to be published.
 ///
-/// Blocks its thread while it copies. After an error nothing is left behind.
+/// Blocks its thread while copying. Leaves nothing behind on error.
 ///
 /// # Errors
-/// If the job has no point to go on from, its files cannot be read, or its output does not arrive in time.
+/// If the job has no commit to resume from, its files cannot be read, or its output is not published in time.
 pub async fn take(
     job: &Job,
     folder: &Path,
@@ -79,7 +81,7 @@ fn copy(job: &Job, register: &[u8], draft: &Path) -> Result<Document, SavepointE
     if register.committed.batch == 0 {
         return Err(SavepointError::Nothing);
     }
-    // The oldest go first, and in a bucket each takes its time.
+    // Open the oldest first: they are deleted first, and opening is slow in a bucket.
     let mut files: Vec<_> = register.committed.state.files().collect();
     files.sort_by_key(|file| &file.name);
     let opened: Vec<_> = files
@@ -109,14 +111,15 @@ fn copy(job: &Job, register: &[u8], draft: &Path) -> Result<Document, SavepointE
     })
 }
 
-/// Whether the output of `batch` has arrived, for all that the register says: a batch is published before the next one is committed.
+/// Returns whether the register shows that `batch` is published. A batch is always published before the next is
+/// committed.
 fn has_arrived(register: &[u8], batch: u64) -> bool {
     let register: Value = serde_json::from_slice(register).unwrap_or_default();
     let committed = register["committed"]["batch"].as_u64().unwrap_or_default();
     committed > batch || (committed == batch && register["published"] == true)
 }
 
-/// A savepoint under a name that nobody takes for one; removed again unless it is finished.
+/// An incomplete savepoint in a hidden temporary directory, which is removed on drop unless finished.
 struct Draft {
     path: PathBuf,
 }
@@ -131,7 +134,7 @@ impl Draft {
         Ok(Self { path })
     }
 
-    /// Gives it its name, in one step.
+    /// Atomically renames the draft to its final name.
     fn finish(self, folder: &Path) -> Result<(), FileFault> {
         fs::rename(&self.path, folder).map_err(FileFault::io("create", folder))?;
         folder.parent().map_or(Ok(()), |parent| DISK.sync_folder(parent))
@@ -140,7 +143,7 @@ impl Draft {
 
 impl Drop for Draft {
     fn drop(&mut self) {
-        // Once it is finished there is nothing under this name.
+        // After `finish` this path no longer exists.
         let _ = fs::remove_dir_all(&self.path);
     }
 }

@@ -1,6 +1,7 @@
-//! One file of keyed state, delta or base.
+//! File format of keyed state, for both deltas and bases.
 //!
-//! File: `TPSD`, format version (u32, little endian), postcard of the groups in key order. References carry the SHA-256.
+//! Layout: `TPSD`, the format version (u32, little endian), then the groups in key order, encoded with postcard. The
+//! SHA-256 is stored in the file's reference.
 
 use crate::files::{Disk, FileFault, FileRef, read_verified};
 use crate::ops::{Accumulator, GroupKey, Groups, Overflow};
@@ -9,14 +10,14 @@ use crate::place::Place;
 const MAGIC: &[u8; 4] = b"TPSD";
 const FORMAT: u32 = 1;
 
-/// State that cannot be read or merged.
+/// An error reading or merging keyed state.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
     #[error(transparent)]
     File(#[from] FileFault),
-    #[error("state file {name} has format {found}, this version knows format {FORMAT}")]
+    #[error("state file {name} has unsupported format {found}, expected format {FORMAT}")]
     UnknownFormat { name: String, found: u32 },
-    #[error("state file {name} is not readable: {detail}")]
+    #[error("state file {name} is invalid: {detail}")]
     Unreadable { name: String, detail: String },
     #[error(transparent)]
     Overflow(#[from] Overflow),
@@ -37,9 +38,8 @@ pub(super) fn read(folder: &Place, reference: &FileRef) -> Result<Groups, StateE
     let content = read_verified(folder, reference)?;
     let unreadable =
         |detail: &str| StateError::Unreadable { name: reference.name.clone(), detail: detail.to_owned() };
-    let rest =
-        content.strip_prefix(MAGIC).ok_or_else(|| unreadable("it does not start as a state file does"))?;
-    let (format, body) = rest.split_first_chunk::<4>().ok_or_else(|| unreadable("it is too short"))?;
+    let rest = content.strip_prefix(MAGIC).ok_or_else(|| unreadable("wrong magic number"))?;
+    let (format, body) = rest.split_first_chunk::<4>().ok_or_else(|| unreadable("truncated header"))?;
     let found = u32::from_le_bytes(*format);
     if found != FORMAT {
         return Err(StateError::UnknownFormat { name: reference.name.clone(), found });
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn round_trip_and_damage() {
+    fn state_round_trips_and_corruption_is_detected() {
         let folder = tempfile::tempdir().unwrap();
         let reference = write(Disk::VOLATILE, &Place::local(folder.path()), "d", &groups()).unwrap();
         assert_eq!(read(&Place::local(folder.path()), &reference).unwrap(), groups());
@@ -80,14 +80,14 @@ mod tests {
     }
 
     #[test]
-    fn state_of_jobs_in_service_stays_readable() {
+    fn the_state_file_encoding_is_stable() {
         let folder = tempfile::tempdir().unwrap();
         let reference = write(Disk::VOLATILE, &Place::local(folder.path()), "d", &groups()).unwrap();
         assert_eq!(reference.sha256, "dd638352e17883216a073950f95fc0f72d57657f2d406bc4a2c0b3b930eafb3c");
     }
 
     #[test]
-    fn an_unknown_format_is_refused_with_its_number() {
+    fn an_unknown_format_is_rejected_with_its_number() {
         let folder = tempfile::tempdir().unwrap();
         let mut content = Vec::from(*MAGIC);
         content.extend_from_slice(&9u32.to_le_bytes());

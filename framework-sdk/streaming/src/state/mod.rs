@@ -1,13 +1,14 @@
-//! Keyed state in the checkpoint folder or bucket: deltas that slots write, and a base for each shard, which the driver writes.
+//! Keyed state in the checkpoint directory or bucket. Slots write deltas, and the driver compacts them into one base
+//! per shard.
 //!
 //! ```text
-//! deltas     d1 d2 d3 d4 d5 d6      each with keys of all shards; one goes when every base has it
+//! deltas     d1 d2 d3 d4 d5 d6      each has keys of all shards, and is dropped once every base covers it
 //! shard 0  ■ ─────────────────
-//! shard 1        ■ ───────────      a shard is its base ■ and its keys in the deltas that follow
+//! shard 1        ■ ───────────      a shard is its base ■ plus its keys in the later deltas
 //! shard 2              ■ ─────
 //! ```
 //!
-//! Changes no file, and removes none: what counts is what the register names.
+//! This module never modifies or removes a file. The state consists of the files that the register references.
 
 mod file;
 mod refs;

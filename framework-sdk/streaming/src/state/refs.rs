@@ -1,38 +1,39 @@
-//! Which files the keyed state is made of, and whose turn it is to get a new base. Touches no file.
+//! References to the files that make up the keyed state, and the compaction schedule of its shards. No I/O.
 
 use serde::{Deserialize, Serialize};
 
 use crate::files::FileRef;
 
-/// Deltas that a base may be behind: each is a reference in the register.
+/// Maximum number of deltas that a base may lag behind. Each one is a reference in the register.
 const MAX_DELTAS: u64 = 64;
-/// Batches that a base may be behind.
+/// Maximum number of batches that a base may lag behind.
 const MAX_BATCHES: u64 = 20;
-/// Below this size of deltas no base is written for their size's sake.
+/// Lower bound on the total delta size that triggers compaction.
 const COMPACT_ABOVE_BYTES: u64 = 256 << 10;
 
-/// Files whose merger is the keyed state. Groups whose window has ended at the watermark are no longer part of it.
+/// The files that, merged, give the keyed state. Groups whose window has ended at the watermark are no longer part of
+/// it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "AnyFormat")]
 pub struct StateRefs {
-    /// A key belongs to the one at its hash modulo their number. None while there is no state.
+    /// A key belongs to the shard at its hash modulo the shard count. Empty while there is no state.
     pub shards: Vec<Shard>,
     /// Oldest first.
     pub deltas: Vec<FileRef>,
 }
 
-/// The groups of some of the keys, as they once were.
+/// A snapshot of the groups of one shard's keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shard {
-    /// Absent if there were none.
+    /// `None` if the shard had no groups.
     pub base: Option<FileRef>,
-    /// The batch after which that was.
+    /// The batch after which the snapshot was taken.
     pub batch: u64,
-    /// How many of the deltas, from the first on, are in the base already.
+    /// Number of leading deltas that the base already includes.
     pub covers: usize,
 }
 
-/// Registers and savepoints of format 1 have one base for all keys.
+/// Accepts both formats. Registers and savepoints in format 1 have one base for all keys.
 #[derive(Deserialize)]
 struct AnyFormat {
     shards: Option<Vec<Shard>>,
@@ -58,12 +59,12 @@ impl StateRefs {
         self.files().map(|reference| reference.name.as_str())
     }
 
-    /// Returns the shards that get a new base after `batch`. They take turns, the oldest first, so that no batch has to write all: with
-    /// an eighth of the way to a limit gone since the newest base, one of eight is due.
+    /// Returns the shards to compact after `batch`. Shards take turns, oldest first, so that no batch has to write all
+    /// of them: with eight shards, one is due each time the newest base gets an eighth closer to a limit.
     pub(super) fn due(&self, batch: u64) -> Vec<usize> {
         let count = self.shards.len() as u64;
         let most_bytes = self.bases().map(|file| file.bytes).sum::<u64>().max(COMPACT_ABOVE_BYTES);
-        // How far a base is behind: `count` at the nearest limit.
+        // How far a base lags, scaled so that `count` means it has reached the nearest limit.
         let turns = |shard: &Shard| {
             let lacks = self.deltas.get(shard.covers..).unwrap_or_default();
             let by_number = count * lacks.len() as u64 / MAX_DELTAS;
@@ -79,7 +80,7 @@ impl StateRefs {
         due.map(|(_, (index, _))| index).collect()
     }
 
-    /// Forgets the deltas that are in every base.
+    /// Drops the deltas that every base includes.
     pub(super) fn trim(&mut self) {
         let covered = self.shards.iter().map(|shard| shard.covers).min().unwrap_or_default();
         self.deltas.drain(..covered.min(self.deltas.len()));
@@ -101,7 +102,7 @@ mod tests {
         FileRef { name: "f".into(), bytes, sha256: "0".into() }
     }
 
-    /// Commits a batch; returns how many bases it has written.
+    /// Commits a batch and returns the number of bases written.
     fn commit(refs: &mut StateRefs, batch: u64, deltas: usize, bytes: u64) -> usize {
         refs.deltas.extend(vec![file(bytes); deltas]);
         let due = refs.due(batch);

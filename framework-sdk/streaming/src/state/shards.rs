@@ -1,4 +1,4 @@
-//! The open groups of a job, by shard, together with the files from which another driver gets the same.
+//! The driver's in-memory keyed state, by shard, with references to the files from which another driver can restore it.
 
 use super::file::{self, StateError};
 use super::refs::{Shard, StateRefs};
@@ -10,17 +10,18 @@ use crate::place::Place;
 use crate::register::Committed;
 use crate::value::Value;
 
-/// The keyed state that a driver holds. After an error it is of no use, and has to be loaded again.
+/// The keyed state held by a driver. After an error it is invalid and must be reloaded.
 pub(crate) struct Shards {
     aggregator: Aggregator,
     folder: Place,
-    /// As many as the job asks for. If `refs` has another number, the job has been changed and no batch committed since.
+    /// One entry per configured shard. `refs` has a different count if the job was changed and no batch has been
+    /// committed since.
     groups: Vec<Groups>,
     refs: StateRefs,
 }
 
 impl Shards {
-    /// Reads the state that was committed.
+    /// Loads the committed state.
     pub(crate) fn load(
         aggregator: Aggregator,
         checkpoint: &Checkpoint,
@@ -46,20 +47,20 @@ impl Shards {
         &self.aggregator
     }
 
-    /// Adds the delta of a slot.
+    /// Merges the delta of a slot.
     pub(crate) fn add(&mut self, reference: &FileRef) -> Result<(), StateError> {
         self.spread(file::read(&self.folder, reference)?, |_| true)?;
         self.refs.deltas.push(reference.clone());
         Ok(())
     }
 
-    /// Takes out the groups that have ended at the watermark.
+    /// Removes and returns the groups whose window has ended at the watermark.
     pub(crate) fn close(&mut self, watermark_ms: Option<i64>) -> Groups {
         let Some(watermark_ms) = watermark_ms else { return Groups::new() };
         self.groups.iter_mut().flat_map(|groups| self.aggregator.close(groups, watermark_ms)).collect()
     }
 
-    /// Writes the bases that are due, and returns what the commit of `batch` has to name.
+    /// Writes the bases that are due, and returns the references for the commit of `batch`.
     pub(crate) fn save(&mut self, disk: Disk, batch: u64, generation: u64) -> Result<StateRefs, StateError> {
         let (refs, count) = (&mut self.refs, self.groups.len());
         if self.groups.iter().all(Groups::is_empty) {
@@ -77,7 +78,7 @@ impl Shards {
         Ok(refs.clone())
     }
 
-    /// Merges each group into its shard, if that `lacks` it.
+    /// Merges each group into its shard, if `lacks` is true for that shard.
     fn spread(&mut self, groups: Groups, lacks: impl Fn(usize) -> bool) -> Result<(), StateError> {
         for (key, results) in groups {
             let index = hash(self.aggregator.keys_of(&key)) as usize % self.groups.len();
@@ -89,17 +90,17 @@ impl Shards {
     }
 }
 
-/// Returns the groups in each shard's base; of one shard at least.
+/// Returns the groups in each shard's base, for at least one shard.
 fn read_bases(folder: &Place, refs: &StateRefs) -> Result<Vec<Groups>, StateError> {
     let base = |index: usize| refs.shards.get(index)?.base.as_ref();
     let read = |index| base(index).map_or(Ok(Groups::new()), |base| file::read(folder, base));
     (0..refs.shards.len().max(1)).map(read).collect()
 }
 
-/// Part of the format: CRC-32 of the keys as they stand in a file.
+/// Hashes keys for sharding: the CRC-32 of their postcard encoding. This is part of the state format.
 fn hash(keys: &[Value]) -> u32 {
     let mut crc = flate2::Crc::new();
-    crc.update(&postcard::to_extend(keys, Vec::with_capacity(64)).expect("values always have this form"));
+    crc.update(&postcard::to_extend(keys, Vec::with_capacity(64)).expect("values always serialize"));
     crc.sum()
 }
 
@@ -112,14 +113,14 @@ mod tests {
     use crate::ops::Tally;
 
     #[test]
-    fn keys_of_jobs_in_service_stay_in_their_shards() {
+    fn the_shard_hash_is_stable() {
         assert_eq!(hash(&[Value::Text("JFK".into()), Value::Int(7)]), 4_141_281_200);
     }
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(40))]
         #[test]
-        fn whenever_it_is_loaded_and_however_it_is_cut_the_same_groups_close(
+        fn reloading_and_resharding_close_the_same_groups(
             window in prop::sample::select(vec!["size = '300ms'", "size = '200ms', every = '70ms'", "session_gap = '40ms'"]),
             batches in prop::collection::vec(
                 (prop::collection::vec((0i64..12, 0i64..60), 0..8), prop::option::weighted(0.2, prop_oneof![3 => Just(8usize), 1 => 1usize..=32])),

@@ -1,6 +1,7 @@
-//! Kafka: the client's fake broker, or Apache Kafka itself.
+//! Kafka brokers for tests: the client library's fake broker, or Apache Kafka.
 //!
-//! Where `.ci/kafka` has not installed the latter, its tests are skipped with a word, unless `TEPUI_KAFKA_REQUIRED` is `1`.
+//! If `.ci/kafka` has not installed Apache Kafka, its tests are skipped with a message, unless `TEPUI_KAFKA_REQUIRED`
+//! is `1`.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -13,10 +14,10 @@ use serde_json::Value;
 use tepui_testkit::KafkaServer;
 
 const PATIENCE: Duration = Duration::from_secs(120);
-/// The last message of a partition, for its reader.
+/// Sentinel message that marks the end of a partition for the reader.
 const END: &str = "end";
 
-/// Either of them.
+/// A fake or real broker.
 pub enum Broker {
     Fake(FakeBroker),
     Apache(Apache),
@@ -45,8 +46,8 @@ impl Broker {
         made.remove(name).unwrap().unwrap();
     }
 
-    /// What somebody reads who reads only what was committed; Apache Kafka is asked by its own program.
-    /// Nothing may write to these topics any more.
+    /// Returns the messages that a `read_committed` consumer sees. Apache Kafka is read with its own console consumer.
+    /// All writes to these topics must have ended.
     pub async fn committed(&self, topics: &[String]) -> Vec<Value> {
         let parse = |text: &[u8]| serde_json::from_slice(text).unwrap();
         let server = match self {
@@ -78,7 +79,8 @@ impl Broker {
         read.await.unwrap()
     }
 
-    /// Marks the end of each partition, and returns how many there are. Silence would tell it late, and on a slow machine wrongly.
+    /// Writes a sentinel to each partition and returns the partition count. An idle timeout would be slow, and wrong on
+    /// a slow machine.
     async fn end(&self, topics: &[String]) -> usize {
         let kafka = self.connect().await;
         let (producer, mut count) = (kafka.producer().build().await.unwrap(), 0);
@@ -93,7 +95,7 @@ impl Broker {
     }
 }
 
-/// One node of Apache Kafka, which is broker and controller.
+/// A single Apache Kafka node that is both broker and controller.
 pub struct Apache(KafkaServer);
 
 impl Apache {

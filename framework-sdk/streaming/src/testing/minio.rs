@@ -1,6 +1,6 @@
-//! MinIO, with one bucket.
+//! MinIO server for tests, with one bucket.
 //!
-//! Where it is not installed, its tests are skipped with a word, unless `TEPUI_MINIO_REQUIRED` is `1`.
+//! If MinIO is not installed, its tests are skipped with a message, unless `TEPUI_MINIO_REQUIRED` is `1`.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use crate::job::{Job, edit};
 const PATIENCE: Duration = Duration::from_secs(120);
 const ANY_JOB: &str = "name = 'a'\nsource.kind = 'generator'\nsink.kind = 'stdout'\ncheckpoint.path = '/'";
 
-/// One server.
+/// A running MinIO server.
 pub struct Minio {
     folder: TempDir,
     program: PathBuf,
@@ -25,10 +25,10 @@ pub struct Minio {
 }
 
 impl Minio {
-    /// The one that it accepts.
+    /// The secret key that the server accepts.
     pub const SECRET: &str = "only-for-tests";
 
-    /// Returns a server that answers; `None` if it is not installed.
+    /// Starts a server and waits until it is ready. Returns `None` if MinIO is not installed.
     pub fn start(tls: bool) -> Option<Self> {
         let Some(program) = program() else {
             let required = std::env::var("TEPUI_MINIO_REQUIRED").is_ok_and(|value| value == "1");
@@ -50,13 +50,13 @@ impl Minio {
         Some(server)
     }
 
-    /// Writes the file of credentials that its jobs read.
+    /// Writes the credentials file that its jobs read.
     pub fn hand_out(&self, secret: &str) {
         let text = format!("[default]\naws_access_key_id = tepui\naws_secret_access_key = {secret}\n");
         fs::write(self.folder.path().join("credentials"), text).unwrap();
     }
 
-    /// Returns the same job with its state here.
+    /// Returns the same job with its checkpoint in this server's bucket.
     pub fn keep(&self, job: &Job) -> Job {
         let file = |name: &str| self.folder.path().join(name).display().to_string();
         let scheme = if self.tls { "https" } else { "http" };
@@ -70,14 +70,14 @@ impl Minio {
         Job::from_toml_str(&edit(job.as_toml(), &changes).unwrap()).unwrap()
     }
 
-    /// Starts the process, and waits until it answers.
+    /// Starts the process and waits until it responds.
     pub fn begin(&mut self) {
         let log = self.folder.path().join("log");
         let mut command = tied::command(&self.program);
         command
             .args(["server", "data", "--certs-dir", ".", "--address", &format!("127.0.0.1:{}", self.port)])
             .envs([("MINIO_ROOT_USER", "tepui"), ("MINIO_ROOT_PASSWORD", Self::SECRET)])
-            // The last one lets it use the disk that the system is on, and less memory.
+            // `MINIO_CI_CD` allows using the root disk, and reduces memory use.
             .envs([("MINIO_BROWSER", "off"), ("MINIO_UPDATE", "off"), ("MINIO_CI_CD", "on")])
             .env("HOME", self.folder.path())
             .current_dir(self.folder.path())
@@ -105,7 +105,7 @@ impl Drop for Minio {
     }
 }
 
-/// Where `.ci/minio` installs it, beside the programs that Cargo makes, or on the `PATH`.
+/// Finds the `minio` executable: where `.ci/minio` installs it in Cargo's target directory, or on the `PATH`.
 fn program() -> Option<PathBuf> {
     let (own, path) = (std::env::current_exe().ok()?, std::env::var_os("PATH").unwrap_or_default());
     let beside = own.ancestors().skip(2).take(2).map(|folder| folder.join("minio/bin"));

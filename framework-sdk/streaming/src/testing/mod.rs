@@ -1,5 +1,8 @@
-//! Seeds, a recount and servers for tests; each server of one test's own, below a temporary folder, and ended with the test. For this package, and with the feature
-//! `testing` for those that try it on clusters. Whatever goes wrong with them ends the test.
+//! Test support: seeds, output recounts and servers. Used by this crate and, through the `testing` feature, by cluster
+//! tests.
+//!
+//! Each server belongs to one test, lives in a temporary directory, and stops with the test. Any failure in these
+//! helpers panics.
 
 mod kafka;
 mod minio;
@@ -24,7 +27,7 @@ pub fn recount_lines(what: &str, lines: &[String], last: u64) -> Option<String> 
     tepui_testkit::recount_lines(what, lines, last)
 }
 
-/// Seeds of the test run; `TEPUI_STREAM_SEEDS=1000` runs more, `TEPUI_STREAM_SEED=7` one of them.
+/// Returns the seeds to run. `TEPUI_STREAM_SEEDS=1000` sets their number, and `TEPUI_STREAM_SEED=7` selects one.
 pub fn seeds(default: u64) -> std::ops::Range<u64> {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     match number("TEPUI_STREAM_SEED") {

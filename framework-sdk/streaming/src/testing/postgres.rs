@@ -1,6 +1,6 @@
-//! A PostgreSQL server.
+//! PostgreSQL server for tests.
 //!
-//! Where PostgreSQL is not installed its tests are skipped with a word, unless `TEPUI_POSTGRES_REQUIRED` is `1`.
+//! If PostgreSQL is not installed, its tests are skipped with a message, unless `TEPUI_POSTGRES_REQUIRED` is `1`.
 
 use std::fs::File;
 use std::os::unix::fs::PermissionsExt;
@@ -24,7 +24,7 @@ pub struct Postgres {
 }
 
 impl Postgres {
-    /// Returns a server that answers; `None` if PostgreSQL is not installed.
+    /// Starts a server and waits until it is ready. Returns `None` if PostgreSQL is not installed.
     pub async fn start() -> Option<Self> {
         let Some(programs) = programs() else {
             let required = std::env::var("TEPUI_POSTGRES_REQUIRED").is_ok_and(|value| value == "1");
@@ -59,7 +59,7 @@ impl Postgres {
         Some(server)
     }
 
-    /// Starts the process, and waits until it answers.
+    /// Starts the process and waits until it accepts connections.
     pub async fn begin(&mut self) {
         let log = File::create(self.folder.path().join("log")).unwrap();
         let port = self.port.to_string();
@@ -89,7 +89,7 @@ impl Postgres {
         }
     }
 
-    /// Ends the process at once, as a crash would.
+    /// Stops the process immediately, as in a crash.
     pub fn stop(&mut self) {
         if let Some(mut process) = self.process.take() {
             let id = i32::try_from(process.id()).unwrap();
@@ -98,17 +98,17 @@ impl Postgres {
         }
     }
 
-    /// How jobs get to it: by its socket.
+    /// Returns the connection string for its Unix socket.
     pub fn url(&self) -> String {
         format!("host={} port={} user=tepui dbname=postgres", self.folder.path().display(), self.port)
     }
 
-    /// The same by TCP, where a password is wanted.
+    /// Returns the connection URL for TCP, which requires a password.
     pub fn tcp_url(&self) -> String {
         format!("postgres://tepui@127.0.0.1:{}/postgres", self.port)
     }
 
-    /// Returns the rows of the last statement as text; an absent value is `-`.
+    /// Returns the rows of the last statement as text, with `-` for NULL.
     pub async fn query(url: &str, text: &str) -> Vec<Vec<String>> {
         let (client, _connection) = connect(url).await.unwrap();
         let answers = client.simple_query(text).await.unwrap_or_else(|error| panic!("{text}: {error:?}"));
@@ -120,7 +120,7 @@ impl Postgres {
             .collect()
     }
 
-    /// The certificate that has signed the server's own.
+    /// Returns the CA certificate that signed the server's certificate.
     pub fn ca_file(&self) -> PathBuf {
         self.folder.path().join("data/ca.pem")
     }
@@ -134,7 +134,7 @@ impl Postgres {
         }
     }
 
-    // The server refuses root, and must not outlive a test that is killed.
+    // The server does not run as root, and must not outlive a killed test.
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new("setpriv");
         command.arg("--pdeathsig=QUIT");
@@ -169,7 +169,7 @@ fn other_user() -> Option<User> {
     geteuid().is_root().then(|| named("postgres").or_else(|| named("nobody")).unwrap())
 }
 
-/// The folder with the newest `postgres`: Debian keeps it out of the search path.
+/// Finds the directory with `postgres`: on the `PATH`, or else the newest version in Debian's location outside it.
 fn programs() -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut folders: Vec<PathBuf> = std::env::split_paths(&path).collect();

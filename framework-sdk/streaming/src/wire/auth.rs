@@ -1,7 +1,7 @@
-//! How a driver and an executor of one job recognise each other: both can read the job's key on the checkpoint folder.
+//! Mutual authentication of a job's driver and executors, with a shared job key in the checkpoint directory.
 //!
-//! The key is made once per job, readable by its owner alone (in a bucket by whoever may read that), and never leaves the folder: it stands neither in the register
-//! nor in a task's environment, which dashboards show.
+//! The key is created once per job and is readable only by its owner, or in a bucket by any reader of the prefix. It is
+//! never put in the register or in a task's environment, which dashboards display.
 
 use std::io;
 
@@ -19,7 +19,7 @@ const BLOCK: usize = 64;
 pub(crate) struct JobKey(Vec<u8>);
 
 impl JobKey {
-    /// Reads the key, or makes it if this is the job's first driver.
+    /// Reads the key, or creates it if this is the job's first driver.
     pub(crate) fn load_or_create(place: &Place) -> Result<Self, FileFault> {
         let fresh = format!("1 {}\n", hex(&rand::random::<[u8; KEY_BYTES]>()));
         Disk::DURABLE.write_first(place, FILE, fresh.as_bytes())?;
@@ -31,16 +31,13 @@ impl JobKey {
         let path = place.path.join(FILE);
         let text = io::read_to_string(place.open(FILE)?).map_err(FileFault::io("read", &path))?;
         let Some((format, key)) = text.trim_end().split_once(' ') else {
-            return Err(FileFault::corrupt(&path, "it is no key"));
+            return Err(FileFault::corrupt(&path, "not a key file"));
         };
         if format != "1" {
-            return Err(FileFault::corrupt(
-                &path,
-                format!("it has format {format}, this version knows format 1"),
-            ));
+            return Err(FileFault::corrupt(&path, format!("unsupported format {format}, expected format 1")));
         }
         if key.len() != 2 * KEY_BYTES {
-            return Err(FileFault::corrupt(&path, "the key has another length"));
+            return Err(FileFault::corrupt(&path, "wrong key length"));
         }
         Ok(Self(key.as_bytes().to_vec()))
     }
@@ -51,7 +48,7 @@ impl JobKey {
         block.copy_from_slice(&self.0[..BLOCK]);
         let mut inner = Sha256::new_with_prefix(block.map(|b| b ^ 0x36));
         for part in parts {
-            // Lengths keep two lists of parts apart that run into the same text.
+            // Length prefixes distinguish lists whose parts concatenate to the same text.
             inner.update((part.len() as u64).to_be_bytes());
             inner.update(part.as_bytes());
         }
@@ -60,7 +57,7 @@ impl JobKey {
         hex(&outer.finalize())
     }
 
-    /// Returns whether `mac` is that of `parts`, in a time that does not depend on where it differs.
+    /// Verifies `mac` against `parts` in constant time.
     pub(crate) fn verify(&self, parts: &[&str], mac: &str) -> bool {
         let expected = self.mac(parts);
         let same = expected.bytes().zip(mac.bytes()).fold(0, |differs, (a, b)| differs | (a ^ b)) == 0;
@@ -68,12 +65,12 @@ impl JobKey {
     }
 }
 
-/// Returns a number that was never used.
+/// Returns a random nonce.
 pub(crate) fn nonce() -> String {
     hex(&rand::random::<[u8; 16]>())
 }
 
-/// What the driver's code is computed over.
+/// Returns the input of the driver's MAC.
 pub(crate) fn welcome_parts<'a>(
     job: &'a str,
     generation: &'a str,
@@ -83,7 +80,7 @@ pub(crate) fn welcome_parts<'a>(
     ["driver", job, generation, theirs, mine]
 }
 
-/// What the executor's code is computed over.
+/// Returns the input of the executor's MAC.
 pub(crate) fn proof_parts<'a>(
     job: &'a str,
     executor: &'a str,
@@ -101,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_key_per_job_and_only_for_its_owner() {
+    fn a_job_has_one_key_readable_only_by_its_owner() {
         let folder = tempfile::tempdir().unwrap();
         assert!(JobKey::load(&Place::local(folder.path())).is_err());
         let first = JobKey::load_or_create(&Place::local(folder.path())).unwrap();

@@ -1,4 +1,4 @@
-//! Frames on a byte stream: bounded, and with the format version first.
+//! Framing of the driver-executor protocol: length-prefixed JSON with a size limit and a leading format version.
 
 use std::io;
 
@@ -7,25 +7,25 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 const FORMAT: u8 = 1;
-/// Largest frame: a slot's ranges are far smaller.
+/// Maximum frame size. A slot's ranges are far smaller.
 const MAX_FRAME_BYTES: u32 = 1 << 20;
 
-/// A frame that cannot be read or written; the connection is of no further use.
+/// An error reading or writing a frame. The connection is unusable afterward.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FrameError {
     #[error("connection: {0}")]
     Io(#[from] io::Error),
-    #[error("the peer speaks format {0}, this version knows format {FORMAT}")]
+    #[error("the peer uses unsupported frame format {0}, expected format {FORMAT}")]
     UnknownFormat(u8),
-    #[error("a frame of {0} bytes, at most {MAX_FRAME_BYTES} are possible")]
+    #[error("frame of {0} bytes exceeds the limit of {MAX_FRAME_BYTES}")]
     TooLarge(usize),
-    #[error("an empty frame")]
+    #[error("empty frame")]
     Empty,
-    #[error("a frame that is not readable: {0}")]
+    #[error("invalid frame: {0}")]
     Unreadable(#[from] serde_json::Error),
 }
 
-/// Reads one frame. Not cancel-safe: a dropped read leaves the stream within a frame.
+/// Reads one frame. Not cancel-safe: a dropped read leaves the stream in the middle of a frame.
 pub(crate) async fn read_frame<T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<T, FrameError> {
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn round_trip_and_refusals() {
+    async fn frames_round_trip_and_invalid_ones_are_rejected() {
         let mut bytes = Vec::new();
         write_frame(&mut bytes, &vec![1, 2]).await.unwrap();
         assert_eq!(read_frame::<Vec<u8>>(&mut bytes.as_slice()).await.unwrap(), [1, 2]);

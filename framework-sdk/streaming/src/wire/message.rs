@@ -1,4 +1,4 @@
-//! What drivers and executors say to each other.
+//! Messages of the driver-executor protocol.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,16 +10,16 @@ use crate::batch::{SlotDone, SlotFailure, SlotTask};
 pub(crate) enum FromExecutor {
     Hello {
         job: String,
-        /// Of its whole description: paths and limits count for an executor as well.
+        /// Hash of the whole job file, since paths and limits also matter to an executor.
         job_hash: String,
-        /// The same without the number of executors, so that they stay when others come or go; absent from older builds.
+        /// Hash that ignores the executor count, so that executors survive scaling. Older builds do not send it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         work_hash: Option<String>,
-        /// Its task id.
+        /// The executor's task ID.
         executor: String,
-        /// Slots that it runs at once.
+        /// Number of slots that it runs concurrently.
         capacity: u32,
-        /// Highest generation that it has worked for.
+        /// The highest driver generation that it has served.
         highest_generation: u64,
         nonce: String,
     },
@@ -49,7 +49,7 @@ pub(crate) enum ToExecutor {
     Run {
         task: SlotTask,
     },
-    /// The connection ends; `exit` says that the executor is not needed any more.
+    /// Closes the connection. With `exit`, the executor is no longer needed.
     Stop {
         reason: String,
         exit: bool,

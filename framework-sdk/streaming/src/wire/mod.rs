@@ -1,14 +1,15 @@
-//! The connection between a driver and its executors.
+//! The wire protocol between a driver and its executors.
 //!
 //! ```text
 //! executor ── connects to the address in the job's register
-//!    Hello { job, topology, executor, capacity, highest generation, nonce } ──▶
-//!    ◀── Welcome { generation, nonce, mac }        the driver knows the job's key and speaks for this generation
-//!    Proof { mac } ──▶                             the executor knows it too
+//!    Hello { job, job hash, executor, capacity, highest generation, nonce } ──▶
+//!    ◀── Welcome { generation, nonce, mac }        the driver proves it has the job key, and its generation
+//!    Proof { mac } ──▶                             the executor proves it has the key too
 //!    ◀── Run / Ping / Stop        Done / Failed / Pong ──▶
 //! ```
 //!
-//! Frames: length (u32, big endian) of what follows, format version (u8), JSON. Data never travels here, only references.
+//! A frame is the length of the rest (u32, big endian), the format version (u8), and JSON. Frames carry only
+//! references, never record data.
 
 pub(crate) mod auth;
 mod frame;
@@ -19,9 +20,9 @@ pub(crate) use message::{FromExecutor, ToExecutor};
 
 use std::time::Duration;
 
-/// A ping is sent this often.
+/// Interval between pings.
 pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(1);
-/// A peer that says nothing for this long is gone.
+/// A peer that sends nothing for this long is considered dead.
 pub(crate) const SILENCE: Duration = Duration::from_secs(4);
-/// The handshake may take this long.
+/// Timeout of the handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,4 +1,4 @@
-//! One connected executor: passes frames both ways until either side is done or silent.
+//! Connection to one executor: forwards frames in both directions until either side closes or times out.
 
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -25,10 +25,10 @@ impl Connection {
         Self { id, stream, frames, events }
     }
 
-    /// Runs until the connection ends, and says why.
+    /// Runs until the connection ends, and returns the reason.
     pub(super) async fn run(self) -> String {
         let (reader, writer) = self.stream.into_split();
-        // Reading and writing are futures of their own: a frame is never left half read because another one has to be sent.
+        // Reading and writing are separate futures, so that a send never cancels a partly read frame.
         tokio::select! {
             reason = receive(self.id, reader, self.events) => reason,
             reason = send(writer, self.frames) => reason,
@@ -39,7 +39,7 @@ impl Connection {
 async fn receive(id: ConnectionId, mut reader: OwnedReadHalf, events: mpsc::Sender<PoolEvent>) -> String {
     loop {
         let message = match timeout(SILENCE, read_frame(&mut reader)).await {
-            Err(_) => return format!("silent for {SILENCE:?}"),
+            Err(_) => return format!("no message for {SILENCE:?}"),
             Ok(Err(error)) => return error.to_string(),
             Ok(Ok(message)) => message,
         };
@@ -49,10 +49,12 @@ async fn receive(id: ConnectionId, mut reader: OwnedReadHalf, events: mpsc::Send
             FromExecutor::Failed { attempt, failure } => {
                 PoolEvent::Failed { connection: id, attempt, failure }
             }
-            FromExecutor::Hello { .. } | FromExecutor::Proof { .. } => return "it greets twice".to_owned(),
+            FromExecutor::Hello { .. } | FromExecutor::Proof { .. } => {
+                return "unexpected second handshake".to_owned();
+            }
         };
         if events.send(event).await.is_err() {
-            return "the driver is ending".to_owned();
+            return "the driver is shutting down".to_owned();
         }
     }
 }
@@ -63,7 +65,7 @@ async fn send(mut writer: OwnedWriteHalf, mut frames: mpsc::Receiver<ToExecutor>
         let frame = tokio::select! {
             frame = frames.recv() => match frame {
                 Some(frame) => frame,
-                None => return "the driver is ending".to_owned(),
+                None => return "the driver is shutting down".to_owned(),
             },
             _ = pings.tick() => ToExecutor::Ping,
         };

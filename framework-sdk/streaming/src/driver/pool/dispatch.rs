@@ -1,8 +1,9 @@
-//! Which slot runs where: pure, with the time as an argument.
+//! Slot scheduler: assigns slots to executors. Pure, with time passed as an argument.
 //!
-//! A slot without a running attempt goes to whoever has most room. A slot that is slow beyond the limit, or far slower than the
-//! others once nothing else is left to do, gets a second attempt elsewhere; the first answer wins. A lost executor's slots are
-//! spread over the rest; but a slot with which one executor after the other is killed is taken to be the reason.
+//! A slot without a running attempt goes to the executor with the most free capacity. A slot gets a speculative second
+//! attempt on another executor if it exceeds the timeout, or is a straggler once all slots are placed; the first result
+//! wins. The slots of a lost executor are reassigned, but a slot whose executors are killed repeatedly is assumed to be
+//! the cause.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,13 +11,13 @@ use super::ConnectionId;
 use crate::batch::{SlotDone, SlotFailure, SlotTask};
 use crate::receiver::{Directive, Fault, Intensity, RestartPolicy};
 
-/// Executors that may be killed with one slot before the batch fails.
+/// The batch fails once this many executors have been killed while running the same slot.
 const MAX_KILLED: u32 = 3;
-/// Ranges of a slot that are named at most.
+/// Maximum number of ranges listed when describing a slot.
 const NAMED: usize = 3;
-/// Attempts of one slot that may run at once.
+/// Maximum number of concurrent attempts per slot.
 const MAX_RUNNING: usize = 2;
-/// A slot is far slower than the others beyond this multiple of their median, and at least this time.
+/// A slot is a straggler once it has run this multiple of the median slot duration, and at least the minimum below.
 const STRAGGLER_FACTOR: u64 = 4;
 const STRAGGLER_MIN_MS: u64 = 1000;
 
@@ -33,11 +34,11 @@ struct Slot {
     running: Vec<Attempt>,
     restarts: Intensity,
     last_failure: Option<String>,
-    /// Where an attempt failed last: the next one is made elsewhere if possible.
+    /// The executor of the last failed attempt. The next attempt avoids it if possible.
     avoid: Option<ConnectionId>,
-    /// Executors that were lost with it, as long as nobody has said that they were killed.
+    /// Executors that were lost while running this slot and are not yet known to have been killed.
     lost: BTreeSet<String>,
-    /// How many of them were.
+    /// Number of executors that were killed while running this slot.
     killed: u32,
     done: Option<SlotDone>,
 }
@@ -57,7 +58,7 @@ impl Slot {
         }
     }
 
-    /// Names it by what it reads.
+    /// Describes the slot by its input ranges.
     fn describe(&self) -> String {
         let ranges = &self.task.ranges;
         let named = ranges.iter().take(NAMED).map(|r| format!("{} from {} to {}", r.file, r.start, r.end));
@@ -68,7 +69,7 @@ impl Slot {
     }
 }
 
-/// The slots of one batch on their way.
+/// Scheduling state of the slots of one batch.
 #[derive(Debug)]
 pub(super) struct Dispatch {
     slots: Vec<Slot>,
@@ -85,8 +86,8 @@ impl Dispatch {
         }
     }
 
-    /// Returns the attempts to start now. `room` says how many more each executor takes, and is used up by what is returned;
-    /// `name` gives a new attempt its name.
+    /// Returns the attempts to start now. `room` is each executor's free capacity, and is reduced accordingly. `name`
+    /// generates attempt IDs.
     pub(super) fn assign(
         &mut self,
         now_ms: u64,
@@ -126,7 +127,7 @@ impl Dispatch {
         starts
     }
 
-    /// Takes an answer; one to an attempt that nobody waits for changes nothing.
+    /// Records a result. Results of attempts that are no longer tracked are ignored.
     pub(super) fn on_done(&mut self, now_ms: u64, done: SlotDone) {
         let found = self.slots.iter_mut().find(|slot| slot.running.iter().any(|a| a.name == done.attempt));
         let Some(slot) = found.filter(|slot| slot.done.is_none()) else { return };
@@ -137,10 +138,10 @@ impl Dispatch {
         slot.done = Some(done);
     }
 
-    /// Takes a failed attempt.
+    /// Records a failed attempt.
     ///
     /// # Errors
-    /// If no further attempt would help, or the policy allows none.
+    /// If the failure is permanent, or the restart policy allows no more attempts.
     pub(super) fn on_failed(
         &mut self,
         now_ms: u64,
@@ -154,14 +155,14 @@ impl Dispatch {
         slot.last_failure = Some(failure.message.clone());
         let fault = if failure.transient { Fault::Passing } else { Fault::Lasting };
         match slot.restarts.decide(now_ms, &fault(failure.message.clone()), 0.0) {
-            // Without the wait: it runs elsewhere, and readers have waited for their source themselves.
+            // No backoff: the retry runs elsewhere, and readers have already retried their source.
             Directive::Restart { .. } => Ok(()),
             Directive::Escalate => Err(failure),
             Directive::Stop => Err(SlotFailure::fatal(failure.message)),
         }
     }
 
-    /// Takes the loss of an executor: what ran there runs elsewhere. Costs no slot a failure.
+    /// Handles the loss of an executor. Its slots are reassigned, and this does not count as a failure.
     pub(super) fn on_left(&mut self, connection: ConnectionId, executor: &str) {
         for slot in &mut self.slots {
             let before = slot.running.len();
@@ -172,7 +173,7 @@ impl Dispatch {
         }
     }
 
-    /// Takes that an executor which has left was killed, and did not just fall silent.
+    /// Records that a lost executor was killed, rather than merely disconnected.
     ///
     /// # Errors
     /// If that has happened too often with the same slot.
@@ -180,19 +181,20 @@ impl Dispatch {
         for slot in self.slots.iter_mut().filter(|slot| slot.done.is_none()) {
             slot.killed += u32::from(slot.lost.remove(executor));
         }
-        // Several, if they always ran side by side.
+        // Several slots are suspects if they always ran on the same executors.
         let deadly = self.slots.iter().filter(|slot| slot.done.is_none() && slot.killed >= MAX_KILLED);
         let deadly: Vec<&Slot> = deadly.collect();
         let Some(batch) = deadly.first().map(|slot| slot.task.batch) else { return Ok(()) };
         let named: Vec<String> = deadly.into_iter().map(Slot::describe).collect();
         Err(SlotFailure::fatal(format!(
-            "{MAX_KILLED} executors were killed while they ran the same part of batch {batch}, the last one with `{reason}`; \
-             if they need more memory, raise `executors.mem`. It was {}",
+            "{MAX_KILLED} executors were killed while running the same part of batch {batch}, \
+             the last with `{reason}`; the cause is probably {}; \
+             if they ran out of memory, raise `executors.mem`",
             named.join(" or ")
         )))
     }
 
-    /// Returns all answers, once there is one for each slot.
+    /// Returns all results, once every slot has one.
     pub(super) fn finished(&mut self) -> Option<Vec<SlotDone>> {
         if self.slots.iter().any(|slot| slot.done.is_none()) {
             return None;
@@ -200,15 +202,15 @@ impl Dispatch {
         Some(self.slots.iter_mut().filter_map(|slot| slot.done.take()).collect())
     }
 
-    /// Names the first slot without an answer, and what has gone wrong with it.
+    /// Describes the first slot without a result, and its last failure.
     pub(super) fn unfinished(&self) -> Option<String> {
         let slot = self.slots.iter().find(|slot| slot.done.is_none())?;
         let failed =
-            slot.last_failure.as_ref().map(|why| format!(", and has failed: {why}")).unwrap_or_default();
+            slot.last_failure.as_ref().map(|why| format!("; last failure: {why}")).unwrap_or_default();
         Some(format!("{} of batch {} is not done{failed}", slot.describe(), slot.task.batch))
     }
 
-    /// Slots that nobody runs.
+    /// Returns the number of unfinished slots without a running attempt.
     pub(super) fn waiting(&self) -> usize {
         self.slots.iter().filter(|slot| slot.done.is_none() && slot.running.is_empty()).count()
     }
@@ -284,7 +286,7 @@ mod tests {
             Self { dispatch: Dispatch::new((0..slots).map(task).collect(), 10_000, policy), named: 0 }
         }
 
-        /// Assigns, and shows what was started as (executor, slot, attempt).
+        /// Assigns slots and returns the started attempts as (executor, slot, attempt).
         fn assign(&mut self, now_ms: u64, room: &[(ConnectionId, u32)]) -> Vec<(u64, u32, String)> {
             let mut room = room.iter().copied().collect();
             let named = &mut self.named;
@@ -302,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_are_spread_over_the_room_there_is() {
+    fn slots_are_spread_by_free_capacity() {
         let mut desk = Desk::new(4);
         assert_eq!(desk.assign(0, &[(A, 1), (B, 2)]), starts(&[(2, 0, "t1"), (2, 1, "t2"), (1, 2, "t3")]));
         assert_eq!(desk.dispatch.waiting(), 1);
@@ -325,7 +327,7 @@ mod tests {
         assert_eq!(desk.assign(2, &[(B, 5)]), starts(&[(2, 0, "t4"), (2, 2, "t5")]));
         desk.dispatch.on_done(3, done(0, "t1"));
         assert_eq!(desk.dispatch.waiting(), 0);
-        assert!(desk.dispatch.finished().is_none(), "the answer of a lost attempt does not count");
+        assert!(desk.dispatch.finished().is_none(), "the result of a lost attempt is ignored");
     }
 
     #[test]
@@ -333,7 +335,7 @@ mod tests {
         let mut desk = Desk::new(2);
         let range = |n: u64| Range { file: format!("f{n}"), start: n, end: 9, records: 1, crc: 0 };
         desk.dispatch.slots[1].task.ranges = (1..6).map(range).collect();
-        // Those that only fall silent cost nothing, however many they are.
+        // Executors that merely disconnect do not count, however many there are.
         for n in 0..20 {
             desk.assign(n, &[(A, 2)]);
             desk.dispatch.on_left(A, &format!("silent-{n}"));
@@ -350,7 +352,11 @@ mod tests {
             let end = desk.dispatch.on_killed(&name, "SIGKILL");
             if n < MAX_KILLED {
                 assert_eq!(end, Ok(()));
-                assert_eq!(desk.dispatch.on_killed(&name, "SIGKILL"), Ok(()), "told twice");
+                assert_eq!(
+                    desk.dispatch.on_killed(&name, "SIGKILL"),
+                    Ok(()),
+                    "a duplicate report is ignored"
+                );
                 continue;
             }
             let failure = end.unwrap_err();
@@ -363,11 +369,11 @@ mod tests {
     }
 
     #[test]
-    fn slow_slots_get_a_second_attempt_and_the_first_answer_wins() {
+    fn slow_slots_get_a_second_attempt_and_the_first_result_wins() {
         let mut desk = Desk::new(2);
         desk.assign(0, &[(A, 2)]);
         assert_eq!(desk.assign(9_999, &[(B, 2)]), []);
-        assert_eq!(desk.assign(10_000, &[(A, 2)]), [], "only elsewhere");
+        assert_eq!(desk.assign(10_000, &[(A, 2)]), [], "a second attempt needs another executor");
         assert_eq!(desk.assign(10_000, &[(B, 1)]), starts(&[(2, 0, "t3")]));
         assert_eq!(desk.assign(30_000, &[(B, 0)]), []);
         desk.dispatch.on_done(30_001, done(0, "t3"));
@@ -378,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_straggler_is_run_again_when_nothing_else_is_to_do() {
+    fn a_straggler_gets_a_second_attempt_once_all_slots_are_placed() {
         let mut desk = Desk::new(3);
         desk.assign(0, &[(A, 3)]);
         desk.dispatch.on_done(400, done(0, "t1"));
@@ -388,16 +394,16 @@ mod tests {
     }
 
     #[test]
-    fn failures_move_elsewhere_and_are_bounded() {
+    fn failed_slots_are_retried_elsewhere_up_to_a_limit() {
         let mut desk = Desk::new(1);
         let transient = || SlotFailure::transient("disk");
         assert_eq!(desk.assign(0, &[(A, 1)]).len(), 1);
         assert_eq!(desk.dispatch.on_failed(0, "t1", transient()), Ok(()));
         assert_eq!(desk.assign(0, &[(A, 5), (B, 1)]), starts(&[(2, 0, "t2")]));
-        assert_eq!(desk.dispatch.on_failed(0, "t1", transient()), Ok(()), "it is over already");
+        assert_eq!(desk.dispatch.on_failed(0, "t1", transient()), Ok(()), "the attempt has already ended");
         assert_eq!(
             desk.dispatch.unfinished().unwrap(),
-            "slot 0 () of batch 1 is not done, and has failed: disk"
+            "slot 0 () of batch 1 is not done; last failure: disk"
         );
         for attempt in 2..5 {
             assert_eq!(desk.dispatch.on_failed(0, &format!("t{attempt}"), transient()), Ok(()));

@@ -1,4 +1,5 @@
-//! Accepts executors and makes sure of both ends: that they belong to this job, and that they get to know this generation.
+//! Executor listener: accepts connections and runs the handshake, which authenticates both sides and tells the executor
+//! the driver's generation.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,10 +16,10 @@ use crate::job::Job;
 use crate::wire::auth::{self, JobKey};
 use crate::wire::{FrameError, FromExecutor, HANDSHAKE_TIMEOUT, ToExecutor, read_frame, write_frame};
 
-/// Connections at one time; more wait in the operating system's queue.
+/// Maximum number of concurrent connections. Further ones wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 2048;
 
-/// What the listener needs to know to let somebody in.
+/// The job identity and key against which executors are checked.
 #[derive(Clone)]
 pub(crate) struct Gate {
     pub(crate) job: String,
@@ -35,7 +36,7 @@ impl Gate {
     }
 }
 
-/// An executor that has been let in.
+/// An executor that has completed the handshake.
 struct Guest {
     executor: String,
     capacity: u32,
@@ -60,7 +61,7 @@ impl Listener {
         Self { listener, gate, roster, events }
     }
 
-    /// Runs until dropped; all connections end with it.
+    /// Runs until dropped, which closes all connections.
     pub(crate) async fn run(self) {
         let mut connections = JoinSet::new();
         let mut next = 0;
@@ -73,13 +74,13 @@ impl Listener {
                         connections.spawn(serve(ConnectionId(next), stream, peer, gate, roster, events));
                     }
                     Err(error) => {
-                        warn!(%error, "cannot accept an executor");
+                        warn!(%error, "failed to accept an executor connection");
                         tokio::time::sleep(Duration::from_millis(100)).await;
                     }
                 },
                 Some(ended) = connections.join_next() => {
                     if let Err(error) = ended {
-                        warn!(%error, "an executor's connection ended badly");
+                        warn!(%error, "executor connection task failed");
                     }
                 }
             }
@@ -97,8 +98,8 @@ async fn serve(
 ) {
     let guest = match timeout(HANDSHAKE_TIMEOUT, admit(stream, &gate)).await {
         Ok(Ok(guest)) => guest,
-        Ok(Err(reason)) => return info!(%peer, %reason, "executor refused"),
-        Err(_) => return info!(%peer, "executor refused: it says nothing"),
+        Ok(Err(reason)) => return info!(%peer, %reason, "executor rejected"),
+        Err(_) => return info!(%peer, "executor rejected: handshake timed out"),
     };
     let (outbox, frames) = mpsc::channel(OUTBOX);
     let Guest { executor, capacity, stream } = guest;
@@ -108,12 +109,12 @@ async fn serve(
     let reason = if events.send(joined).await.is_ok() {
         Connection::new(id, stream, frames, events.clone()).run().await
     } else {
-        "the driver is ending".to_owned()
+        "the driver is shutting down".to_owned()
     };
     roster.leave(id);
     info!(executor, reason, "executor disconnected");
     if events.send(PoolEvent::Left { connection: id }).await.is_err() {
-        debug!(executor, "nobody is interested any more");
+        debug!(executor, "the engine has stopped; dropping the disconnect event");
     }
 }
 
@@ -131,15 +132,15 @@ async fn admit(mut stream: TcpStream, gate: &Gate) -> Result<Guest, String> {
         nonce: theirs,
     } = hello
     else {
-        return Err("it does not begin with a greeting".to_owned());
+        return Err("the executor's first message is not Hello".to_owned());
     };
     let refusal = if job != gate.job {
-        Some((format!("it belongs to job {job}"), false))
+        Some((format!("the executor belongs to job {job}"), false))
     } else if highest_generation > gate.generation {
-        Some((format!("it has worked for generation {highest_generation}"), false))
+        Some((format!("the executor has already seen newer generation {highest_generation}"), false))
     } else if job_hash != gate.job_hash && work_hash.as_ref() != Some(&gate.work_hash) {
-        // It was launched for an older description of the job and can do nothing for this one.
-        Some(("its job description is another one".to_owned(), true))
+        // It was launched for an older job file and is of no use for this one.
+        Some(("the executor has a different job file".to_owned(), true))
     } else {
         None
     };
@@ -148,10 +149,10 @@ async fn admit(mut stream: TcpStream, gate: &Gate) -> Result<Guest, String> {
     let welcome = ToExecutor::Welcome { generation: gate.generation, nonce: mine.clone(), mac };
     write_frame(&mut stream, &welcome).await.map_err(broken)?;
     let FromExecutor::Proof { mac } = read_frame(&mut stream).await.map_err(broken)? else {
-        return Err("it proves nothing".to_owned());
+        return Err("the executor's second message is not Proof".to_owned());
     };
     if !gate.key.verify(&auth::proof_parts(&gate.job, &executor, &mine, &theirs), &mac) {
-        return Err("it does not know the job's key".to_owned());
+        return Err("the executor does not have the job key".to_owned());
     }
     if let Some((reason, exit)) = refusal {
         write_frame(&mut stream, &ToExecutor::Stop { reason: reason.clone(), exit }).await.map_err(broken)?;

@@ -1,10 +1,10 @@
-//! The executors that are connected, and the slots they run.
+//! The executor pool: connected executors and the slots they run.
 //!
 //! ```text
-//! listener.rs    accepts, proves who is who
-//! connection.rs  one executor: frames in, frames out, silence noticed
-//! dispatch.rs    which slot runs where, again and elsewhere (pure)
-//! slots.rs       the engine's Slots over all of them
+//! listener.rs    accepts and authenticates executors
+//! connection.rs  one executor's frames, pings and idle timeout
+//! dispatch.rs    slot scheduling and retries (pure)
+//! slots.rs       the engine's `Slots` implementation on top of these
 //! ```
 
 mod connection;
@@ -23,17 +23,18 @@ use crate::wire::ToExecutor;
 pub(crate) use listener::{Gate, Listener};
 pub(crate) use slots::PoolSlots;
 
-/// Frames that wait for one executor.
+/// Capacity of the queue of frames to one executor.
 const OUTBOX: usize = 64;
-/// Answers that wait for the engine.
+/// Capacity of the queue of events to the engine.
 const INBOX: usize = 1024;
 
-/// A connected executor. Connections are numbered, because an executor may come back before its old connection is missed.
+/// Identifies a connection. An executor may reconnect before its old connection is detected as dead, so its name is not
+/// enough.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ConnectionId(u64);
 
-/// What connections tell the engine. And what the masters do: that an executor was killed, by a signal or for want of memory; it may still
-/// count as connected.
+/// Events for the engine. All come from connections except `Killed`, for which the masters report that an executor was
+/// killed by a signal or the memory limit. That executor may still appear connected.
 #[derive(Debug)]
 pub(crate) enum PoolEvent {
     Joined { connection: ConnectionId, executor: String, capacity: u32, outbox: mpsc::Sender<ToExecutor> },
@@ -43,10 +44,11 @@ pub(crate) enum PoolEvent {
     Killed { executor: String, reason: String },
 }
 
-/// What whoever launches executors knows of those that cannot work: nothing, or which these are, or why there is no use in waiting for others.
+/// The framework scheduler's report on unusable executors: no problem, a warning, or a failure if waiting for others is
+/// pointless.
 pub(crate) type Standing = Result<Option<String>, SlotFailure>;
 
-/// Who is connected, for whoever launches executors; and for the engine, who never will be.
+/// State shared between the framework scheduler and the engine: which executors are connected, and which are unusable.
 #[derive(Clone, Debug)]
 pub(crate) struct Roster {
     members: Arc<Mutex<BTreeMap<ConnectionId, Member>>>,
@@ -68,7 +70,7 @@ impl Default for Roster {
 }
 
 impl Roster {
-    /// Task ids of the connected executors.
+    /// Returns the task IDs of the connected executors.
     pub(crate) fn executors(&self) -> Vec<String> {
         let mut executors: Vec<String> = self.lock().values().map(|member| member.executor.clone()).collect();
         executors.sort();
@@ -76,12 +78,12 @@ impl Roster {
         executors
     }
 
-    /// Signals every change.
+    /// Returns a receiver that is notified on every connect and disconnect.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
 
-    /// Takes what is known of executors that cannot work.
+    /// Updates the report on unusable executors.
     pub(crate) fn report(&self, standing: Standing) {
         self.standing.send_modify(|known| *known = standing);
     }
@@ -90,10 +92,10 @@ impl Roster {
         self.standing.borrow().clone()
     }
 
-    /// Tells every executor that it is not needed any more.
+    /// Asks every executor to exit.
     pub(crate) fn dismiss(&self, reason: &str) {
         for member in self.lock().values() {
-            // An executor that takes nothing in is killed with the framework's tasks.
+            // An executor with a full queue is killed later with the framework's other tasks.
             let _ = member.outbox.try_send(ToExecutor::Stop { reason: reason.to_owned(), exit: true });
         }
     }
@@ -113,7 +115,7 @@ impl Roster {
     }
 }
 
-/// Makes the two ends between connections and engine.
+/// Creates the event channel from the connections to the engine.
 pub(crate) fn events() -> (mpsc::Sender<PoolEvent>, mpsc::Receiver<PoolEvent>) {
     mpsc::channel(INBOX)
 }

@@ -1,4 +1,4 @@
-//! Runs a batch's slots on the connected executors.
+//! The engine's `Slots` implementation for a cluster: runs a batch's slots on the connected executors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,22 +15,22 @@ use crate::receiver::RestartPolicy;
 use crate::waits::{Awaited, Waits};
 use crate::wire::ToExecutor;
 
-/// How often slow slots are looked for.
+/// Interval between checks for slow slots.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
-/// How often it is said that nobody is there to run slots.
+/// Interval between warnings about unfinished slots.
 const COMPLAINT_INTERVAL: Duration = Duration::from_secs(10);
-const NOBODY: &str = "none is connected; has an agent room for `executors.cpus` and `executors.mem`, and can it read `checkpoint.path`? \
-                      Executors that run say in their stderr what they lack";
+const NOBODY: &str = "none is connected; check that an agent has room for `executors.cpus` and \
+    `executors.mem` and can read `checkpoint.path`, and see the stderr of running executors";
 
 struct Executor {
     name: String,
     capacity: u32,
     outbox: mpsc::Sender<ToExecutor>,
-    /// Attempts it has not answered yet, those of earlier batches included.
+    /// Attempts without a result yet, including those of earlier batches.
     running: BTreeSet<String>,
 }
 
-/// The engine's slots over TCP.
+/// Runs slots on executors connected over TCP.
 pub(crate) struct PoolSlots<P> {
     events: mpsc::Receiver<PoolEvent>,
     executors: BTreeMap<ConnectionId, Executor>,
@@ -76,17 +76,17 @@ impl<P: Probe> PoolSlots<P> {
             debug!(executor = executor.name, batch = task.batch, slot = task.slot, "slot started");
             executor.running.insert(task.attempt.clone());
             if executor.outbox.try_send(ToExecutor::Run { task }).is_err() {
-                // Full or closed: either way it is of no use, and its connection ends by itself.
+                // The queue is full or closed. Either way the executor is unusable, and its connection will end.
                 self.leave(connection, dispatch);
             }
         }
     }
 
-    /// Does without an executor; one that is gone already is fine.
+    /// Removes an executor and reassigns its slots. Idempotent.
     fn leave(&mut self, connection: ConnectionId, dispatch: &mut Dispatch) {
         let Some(executor) = self.executors.remove(&connection) else { return };
         if !executor.running.is_empty() {
-            info!(executor = executor.name, slots = executor.running.len(), "its slots run elsewhere");
+            info!(executor = executor.name, slots = executor.running.len(), "reassigning its slots");
         }
         dispatch.on_left(connection, &executor.name);
     }
@@ -163,7 +163,7 @@ impl<P: Probe> Slots for PoolSlots<P> {
             tokio::select! {
                 event = self.events.recv() => match event {
                     Some(event) => self.on_event(event, &mut dispatch, work.batch).await?,
-                    None => return Err(SlotFailure::transient("nobody accepts executors any more")),
+                    None => return Err(SlotFailure::transient("the executor listener has stopped")),
                 },
                 _ = look.tick() => {}
             }
