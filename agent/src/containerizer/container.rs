@@ -1,4 +1,4 @@
-//! The live containers: starting them, ending them, and a watch over each. Owns the order of those steps.
+//! The containerizer: launches, monitors and kills the containers of tasks and executors, and orders these steps.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -35,25 +35,26 @@ use crate::supervise::processes;
 use crate::supervise::records::{self, Excess, Kill, Spec, Started};
 use crate::volumes;
 
-/// Starts under way at once; more would only compete for the disk. As many containers are cleaned up at once: with fewer, that falls behind.
+/// Maximum number of concurrent launches; more would only compete for the disk. The same number of containers is
+/// cleaned up concurrently, because cleanup falls behind with fewer.
 const STARTS_MAX: usize = 16;
-const UNRECORDED: &str = "supervising process ended without an exit record";
+const UNRECORDED: &str = "the shim exited without writing an exit record";
 
-/// What containers need to know of their agent.
+/// The agent settings that containers need.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) layout: Layout,
     /// `ip:port` of the agent.
     pub(crate) endpoint: String,
-    /// For tasks: the agent's own program.
+    /// Path of the agent's executable, passed to tasks.
     pub(crate) executable: String,
     pub(crate) supervisor_command: Vec<OsString>,
     pub(crate) timers: Timers,
-    /// Signs what executors prove themselves with, if they are to have that.
+    /// Signs executor authentication tokens, if they are enabled.
     pub(crate) tokens: Option<Tokens>,
 }
 
-/// Starts and ends containers.
+/// Launches and kills containers.
 pub(crate) struct Containerizer {
     shared: Arc<Shared>,
 }
@@ -63,15 +64,15 @@ struct Shared {
     isolators: Vec<Box<dyn Isolator>>,
     handle: Handle,
     tracker: TaskTracker,
-    /// The agent stops: containers are left to themselves.
+    /// Cancelled when the agent stops. Containers keep running.
     stop: CancellationToken,
     starts: Semaphore,
     removals: Semaphore,
     live: Mutex<BTreeMap<Owner, Live>>,
-    /// Starts that can be broken off, by container.
+    /// Cancellation tokens of the launches in progress, by container ID.
     starting: Mutex<BTreeMap<String, CancellationToken>>,
     fetcher: Fetcher,
-    /// Without them no container has a root of its own.
+    /// `None` disables container images.
     images: Option<Images>,
     looks: probes::Looks,
     nursery: Nursery,
@@ -79,8 +80,10 @@ struct Shared {
 }
 
 impl Containerizer {
+    /// Creates the containerizer and starts its background tasks.
+    ///
     /// # Errors
-    /// An operator wants an isolation that does not exist.
+    /// The isolation settings name something that does not exist.
     pub(crate) fn new(
         settings: Settings,
         isolation: &Isolation,
@@ -137,16 +140,16 @@ impl Containerizer {
         Ok(Self { shared })
     }
 
-    /// Starts a command or an executor; the event loop hears of it.
+    /// Launches a command or an executor and reports the outcome to the event loop.
     pub(crate) fn launch(&self, start: impl Into<Start>) {
         let (shared, start) = (self.shared.clone(), start.into());
-        // At once, because it may be given up before anything of it has begun.
+        // Register the token now, because the launch may be cancelled before the spawned task runs.
         let given_up = CancellationToken::new();
         shared.starting().insert(start.container_id.clone(), given_up.clone());
         self.shared.tracker.spawn(Box::pin(shared.run(start, given_up)));
     }
 
-    /// Watches containers that an earlier run of the agent started.
+    /// Monitors containers that an earlier run of the agent started.
     pub(crate) fn adopt(&self, adopted: Vec<Adopted>) {
         for one in adopted {
             let shared = self.shared.clone();
@@ -155,14 +158,14 @@ impl Containerizer {
         }
     }
 
-    /// Breaks off what takes long in the start of a container.
+    /// Cancels the slow steps of a launch: unpacking the image and fetching files.
     pub(crate) fn give_up(&self, container_id: &str) {
         if let Some(start) = self.shared.starting().get(container_id) {
             start.cancel();
         }
     }
 
-    /// Changes what the container of an executor may use.
+    /// Changes the resource limits of an executor's container.
     pub(crate) fn resize(&self, executor: &ExecutorKey, allowance: &Allowance) {
         let owner = Owner::Executor(executor.clone());
         let Some(live) = self.shared.live().get_mut(&owner).map(|live| {
@@ -174,12 +177,12 @@ impl Containerizer {
         let Some(container_id) = live.folder.file_name().and_then(|name| name.to_str()) else { return };
         for isolator in &self.shared.isolators {
             if let Err(error) = isolator.resize(container_id, allowance) {
-                tracing::warn!(%owner, %error, "the executor keeps its limits");
+                tracing::warn!(%owner, %error, "failed to resize the executor; it keeps its limits");
             }
         }
     }
 
-    /// Looks at a task; the event loop hears what was seen, unless the container ends before.
+    /// Runs one check of a task and reports the result to the event loop, unless the container terminates first.
     pub(crate) fn probe(&self, probe: Probe) {
         let live = self.shared.live().get(&Owner::Task(probe.task.clone())).cloned();
         let Some(live) = live.filter(Live::touch) else { return };
@@ -191,23 +194,23 @@ impl Containerizer {
                 () = live.ended.cancelled() => return,
             };
             if let Seen::Nothing { message } = &seen {
-                tracing::debug!(task = %probe.task, message, "a look at a task saw nothing");
+                tracing::debug!(task = %probe.task, message, "task check produced no result");
             }
             let Probe { task, container_id, kind, .. } = probe;
             shared.handle.input(Input::Probed { task, container_id, kind, seen }).await;
         });
     }
 
-    /// Ends a command, by force when the grace is over.
+    /// Terminates a command, with SIGKILL after the grace period.
     pub(crate) fn kill(&self, owner: &Owner, grace_ms: u64) {
         let Some(live) = self.shared.live().get(owner).cloned() else {
-            tracing::debug!(%owner, "nothing left to kill");
+            tracing::debug!(%owner, "no running container to kill");
             return;
         };
         live.end(owner, Kill { grace_ms, excess: None });
     }
 
-    /// Removes volumes and makes others. Only names are changed here; what is in a volume is removed later.
+    /// Destroys and creates persistent volumes. Destroying only renames; the contents are deleted in the background.
     pub(crate) fn volumes(&self, destroy: &[VolumeName], create: &[VolumeName]) {
         let layout = &self.shared.settings.layout;
         for name in destroy {
@@ -226,7 +229,7 @@ impl Containerizer {
         }
     }
 
-    /// Shows volumes in the sandbox of an executor that runs; the event loop hears of it.
+    /// Links volumes into the sandbox of a running executor and reports the outcome to the event loop.
     pub(crate) fn show_volumes(&self, show: ShowVolumes) {
         let shared = self.shared.clone();
         self.shared.tracker.spawn(async move {
@@ -236,12 +239,12 @@ impl Containerizer {
             let sandbox = runs.join(&container_id);
             let work = move || volumes::show(&layout, &wanted, &held, &sandbox);
             let Some(shown) = shared.blocking(work).await else { return };
-            let failure = shown.err().map(|error| format!("show the volumes of the task: {error}"));
+            let failure = shown.err().map(|error| format!("failed to link the task's volumes: {error}"));
             shared.handle.input(Input::VolumesShown { executor, container_id, tasks, failure }).await;
         });
     }
 
-    /// Removes what the agent kept about a container that nobody asks about any more.
+    /// Releases the runtime state of a container that the core has forgotten.
     pub(crate) fn forget(&self, container_id: String) {
         if !self.shared.spares().forgotten(&container_id) {
             self.shared.remove(container_id);
@@ -261,7 +264,7 @@ impl Shared {
         });
     }
 
-    /// Removes spares as they grow old, and all of them when the agent stops.
+    /// Removes expired containers from the warm pool, and all of them when the agent stops.
     async fn expire_spares(self: Arc<Self>) {
         let mut goes_on = true;
         while goes_on {
@@ -272,7 +275,8 @@ impl Shared {
         }
     }
 
-    /// Looks at all containers, one after the other, again and again. `begin` is called for each round and returns the look; both may block.
+    /// Periodically inspects all containers in turn. `begin` is called once per round and returns the function to run
+    /// on each container; both may block.
     async fn watch_all<L: Fn(&Owner, &Live, &Spec) + 'static>(
         self: Arc<Self>,
         pause: Duration,
@@ -298,14 +302,14 @@ impl Shared {
         }
     }
 
-    /// Ends, again and again, the containers that listen on a port which somebody else may have been promised.
+    /// Periodically kills the containers that listen on a port that may be allocated to another container.
     async fn watch_ports(self: Arc<Self>) -> Option<()> {
         loop {
             tokio::select! {
                 () = tokio::time::sleep(self.settings.timers.ports_watch) => {}
                 () = self.stop.cancelled() => return None,
             }
-            // Tasks come and go during the look: a port is forbidden if it was so before it and is so after it.
+            // Tasks start and stop during the scan, so a port must be forbidden both before and after it.
             let (before, all) = (self.handle.look(Claims::of).await?, self.live().clone());
             let look = move || {
                 let listeners = Listeners::look();
@@ -318,7 +322,7 @@ impl Shared {
                 let port =
                     ports.into_iter().find(|port| before.forbid(&id, *port) && after.forbid(&id, *port));
                 if port.is_some() {
-                    tracing::info!(%owner, port, "it listens on a port that is not its own");
+                    tracing::info!(%owner, port, "killing a container that listens on an unallocated port");
                     let excess = Excess { port, disk: false, used_bytes: 0, allowed_bytes: 0 };
                     live.end(&owner, Kill { grace_ms: 0, excess: Some(excess) });
                 }
@@ -327,7 +331,7 @@ impl Shared {
     }
 
     fn live(&self) -> std::sync::MutexGuard<'_, BTreeMap<Owner, Live>> {
-        // Nothing panics while it is held, and the map would be whole even then.
+        // Nothing panics while the lock is held, and the map would be consistent even then.
         self.live.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -375,12 +379,12 @@ impl Shared {
                 }
                 self.report_end(owner, Exit::Status { status, kill_asked: false }).await;
             }
-            // Whoever forked it is gone.
+            // The zygote that forked the shim is gone.
             Err(_) => self.watch_adopted(Adopted { owner, container_id, started }).await,
         }
     }
 
-    /// Returns the supervising process of a command that runs.
+    /// Launches the container and returns its shim once the command is running.
     async fn start(
         self: &Arc<Self>,
         mut start: Start,
@@ -416,15 +420,17 @@ impl Shared {
                 fail_point::pass("container-prepared");
                 prepared
             }
-            Ok(Some(Err(error))) => return Err(Stopped::Failed(format!("prepare the container: {error}"))),
+            Ok(Some(Err(error))) => {
+                return Err(Stopped::Failed(format!("failed to prepare the container: {error}")));
+            }
             Ok(None) => return Err(Stopped::AgentLeaves),
-            // It may hang at a file system that does not answer. Others start meanwhile.
+            // Preparation may hang on an unresponsive file system. Other launches continue meanwhile.
             Err(_) => {
                 return Err(Stopped::Failed(format!("the container was not prepared within {timeout:?}")));
             }
         };
         if !uris.is_empty() {
-            // It may take long, and nothing of it is a start.
+            // Fetching can be slow and does not count towards the limit on concurrent launches.
             drop(permit);
             let helper = || {
                 let mut command = launcher::program(&self.settings, &container_id);
@@ -441,7 +447,7 @@ impl Shared {
         }
         let folder = self.settings.layout.container(&container_id);
         let started = tokio::select! {
-            // Whoever would answer stops as well: that is no failure.
+            // The zygote client stops with the agent; that must not be reported as a launch failure.
             biased;
             () = self.stop.cancelled() => return Err(Stopped::AgentLeaves),
             started = self.nursery.start(&folder, waiting, timeout) => started,
@@ -455,7 +461,7 @@ impl Shared {
             Err(failed) => failed,
         };
         if let Some(pid) = pid {
-            // It may hang in the middle: nothing of it may be left when the task is reported as failed.
+            // The shim may hang mid-launch. Nothing may be left running when the task is reported as failed.
             processes::signal(pid, Signal::SIGKILL);
         }
         let what = message.clone();
@@ -472,7 +478,7 @@ impl Shared {
 
     async fn watch_adopted(self: Arc<Self>, adopted: Adopted) {
         let folder = self.settings.layout.container(&adopted.container_id);
-        // Many may be watched after an upgrade, most of them for long: the lock is only asked when there is news.
+        // Many long-running containers may be adopted after an upgrade, so wait on a pidfd before polling the lock.
         if let Ok(watched) = Watched::new(adopted.started.pid)
             && processes::is_alive(adopted.started)
         {
@@ -490,7 +496,7 @@ impl Shared {
                 Ok(None) => {}
                 Ok(Some(_)) => break,
                 Err(error) => {
-                    tracing::warn!(owner = %adopted.owner, %error, "failed to look at a container");
+                    tracing::warn!(owner = %adopted.owner, %error, "failed to check a container's lock");
                     if !processes::is_alive(adopted.started) {
                         break;
                     }
@@ -516,7 +522,7 @@ impl Shared {
         self.handle.input(owner.exited(exit)).await;
     }
 
-    /// Does blocking work on a thread that the tracker waits for. Returns `None` if the runtime is going down.
+    /// Runs blocking work on a thread that the tracker waits for. Returns `None` if the runtime is shutting down.
     async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         self.tracker.spawn_blocking(work).await.ok()
     }
@@ -524,6 +530,6 @@ impl Shared {
 
 enum Stopped {
     Failed(String),
-    /// The agent stops; the next one finds out how far this got.
+    /// The agent is stopping. Its next run finds out how far the launch got.
     AgentLeaves,
 }

@@ -1,4 +1,4 @@
-//! Sandboxes that grow. Owns how much one takes; volumes are not in it, since only links to them are.
+//! Disk usage of a sandbox, like `du`. Persistent volumes do not count, because the sandbox only has symlinks to them.
 
 use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
@@ -6,29 +6,29 @@ use std::path::Path;
 
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, open, openat, statat};
 
-/// Folders inside each other that are looked into: each takes a descriptor meanwhile.
+/// Maximum directory depth to traverse. Each level holds a file descriptor open.
 const DEPTH_MAX: usize = 256;
 const BLOCK_BYTES: u64 = 512;
 const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// Returns the bytes of disk that a folder takes with all that is in it. What vanishes meanwhile does not count; what lies too deep to be
-/// counted is more than anybody may have. Blocking.
+/// Returns the disk usage of a directory tree in bytes. Files deleted during the walk do not count. A tree that is too
+/// deep to measure yields `u64::MAX`, which exceeds every quota. Blocking.
 pub(super) fn used(folder: &Path) -> u64 {
     open(folder, FOLDER, Mode::empty()).map_or(0, |folder| below(folder, DEPTH_MAX, &mut BTreeSet::new()))
 }
 
-/// From folder to folder, since whole paths can be longer than the kernel takes them.
+/// Walks by file descriptor, because full paths can exceed the kernel's length limit.
 fn below(folder: OwnedFd, depth: usize, seen: &mut BTreeSet<(u64, u64)>) -> u64 {
     let Some(depth) = depth.checked_sub(1) else { return u64::MAX };
     let Ok(mut entries) = Dir::new(folder) else { return 0 };
     let mut bytes = 0_u64;
     while let (Some(Ok(entry)), Ok(folder)) = (entries.read(), entries.fd()) {
         let name = entry.file_name();
-        // Of a link, the link itself.
+        // Measure a symlink itself, not its target.
         let found = statat(folder, name, AtFlags::SYMLINK_NOFOLLOW).ok();
         let Some(found) = found.filter(|_| !matches!(name.to_bytes(), b"." | b"..")) else { continue };
         let is_folder = FileType::from_raw_mode(found.st_mode) == FileType::Directory;
-        // One file may have several names.
+        // Count a file with several hard links once.
         if found.st_nlink > 1 && !is_folder && !seen.insert((found.st_dev, found.st_ino)) {
             continue;
         }
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_hidden_by_a_long_path() {
+    fn files_under_long_paths_are_counted() {
         for (name, depth, expected) in
             [("x".repeat(250), 30, 1 << 20..=1_500_000), ("x".to_owned(), DEPTH_MAX, u64::MAX..=u64::MAX)]
         {
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn each_file_counts_once_and_links_lead_nowhere() {
+    fn hard_links_count_once_and_symlinks_are_not_followed() {
         let folder = tempfile::tempdir().unwrap();
         let (inside, outside) = (folder.path().join("inside"), folder.path().join("outside"));
         fs::create_dir_all(inside.join("deep")).unwrap();

@@ -1,5 +1,5 @@
-//! The environment of a command or an executor. Owns the names that Mesos promises and ours, and what of the agent's own environment
-//! is passed on.
+//! Environment variables of a command or executor: those that Mesos defines, Tepui's own, and those inherited from the
+//! agent.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
@@ -12,23 +12,24 @@ use super::start::{Owner, Start};
 use crate::executor_tokens::Claims;
 use crate::supervise::processes::CONTAINER_VARIABLE;
 
-/// How long executors wait at most between two attempts to subscribe; they are told, the agent does not care.
+/// Maximum backoff between an executor's attempts to subscribe. Only passed to executors; the agent does not use it.
 const SUBSCRIPTION_BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// What an executor proves itself with: for nothing that runs beside it.
+/// Variable that holds an executor's authentication token. It must not be passed to any other process.
 pub(crate) const TOKEN: &str = "MESOS_EXECUTOR_AUTHENTICATION_TOKEN";
 
-/// Variables of the agent that are for itself: its settings, and the secret of whoever started it.
+/// Prefixes of variables that containers do not inherit: the agent's settings and the operator's secret.
 const PRIVATE: [&[u8]; 3] = [b"LIBPROCESS_", b"MESOS_", b"TEPUI_"];
 
-/// Returns what a container inherits of the agent's environment, as from Mesos' agents: all but what is for the agent itself.
+/// Returns the part of the agent's environment that a container inherits: as in Mesos, all but the agent's private
+/// variables.
 pub(super) fn inherited(
     own: impl Iterator<Item = (OsString, OsString)>,
 ) -> impl Iterator<Item = (OsString, OsString)> {
     own.filter(|(name, _)| !PRIVATE.iter().any(|prefix| name.as_bytes().starts_with(prefix)))
 }
 
-/// Returns the variables in their order; a later one of the same name wins.
+/// Returns the variables in order. A later one overrides an earlier one of the same name.
 pub(super) fn variables(settings: &Settings, start: &Start, sandbox: &str) -> Vec<(String, String)> {
     let checkpoint = start.framework.checkpoint();
     let mut variables: Vec<(String, String)> = [
@@ -44,7 +45,7 @@ pub(super) fn variables(settings: &Settings, start: &Start, sandbox: &str) -> Ve
     .map(|(name, value)| (name.to_owned(), value.to_owned()))
     .to_vec();
     let mut add = |name: &str, value: String| variables.push((name.to_owned(), value));
-    // A command sees what Mesos' command executor would have passed on to it.
+    // A command gets the variables that Mesos' command executor would pass on to it.
     add("MESOS_SLAVE_PID", format!("slave(1)@{}", settings.endpoint));
     let grace = match &start.owner {
         Owner::Task(_) => settings.timers.executor_shutdown_grace,
@@ -52,7 +53,7 @@ pub(super) fn variables(settings: &Settings, start: &Start, sandbox: &str) -> Ve
     };
     add("MESOS_EXECUTOR_SHUTDOWN_GRACE_PERIOD", duration::format(grace));
     add("MESOS_HTTP_COMMAND_EXECUTOR", "0".to_owned());
-    // Old executors open a port of their own: on the agent's address, wherever there is a free one.
+    // Old executors open their own port: let them bind any free one on the agent's address.
     let ip = settings.endpoint.rsplit_once(':').map_or("", |(ip, _)| ip);
     add("LIBPROCESS_IP", ip.trim_matches(['[', ']']).to_owned());
     add("LIBPROCESS_PORT", "0".to_owned());
@@ -69,18 +70,18 @@ pub(super) fn variables(settings: &Settings, start: &Start, sandbox: &str) -> Ve
             }
         }
     }
-    // Only the executors that Mesos brings along have it.
+    // In Mesos, only the built-in executors get this variable.
     if let Some(role) = allocation_role(&start.resources).filter(|_| start.is_built_in) {
         add("MESOS_ALLOCATION_ROLE", role.to_owned());
     }
     let wanted = start.command.environment.iter().flat_map(|environment| &environment.variables);
     variables.extend(wanted.map(|variable| (variable.name().to_owned(), variable.value().to_owned())));
-    // By these processes are found again: nobody may change them.
+    // These come last so that they cannot be overridden: they identify the container's processes.
     variables.extend(marks(settings, &start.container_id));
     variables
 }
 
-/// Returns the variables by which processes of a container are found.
+/// Returns the marker variables that identify the processes of a container.
 pub(super) fn marks(settings: &Settings, container_id: &str) -> [(String, String); 2] {
     [
         ("TEPUI_WORK_DIR".to_owned(), settings.layout.work_dir().display().to_string()),
@@ -135,7 +136,7 @@ mod tests {
         }
     }
 
-    /// Names that everybody has, in any case.
+    /// Variables that every container gets.
     const ALWAYS: [&str; 14] = [
         "LIBPROCESS_IP",
         "LIBPROCESS_PORT",
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_stands_without_brackets() {
+    fn libprocess_ip_has_no_ipv6_brackets() {
         let folder = tempfile::tempdir().unwrap();
         let start = start(Owner::Executor(ExecutorKey::new("f", "e")), false, false);
         let all = variables(&settings(folder.path(), "[::1]:5051"), &start, "/sandbox");

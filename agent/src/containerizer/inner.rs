@@ -1,5 +1,5 @@
-//! The folder of a container inside another: what an agent writes there before anything runs. Owns what such a container has of the one around
-//! it, and how many there can be.
+//! Runtime directory of a nested container, which the agent writes before anything runs. Defines what a nested
+//! container inherits from its parent and how many a parent can have.
 
 use std::fs;
 use std::io;
@@ -24,31 +24,32 @@ use crate::supervise::records::{self, Groups, Spec};
 use crate::supervise::streams::Streams;
 use crate::supervise::view::{self, View};
 
-/// In one container. More than that is a mistake of whoever starts them.
+/// Maximum number of nested containers per parent. More indicates a bug in the client that launches them.
 const CONTAINERS_MAX: usize = 1024;
-/// From here on sessions that have ended make room.
+/// Number of nested containers from which terminated sessions are removed.
 const CROWDED: usize = 32;
-/// In a sandbox, where those of the containers inside have theirs; as in Mesos.
+/// Subdirectory of a sandbox that holds the sandboxes of nested containers, as in Mesos.
 pub(crate) const INNER_SANDBOXES: &str = "containers";
 const GRACE: Duration = Duration::from_secs(1);
 
-/// One whose folder is laid out.
+/// A nested container whose runtime directory has been created.
 pub(super) struct LaidOut {
     pub(super) spec: Spec,
-    /// The sandbox is to be given to another user than that of the container around it.
+    /// Whether the sandbox must be chowned, because the user differs from the parent container's.
     pub(super) give: bool,
-    /// Folders that it needs, as the container around it sees them.
+    /// Directories to create, as paths seen by the parent container.
     pub(super) places: Vec<String>,
-    /// Links that it needs, likewise: to what, and where.
+    /// Symlinks to create, as pairs of target and link path seen by the parent container.
     pub(super) links: Vec<(String, String)>,
 }
 
-/// Returns whether there is a container in this folder. One that an agent before this one did not come to start makes way. Blocking.
+/// Returns whether a container exists in this directory. Removes one that an earlier agent run prepared but never
+/// started. Blocking.
 pub(super) fn is_taken(folder: &Path) -> io::Result<bool> {
     if !folder.exists() {
         return Ok(false);
     }
-    // With the lock in hand nobody else can begin.
+    // Holding the lock prevents a shim from starting.
     let lock = records::try_lock(folder)?;
     if lock.is_none() || records::read_started(folder)?.is_some() || records::read_exit(folder)?.is_some() {
         return Ok(true);
@@ -57,17 +58,18 @@ pub(super) fn is_taken(folder: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Returns a path of the host as the command of a container sees it.
+/// Translates a host path to the path that the container's command sees.
 pub(super) fn seen(spec: &Spec, path: &str) -> String {
     spec.view.as_ref().map_or_else(|| path.to_owned(), |view| view.seen(path))
 }
 
-/// Returns the sandbox of a container inside another.
+/// Returns the sandbox path of a nested container.
 pub(super) fn inner_sandbox(around: &Spec, own: &str) -> String {
     format!("{}/{INNER_SANDBOXES}/{own}", around.sandbox)
 }
 
-/// Makes the folder of a container with its specification. Returns nothing if there is one of that name already. Blocking.
+/// Creates the runtime directory of a nested container and writes its spec. Returns `None` if a container with this ID
+/// already exists. Blocking.
 pub(super) fn lay_out(
     settings: &Settings,
     cgroups: Option<&Cgroups>,
@@ -77,14 +79,14 @@ pub(super) fn lay_out(
 ) -> io::Result<Option<LaidOut>> {
     let outer = wanted.id.outer();
     if wanted.allowance.is_some() && outer.is_nested() {
-        let reason = "only directly inside the container of an executor one has limits of its own";
+        let reason = "only a direct child of an executor's container can have its own limits";
         return Err(io::Error::other(reason));
     }
     let outer_folder = outer.folder(&settings.layout);
     let runs = records::read_started(&outer_folder)?.is_some_and(processes::is_alive);
-    // A supervising process may wait for another command after this one.
+    // A live shim is not enough: it may be waiting for another command after this one has exited.
     if !runs || records::read_exit(&outer_folder)?.is_some() {
-        return Err(io::Error::other(format!("container '{outer}' does not run")));
+        return Err(io::Error::other(format!("container '{outer}' is not running")));
     }
     let around = records::read_spec(&outer_folder)?;
     make_room(&outer_folder)?;
@@ -127,7 +129,7 @@ fn specify(
         true => around.sandbox.clone(),
         false => inner_sandbox(&around, wanted.id.own()),
     };
-    // As the container around it sees it: its commands may begin elsewhere.
+    // Use the absolute path as the parent container sees it, since its working directory may be elsewhere.
     let place = seen(&around, &sandbox);
     let mut places = vec![place.clone()];
     let (mut links, mut read_only) = (Vec::new(), Vec::new());
@@ -137,7 +139,7 @@ fn specify(
             places.extend(more);
             Some(view)
         }
-        // That of the container around it, from where it begins.
+        // Without an image it shares the parent's namespaces, with its own working directory.
         None => {
             let shared = shared(wanted, &around, &place)?;
             for (from, at, _) in &shared {
@@ -145,13 +147,13 @@ fn specify(
                 places.extend(at.rsplit_once('/').map(|(above, _)| above.to_owned()));
                 links.push((from.clone(), at.clone()));
             }
-            // A folder is protected as a whole, so not if something of it is shown for writing as well.
+            // A directory is made read-only as a whole, so skip it if part of it is also a writable volume.
             let is_written = |folder: &String| {
                 shared.iter().any(|(from, _, fixed)| Path::new(from).starts_with(folder) && !fixed)
             };
             read_only.clone_from(&around.confinement.read_only);
             read_only.extend(links.iter().map(|(from, _)| from.clone()).filter(|from| !is_written(from)));
-            // An agent without the right to make mounts protects nothing, as for commands.
+            // An agent that cannot mount does not enforce read-only volumes, just as for commands.
             if !read_only.is_empty() && !view::is_possible() {
                 read_only.clear();
             }
@@ -159,13 +161,13 @@ fn specify(
         }
     };
     let mut confinement = Confinement { read_only, ..around.confinement };
-    // What is done to the whole of a group is for whoever it was made for.
+    // Operations on a whole cgroup are reserved for the container that it was created for.
     confinement.groups = Groups { enter: confinement.groups.enter, ..Groups::default() };
     confinement.rlimits.extend(rlimits(wanted.container.as_ref()));
     let mut give = false;
     if let Some(user) = user(wanted.command.user())?.filter(|user| Some(user) != confinement.user.as_ref()) {
         if confinement.user.is_some() {
-            let reason = "'command.user' is not the user of the container around it";
+            let reason = "'command.user' must be the user of the parent container";
             return Err(io::Error::other(reason));
         }
         (confinement.user, give) = (Some(user), true);
@@ -200,8 +202,8 @@ fn specify(
     Ok(LaidOut { spec, give, places, links })
 }
 
-/// Returns the volumes of a container without an image: a folder of the sandbox around its own, where that is to be shown, and whether only for
-/// reading. Paths are as the container around it sees them.
+/// Returns the volumes of a container without an image, each as its source in the parent's sandbox, its target, and
+/// whether it is read-only. Paths are as the parent container sees them.
 fn shared(wanted: &Wanted, around: &Spec, sandbox: &str) -> io::Result<Vec<(String, String, bool)>> {
     let one = |volume: &v1::Volume| match (source(volume)?, volume.container_path()) {
         (Source::Around(path), at) if !at.starts_with('/') => Ok((
@@ -211,13 +213,13 @@ fn shared(wanted: &Wanted, around: &Spec, sandbox: &str) -> io::Result<Vec<(Stri
         )),
         _ => refuse(
             volume,
-            "without an image, only folders of the sandbox around can be shown, and in its own",
+            "without an image, the source must be in the parent's sandbox and the target relative",
         ),
     };
     wanted.container.iter().flat_map(|container| &container.volumes).map(one).collect()
 }
 
-/// Removes sessions that have ended, if there are many of them.
+/// Removes terminated sessions if the parent has many nested containers. Fails if the limit is still reached.
 fn make_room(outer: &Path) -> io::Result<()> {
     let folders = lineage::inner_folders(outer);
     if folders.len() < CROWDED {
@@ -236,6 +238,6 @@ fn make_room(outer: &Path) -> io::Result<()> {
         return Ok(());
     }
     Err(io::Error::other(format!(
-        "there are {left} containers inside it already; remove those that have ended"
+        "the parent already has {left} nested containers; remove those that have terminated"
     )))
 }

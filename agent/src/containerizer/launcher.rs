@@ -1,4 +1,5 @@
-//! Starts supervising processes. Owns the step from a launch to a running command; after it the container is only watched.
+//! Launcher: prepares a container's runtime directory and starts its shim. Once the command is running, the container
+//! is only monitored.
 
 use std::ffi::OsString;
 use std::fs;
@@ -22,13 +23,13 @@ use crate::supervise::confinement::Confinement;
 use crate::supervise::records::{self, Spec};
 use crate::supervise::streams::Streams;
 
-/// The one line that a supervising process says.
+/// Maximum length of the single status line that a shim writes.
 const LINE_BYTES_MAX: u64 = 4096;
 
-/// Lays out the sandbox and the container's folder. Blocking.
+/// Creates the sandbox and the container's runtime directory. Blocking.
 ///
 /// # Errors
-/// Nothing was started.
+/// Preparation failed; nothing was started.
 pub(super) fn prepare(
     settings: &Settings,
     isolators: &[Box<dyn Isolator>],
@@ -71,8 +72,8 @@ pub(super) fn prepare(
     Ok(spec)
 }
 
-/// Gives the folder and the groups of a container that has ended to one that is to start. Returns whether its supervising process can be had
-/// as well. Whatever cannot be given is removed. Blocking.
+/// Transfers the runtime directory and cgroups of a terminated container to one that is about to start. Returns whether
+/// its shim can be reused too. Removes whatever cannot be transferred. Blocking.
 pub(super) fn inherit(
     settings: &Settings,
     isolators: &[Box<dyn Isolator>],
@@ -81,7 +82,7 @@ pub(super) fn inherit(
 ) -> bool {
     let (layout, to) = (&settings.layout, start.container_id.as_str());
     let folder = layout.container(to);
-    // Asked under the new name: under the old one, somebody may just be beginning a container in there.
+    // Check after the rename: under the old name, a nested container may be starting concurrently.
     if records::pass_on(&layout.container(from), &folder).is_err() || has_inner(&folder) {
         remove(layout, isolators, from);
         remove(layout, isolators, to);
@@ -93,33 +94,34 @@ pub(super) fn inherit(
     true
 }
 
-/// Removes all of a container but its sandbox. Blocking.
+/// Removes all state of a container except its sandbox. Blocking.
 pub(super) fn remove(layout: &Layout, isolators: &[Box<dyn Isolator>], container_id: &str) {
     for isolator in isolators.iter().rev() {
         isolator.clean_up(layout, container_id);
     }
     if let Err(error) = records::remove(&layout.container(container_id)) {
-        tracing::warn!(container_id, %error, "failed to remove a container's folder");
+        tracing::warn!(container_id, %error, "failed to remove a container's runtime directory");
     }
 }
 
-/// The executor that Mesos calls the default one is a subcommand of ours.
+/// Returns the command line of the default executor, which is a subcommand of this executable.
 fn own_executor(settings: &Settings) -> (String, Option<String>, Vec<String>) {
     (settings.executable.clone(), None, vec!["executor".to_owned()])
 }
 
-/// Returns the program of a command, its name for itself if that is another one, and its arguments.
+/// Returns a command's program, its `argv[0]` if one is given, and its arguments.
 pub(crate) fn command_line(command: &v1::CommandInfo) -> (String, Option<String>, Vec<String>) {
     let value = command.value().to_owned();
     if command.shell() {
         return ("/bin/sh".to_owned(), None, vec!["-c".to_owned(), value]);
     }
-    // As in Mesos the arguments are the whole of argv: the first one is the program's name for itself.
+    // As in Mesos, `arguments` is the whole argv, including `argv[0]`.
     let mut arguments = command.arguments.iter().cloned();
     (value, arguments.next(), arguments.collect())
 }
 
-/// Likewise for a command in an image, which may leave to the image what it does not say itself; as Mesos has it.
+/// Like `command_line`, for a command in an image. As in Mesos, the image's entrypoint and cmd supply what the command
+/// omits.
 pub(super) fn command_in(
     image: &Image,
     command: &v1::CommandInfo,
@@ -143,41 +145,40 @@ pub(super) fn command_in(
     Ok((program, None, words.collect()))
 }
 
-/// Runs a command that leads to a supervising process, and waits until that runs the command of its container. If it is `tied`, it ends
-/// that as soon as its standard input is closed: the caller keeps that open, and the kernel closes it when the caller ends.
+/// Spawns a shim and waits until it has started the container's command. A `tied` shim kills the command as soon as its
+/// stdin is closed; the caller keeps that pipe open, and the kernel closes it when the caller exits.
 ///
 /// # Errors
-/// The message says why there is no command. If the process is returned with it, it may still have to be ended.
+/// Returns the reason why the command did not start, and the shim process if it may still have to be killed.
 pub(crate) async fn attend(
     mut command: Command,
     tied: bool,
     timeout: Duration,
 ) -> Result<Child, (String, Option<Child>)> {
-    // It goes into a session of its own by itself; nothing here kills it when the agent goes, but it may see that by its input.
+    // The shim starts its own session. It is not killed when the agent exits, but it can detect that through its stdin.
     command
         .stdin(if tied { Stdio::piped() } else { Stdio::null() })
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .kill_on_drop(false);
-    let mut child =
-        command.spawn().map_err(|error| (format!("start the supervising process: {error}"), None))?;
+    let mut child = command.spawn().map_err(|error| (format!("failed to start the shim: {error}"), None))?;
     let Some(stdout) = child.stdout.take() else {
-        return Err(("the supervising process has no voice".to_owned(), Some(child)));
+        return Err(("failed to capture the shim's stdout".to_owned(), Some(child)));
     };
     let mut line = String::new();
     let mut reader = BufReader::new(stdout.take(LINE_BYTES_MAX));
     match tokio::time::timeout(timeout, reader.read_line(&mut line)).await {
         Err(_) => Err((format!("the command was not started within {timeout:?}"), Some(child))),
-        Ok(Err(error)) => Err((format!("listen to the supervising process: {error}"), Some(child))),
+        Ok(Err(error)) => Err((format!("failed to read from the shim: {error}"), Some(child))),
         Ok(Ok(_)) => match line.trim_end().split_once(' ') {
             Some(("started", _)) => Ok(child),
             Some(("failed", reason)) => Err((reason.to_owned(), Some(child))),
-            _ => Err(("the supervising process ended before it started the command".to_owned(), Some(child))),
+            _ => Err(("the shim exited before starting the command".to_owned(), Some(child))),
         },
     }
 }
 
-/// Returns the command for a process of ours that belongs to a container; its arguments are missing.
+/// Returns the base command for a helper process of a container. The caller adds the arguments.
 pub(super) fn program(settings: &Settings, container_id: &str) -> Command {
     let empty = OsString::new();
     let (program, arguments) = settings.supervisor_command.split_first().unwrap_or((&empty, &[]));

@@ -1,4 +1,5 @@
-//! Names of containers: that of a task or an executor, and those inside it. Owns which names there can be, and where each has its folder.
+//! Hierarchical container IDs: the top-level container of a task or executor, and the containers nested in it.
+//! Validates IDs and maps them to runtime directories.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -7,12 +8,12 @@ use tepui_proto::v1;
 
 use crate::layout::Layout;
 
-/// In the folder of a container, where those inside it have theirs.
+/// Subdirectory of a runtime directory that holds those of the nested containers.
 pub(super) const INNER: &str = "nested";
-/// Of all names together, with a dot between them; as in Mesos.
+/// Maximum length of a full ID, with dots between its components; as in Mesos.
 const BYTES_MAX: usize = 242;
 
-/// A container, named from the outermost one to itself.
+/// A container ID as the path from the top-level container down.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Lineage {
     outermost: String,
@@ -20,8 +21,10 @@ pub(crate) struct Lineage {
 }
 
 impl Lineage {
+    /// Validates a `ContainerID`.
+    ///
     /// # Errors
-    /// A name cannot be that of a container; the message names its field.
+    /// A component is invalid; the message names its field.
     pub(crate) fn new(container_id: &v1::ContainerId) -> Result<Self, String> {
         let mut names = Vec::new();
         let mut next = Some(container_id);
@@ -51,7 +54,7 @@ impl Lineage {
         Ok(Self { outermost, inner: names.into_iter().rev().collect() })
     }
 
-    /// Returns the name of the container of a task or an executor.
+    /// Returns the ID of the top-level container, which belongs to a task or an executor.
     pub(crate) fn outermost(&self) -> &str {
         &self.outermost
     }
@@ -60,12 +63,12 @@ impl Lineage {
         !self.inner.is_empty()
     }
 
-    /// Returns the last name.
+    /// Returns the last component.
     pub(crate) fn own(&self) -> &str {
         self.inner.last().unwrap_or(&self.outermost)
     }
 
-    /// Returns the container around this one; that of the outermost is itself.
+    /// Returns the parent's ID, or the same ID for a top-level container.
     pub(super) fn outer(&self) -> Self {
         let mut outer = self.clone();
         outer.inner.pop();
@@ -78,14 +81,15 @@ impl Lineage {
         longer
     }
 
-    /// Returns where its records are, if this agent has started it.
+    /// Returns the container's runtime directory, which exists if this agent started it.
     pub(crate) fn folder(&self, layout: &Layout) -> PathBuf {
         let folder = layout.container(&self.outermost);
         self.inner.iter().fold(folder, |folder, name| folder.join(INNER).join(name))
     }
 
-    /// Returns the name under which this agent has it. The container of a task of a group is its executor's, not the agent's, unless it has an
-    /// image or limits of its own: whatever somebody wants to have inside that is inside the container of the executor.
+    /// Returns the ID under which this agent knows the container. The container of a task in a task group is managed by
+    /// its executor, not by the agent, unless it has an image or its own limits. Containers nested in it are therefore
+    /// nested directly in the executor's container.
     pub(crate) fn known(mut self, layout: &Layout) -> Self {
         let own_folder = |name: &String| layout.container(&self.outermost).join(INNER).join(name).exists();
         if self.inner.len() > 1 && !self.inner.first().is_some_and(own_folder) {
@@ -110,18 +114,18 @@ impl fmt::Display for Lineage {
     }
 }
 
-/// Returns the folders of the containers in the one that has this folder.
+/// Returns the runtime directories of a container's direct children.
 pub(super) fn inner_folders(folder: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(folder.join(INNER)).into_iter().flatten();
     entries.filter_map(|entry| Some(entry.ok()?.path())).collect()
 }
 
-/// Whether a container was ever begun in the one that has this folder.
+/// Returns whether a nested container was ever created in the container with this runtime directory.
 pub(crate) fn has_inner(folder: &Path) -> bool {
     folder.join(INNER).exists()
 }
 
-/// Returns the folder of a container and those of all containers in it, at any depth. Blocking.
+/// Returns the runtime directories of a container and all its descendants. Blocking.
 pub(crate) fn with_inner(folder: PathBuf) -> Vec<PathBuf> {
     let (mut found, mut open) = (Vec::new(), vec![folder]);
     while let Some(folder) = open.pop() {
@@ -144,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn names_go_from_the_outermost_inwards_and_back() {
+    fn ids_round_trip_in_order_from_the_top_level_container() {
         let lineage = Lineage::new(&id(&["a", "b", "c"])).unwrap();
         assert_eq!((lineage.to_string().as_str(), lineage.own()), ("a.b.c", "c"));
         assert_eq!((lineage.outermost(), lineage.is_nested()), ("a", true));
@@ -154,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_inside_a_task_of_a_group_is_inside_its_executor() {
+    fn children_of_a_task_group_task_are_nested_in_its_executor() {
         let folder = tempfile::tempdir().unwrap();
         let (layout, _lock) = Layout::open(folder.path()).unwrap();
         let known = |names: &[&str]| Lineage::new(&id(names)).unwrap().known(&layout).to_string();
@@ -165,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_one_segment_of_a_path_and_the_field_is_named() {
+    fn invalid_components_are_rejected_with_their_field_name() {
         for wrong in ["", "..", "a.b", "a/b", "a b", "a\n"] {
             let error = Lineage::new(&id(&["a", wrong, "c"])).unwrap_err();
             assert!(error.contains("'container_id.parent.value'"), "{wrong:?}: {error}");

@@ -1,9 +1,10 @@
-//! Containers: how commands and executors are prepared, started, watched, ended, and found again.
+//! Containerizer: prepares, launches, monitors, kills and recovers the containers of commands and executors.
 //!
 //! ```text
-//! launch ─► isolators prepare ─► nursery forks a supervising process ─► it runs the command ─► exit record ─► isolators clean up
+//! launch ─► isolators prepare ─► zygote forks a shim ─► shim runs the command ─► exit record ─► isolators clean up
 //! ```
-//! Owns everything that touches processes. Decides nothing about tasks: it does what the core asked for and reports.
+//! All of the agent's process handling is here. It makes no decisions about tasks: it executes the core's effects and
+//! reports the results.
 
 pub(crate) mod cgroups;
 mod container;

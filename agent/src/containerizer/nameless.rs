@@ -1,4 +1,5 @@
-//! Files that a container has removed and still has open: they take room, and no look into its sandbox finds them. Owns how they are found.
+//! Finds files that a container has deleted but still holds open. They use disk space, but a walk of the sandbox does
+//! not see them.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -13,10 +14,10 @@ use crate::supervise::processes::Family;
 use crate::supervise::records::Spec;
 use crate::supervise::view::SANDBOX;
 
-/// What Linux calls a task's output once it is removed.
+/// Names that Linux shows for a task's output files after they are deleted.
 const OUTPUTS: [&str; 2] = ["stdout (deleted)", "stderr (deleted)"];
 
-/// One look at a host; its processes are listed only if somebody asks.
+/// A snapshot of the host's processes, taken lazily on first use.
 pub(super) struct Nameless(LazyCell<Family>);
 
 impl Nameless {
@@ -24,7 +25,7 @@ impl Nameless {
         Self(LazyCell::new(Family::look))
     }
 
-    /// Returns the bytes of disk that those of the container below this supervising process take. Blocking.
+    /// Returns the disk usage, in bytes, of the deleted open files of this shim's container. Blocking.
     pub(super) fn room(&self, supervisor: i32, spec: &Spec) -> u64 {
         let processes = self.0.descendants(supervisor).into_iter();
         let descriptors =
@@ -35,13 +36,14 @@ impl Nameless {
         each_once.into_values().fold(0, u64::saturating_add).saturating_mul(512)
     }
 
-    /// Opens, one after the other, those that were its `stdout` or `stderr` and still are that of a process. Blocking.
+    /// Lazily opens the container's deleted `stdout` and `stderr` files that are still the stdout or stderr of a
+    /// process. Blocking.
     pub(super) fn outputs(&self, supervisor: i32, spec: &Spec) -> impl Iterator<Item = File> {
         let processes = self.0.descendants(supervisor).into_iter();
         processes.flat_map(|pid| [1, 2].map(|number| format!("/proc/{pid}/fd/{number}"))).filter_map(
             |descriptor| {
                 removed(descriptor.as_ref(), spec)?;
-                // The process may have opened anything else under that number since: what is held is looked at again.
+                // The process may have reused the file descriptor since, so check the opened file again.
                 let held = open(descriptor, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
                 let own = PathBuf::from(format!("/proc/self/fd/{}", held.as_raw_fd()));
                 removed(&own, spec).filter(|(was, _)| OUTPUTS.iter().any(|name| was.ends_with(name)))?;
@@ -51,7 +53,7 @@ impl Nameless {
     }
 }
 
-/// Returns where the file behind a descriptor was, if that is a place of this container and it has no name any more.
+/// Returns the former path and the metadata of a descriptor's file, if it is deleted and was located in this container.
 fn removed(descriptor: &Path, spec: &Spec) -> Option<(PathBuf, Metadata)> {
     let was = fs::read_link(descriptor).ok().filter(|was| was.to_string_lossy().ends_with(" (deleted)"))?;
     let has_tmp = spec.view.as_ref().is_some_and(|view| {

@@ -1,8 +1,10 @@
-//! Containers inside those of tasks and executors, as their owners ask for them by the operator API. Owns their life.
+//! Life cycle of nested containers, which clients launch inside the container of a task or executor through the
+//! operator API.
 //!
-//! What is true of one stands in its folder, inside that of the container around it: an agent that starts anew knows them all. Each has a
-//! supervising process of its own, which ends it as soon as the container around it ends. They share the limits, the user and, below it,
-//! the sandbox of that one, and see what it sees, unless they want limits within these, or the root of an image.
+//! The state of a nested container is stored in its runtime directory, inside that of its parent, so a restarted agent
+//! knows all of them. Each has its own shim, which kills it as soon as the parent terminates. A nested container shares
+//! its parent's limits, user and namespaces, and has its sandbox inside the parent's. It can instead request its own
+//! limits (within the parent's) or an image.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -34,47 +36,47 @@ use crate::supervise::records::{self, Spec};
 use crate::supervise::streams::Streams;
 use crate::supervise::view;
 
-/// A session that has said all has this long to end by itself.
+/// Time that a session has to exit by itself after its output has ended.
 const PARTING: Duration = Duration::from_secs(1);
 const STOPPING: &str = "the agent is stopping";
 const GIVEN_UP: &str = "killed before it was started";
 
-/// What to run inside a container.
+/// A request to launch a nested container.
 #[derive(Clone, Debug)]
 pub(crate) struct Wanted {
     pub(crate) id: Lineage,
     pub(crate) command: v1::CommandInfo,
     pub(crate) container: Option<v1::ContainerInfo>,
-    /// Its part of what the container around it may use; nothing: that of all who share it.
+    /// Its own limits within the parent's; `None` shares the parent's limits.
     pub(crate) allowance: Option<Allowance>,
 }
 
-/// Starts, watches and removes them.
+/// Launches, monitors and removes nested containers.
 pub(crate) struct NestedContainers {
     settings: Settings,
-    /// Without them nothing is limited.
+    /// `None` disables resource limits.
     cgroups: Option<Cgroups>,
     fetcher: Fetcher,
-    /// Without them no container has a root of its own.
+    /// `None` disables container images.
     images: Option<Images>,
     tracker: TaskTracker,
     stop: CancellationToken,
     starting: Mutex<Starting>,
-    /// By their folders.
+    /// Running sessions, by runtime directory.
     sessions: Mutex<BTreeMap<PathBuf, Arc<Session>>>,
 }
 
-/// Those that are being started, by their folders; cancelled when they are not wanted any more.
+/// Launches in progress, by runtime directory. Cancelling a token aborts the launch.
 type Starting = BTreeMap<PathBuf, CancellationToken>;
 
-/// What is known of one.
+/// State of a nested container.
 enum Standing {
     Unknown,
     Running,
     Ended(Exit),
 }
 
-/// The right to start one; given back when it is dropped.
+/// Exclusive right to launch a container; released on drop.
 struct Claim<'a> {
     starting: &'a Mutex<Starting>,
     folder: PathBuf,
@@ -95,7 +97,7 @@ impl NestedContainers {
         tracker: TaskTracker,
         stop: CancellationToken,
     ) -> Arc<Self> {
-        // What they take counts for the container around them.
+        // Fetched files count towards the parent container's disk quota.
         let fetcher = Fetcher {
             cache: None,
             stall_timeout: settings.timers.fetcher_stall,
@@ -106,13 +108,13 @@ impl NestedContainers {
         Arc::new(Self { settings, cgroups, fetcher, images, tracker, stop, starting, sessions })
     }
 
-    /// Starts one, or returns `false` if there is one of that name already.
+    /// Launches a nested container. Returns `false` if one with this ID already exists.
     ///
     /// # Errors
-    /// The reason why it does not run; nothing of it is left.
+    /// Returns the reason why the launch failed. Nothing of the container is left.
     pub(crate) async fn launch(self: &Arc<Self>, wanted: Wanted) -> Result<bool, String> {
         let this = self.clone();
-        // It goes on if whoever asked does not wait for it.
+        // Spawned, so that the launch continues if the caller stops waiting.
         let started = self.tracker.spawn(async move {
             let streams = Streams::wanted(wanted.container.as_ref());
             let Some((claim, spec)) = this.prepare(&wanted, streams).await? else { return Ok(false) };
@@ -120,7 +122,7 @@ impl NestedContainers {
             let (keeper, id) = (this.clone(), wanted.id.clone());
             this.tracker.spawn(async move {
                 tokio::select! { _ended = child.wait() => {}, () = keeper.stop.cancelled() => return }
-                // What it changed in its image goes, also if nobody ever asks.
+                // Deletes its changes to its image, even if no client ever waits for it.
                 keeper.look(&id).await;
             });
             Ok(true)
@@ -128,17 +130,18 @@ impl NestedContainers {
         started.await.unwrap_or_else(|_| Err(STOPPING.to_owned()))
     }
 
-    /// Starts one that somebody talks to; it ends when nobody takes what it says. Returns nothing if there is one of that name already.
+    /// Launches an interactive session, which terminates when the returned output receiver is dropped. Returns `None`
+    /// if a container with this ID already exists.
     ///
     /// # Errors
-    /// The reason why it does not run; nothing of it is left.
+    /// Returns the reason why the launch failed. Nothing of the container is left.
     pub(crate) async fn open(
         self: &Arc<Self>,
         wanted: Wanted,
     ) -> Result<Option<mpsc::Receiver<Piece>>, String> {
         let this = self.clone();
         let started = self.tracker.spawn(async move {
-            let line = |error: io::Error| format!("connect the session: {error}");
+            let line = |error: io::Error| format!("failed to connect the session: {error}");
             let size = wanted.container.as_ref().and_then(|container| container.tty_info.as_ref());
             let terminal = size.map(Line::terminal).transpose().map_err(line)?;
             let streams =
@@ -177,12 +180,12 @@ impl NestedContainers {
         started.await.unwrap_or_else(|_| Err(STOPPING.to_owned()))
     }
 
-    /// Returns the session that runs in a container, if one does.
+    /// Returns the session that is running in a container, if any.
     pub(crate) fn session(&self, id: &Lineage) -> Option<Arc<Session>> {
         lock(&self.sessions).get(&id.folder(&self.settings.layout)).cloned()
     }
 
-    /// Waits for the end of one, however long that takes. Nothing if there is none.
+    /// Waits without a timeout for a container to terminate. Returns `None` if it is unknown.
     pub(crate) async fn wait(&self, id: &Lineage) -> Option<Exit> {
         loop {
             match self.look(id).await {
@@ -193,14 +196,14 @@ impl NestedContainers {
         }
     }
 
-    /// Returns the sandbox of the outermost container, and that of this one inside it.
+    /// Returns the sandboxes of the top-level container and of this one.
     pub(crate) async fn sandboxes(&self, id: &Lineage) -> Option<(PathBuf, PathBuf)> {
         let (root, own) = (self.settings.layout.container(id.outermost()), id.folder(&self.settings.layout));
         let sandbox = |folder: &Path| Some(PathBuf::from(records::read_spec(folder).ok()?.sandbox));
         self.blocking(move || sandbox(&root).zip(sandbox(&own))).await?
     }
 
-    /// Whether one runs; nothing if there is none.
+    /// Returns whether a container is running, or `None` if it is unknown.
     pub(crate) async fn is_running(&self, id: &Lineage) -> Option<bool> {
         match self.look(id).await {
             Standing::Unknown => None,
@@ -209,7 +212,8 @@ impl NestedContainers {
         }
     }
 
-    /// Sends a signal to all processes of one; one that is only being started is given up. Returns whether there is one.
+    /// Signals all processes of a container, or aborts its launch if that is still in progress. Returns whether the
+    /// container exists.
     pub(crate) async fn signal(&self, id: &Lineage, signal: Signal) -> bool {
         match self.look(id).await {
             Standing::Unknown => return false,
@@ -223,31 +227,32 @@ impl NestedContainers {
         self.blocking(move || signal_container(&folder, signal)).await.is_some()
     }
 
-    /// Removes what is left of one. Returns whether there was one.
+    /// Removes a terminated container and its sandbox. Returns whether it existed.
     ///
     /// # Errors
-    /// It runs.
+    /// The container is still running.
     pub(crate) async fn remove(&self, id: &Lineage) -> Result<bool, String> {
         match self.look(id).await {
             Standing::Unknown => return Ok(false),
             Standing::Running => return Err(format!("container '{id}' has not terminated yet")),
             Standing::Ended(_) => {}
         }
-        // As the user of the container around it: names there may be links. If that has ended, all of its sandbox goes in time.
+        // Delete as the parent container's user, because the path may contain symlinks. If the parent has terminated,
+        // its whole sandbox is garbage-collected later.
         let (outer, own) = (id.outer().folder(&self.settings.layout), id.own().to_owned());
         let place =
             move || records::read_spec(&outer).map(|around| seen(&around, &inner_sandbox(&around, &own)));
         if let Some(Ok(place)) = self.blocking(place).await
             && let Err(reason) = self.inside(&id.outer(), &["rm", "-rf", "--", &place]).await
         {
-            tracing::debug!(container = %id, reason, "its sandbox stays");
+            tracing::debug!(container = %id, reason, "failed to remove the sandbox of a nested container");
         }
         let folder = id.folder(&self.settings.layout);
         self.blocking(move || fs::remove_dir_all(folder)).await;
         Ok(true)
     }
 
-    /// Returns those that run inside the container of a task or an executor, at any depth, with their supervising processes. Blocking.
+    /// Returns the running descendants of a top-level container, each with the PID of its shim. Blocking.
     pub(crate) fn running(&self, outermost: &str) -> Vec<(Lineage, i32)> {
         let id = v1::ContainerId { value: Some(outermost.to_owned()), parent: None };
         let (mut found, mut open) = (Vec::new(), Vec::from_iter(Lineage::new(&id)));
@@ -267,7 +272,7 @@ impl NestedContainers {
 
     async fn look(&self, id: &Lineage) -> Standing {
         let folder = id.folder(&self.settings.layout);
-        // Before the folder is looked at: it may be given back in between, but then the folder tells all.
+        // Check this before the directory: the claim may be released in between, but then the directory is up to date.
         if lock(&self.starting).contains_key(&folder) {
             return Standing::Running;
         }
@@ -275,7 +280,7 @@ impl NestedContainers {
         self.blocking(move || standing(&folder, &name)).await.unwrap_or(Standing::Running)
     }
 
-    /// Waits for whoever starts one of this name just now: afterwards there is one, or there is none.
+    /// Claims a container ID, first waiting for any concurrent launch with that ID to succeed or fail.
     async fn claim(&self, folder: PathBuf) -> Claim<'_> {
         let given_up = CancellationToken::new();
         loop {
@@ -288,12 +293,12 @@ impl NestedContainers {
         Claim { starting: &self.starting, folder, given_up }
     }
 
-    /// Returns the image that a container wants, once it is unpacked.
+    /// Returns the image that a container requests, unpacking it if necessary.
     async fn image(&self, wanted: &Wanted, claim: &Claim<'_>) -> Result<Option<Image>, String> {
         let Some(name) = wanted_image(wanted.container.as_ref()) else { return Ok(None) };
         let images = self.images.as_ref().ok_or(images::MISSING)?;
         if !self.blocking(view::is_possible).await.ok_or(STOPPING)? {
-            return Err("images need an agent that runs as root and may make mounts".to_owned());
+            return Err("images require an agent that runs as root and is allowed to mount".to_owned());
         }
         tokio::select! {
             got = images.get(name) => got.map(Some),
@@ -302,7 +307,7 @@ impl NestedContainers {
         }
     }
 
-    /// Lays out the folder and the sandbox. Returns nothing if there is one of that name already.
+    /// Creates the runtime directory and the sandbox. Returns `None` if a container with this ID already exists.
     async fn prepare(
         &self,
         wanted: &Wanted,
@@ -335,14 +340,14 @@ impl NestedContainers {
                 false => Ok(()),
             });
             if let Err(reason) = made {
-                self.discard(&wanted.id, "it has no sandbox").await;
-                return Err(format!("make the sandbox: {reason}"));
+                self.discard(&wanted.id, "failed to create its sandbox").await;
+                return Err(format!("failed to create the sandbox: {reason}"));
             }
         }
         Ok(Some((claim, spec)))
     }
 
-    /// Runs a program in a container that runs, as its user and in its sandbox.
+    /// Runs a program in a running container, as its user and in its sandbox.
     async fn inside(&self, id: &Lineage, line: &[&str]) -> Result<(), String> {
         let command = v1::CommandInfo {
             shell: Some(false),
@@ -352,13 +357,13 @@ impl NestedContainers {
         };
         let folder = id.folder(&self.settings.layout);
         let enter = launcher::program(&self.settings, &id.to_string());
-        // A container that is frozen or out of memory may never get to it.
+        // The program may never run in a container that is frozen or out of memory.
         let timeout = self.settings.timers.launch_timeout;
         let line = line.join(" ");
         match tokio::time::timeout(timeout, probes::run(&command, &folder, enter)).await {
             Ok(Ok(Seen::Exited(0))) => Ok(()),
             Ok(seen) => Err(format!("{line}: {seen:?}")),
-            Err(_) => Err(format!("{line}: nothing within {timeout:?}")),
+            Err(_) => Err(format!("{line}: timed out after {timeout:?}")),
         }
     }
 
@@ -380,7 +385,7 @@ impl NestedContainers {
                 command.arg(wanted.id.folder(&self.settings.layout));
                 let timeout = self.settings.timers.launch_timeout;
                 match launcher::attend(command, spec.ends_with_agent, timeout).await {
-                    // Whoever gave it up may have found nothing yet that he could signal.
+                    // The caller that cancelled the launch may not have found any process to signal yet.
                     Ok(child) if claim.given_up.is_cancelled() => Err((GIVEN_UP.to_owned(), Some(child))),
                     attended => attended,
                 }
@@ -402,7 +407,7 @@ impl NestedContainers {
         launcher::program(&self.settings, &id.to_string())
     }
 
-    /// Removes one that did not start, so that it can be tried again.
+    /// Removes a container that failed to start, so that the launch can be retried.
     async fn discard(&self, id: &Lineage, what: &str) {
         let (folder, name, what) = (id.folder(&self.settings.layout), id.to_string(), what.to_owned());
         self.blocking(move || {
@@ -419,44 +424,44 @@ impl NestedContainers {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing panics while one is held, and what they guard would be whole even then.
+    // Nothing panics while these locks are held, and the data would be consistent even then.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Ends a session whose other end is gone.
+/// Terminates a session whose connection has closed.
 async fn end(mut child: Child) {
     let tie = child.stdin.take();
     if tokio::time::timeout(PARTING, child.wait()).await.is_err() {
-        // That is the sign for its supervising process.
+        // Closing its stdin makes the shim kill the command.
         drop(tie);
         let _ended = child.wait().await;
     }
 }
 
-/// Blocking.
+/// Returns a container's state from its records, and cleans up after it if it has terminated. Blocking.
 fn standing(folder: &Path, name: &str) -> Standing {
     if !folder.join("spec").exists() {
         return Standing::Unknown;
     }
-    // It is being laid out just now, or an agent before this one did not come to start it: it has not ended, and may still be asked for.
+    // It is being prepared, or an earlier agent run never started it. It has not terminated and can still be launched.
     if matches!((records::read_started(folder), records::read_exit(folder)), (Ok(None), Ok(None))) {
         return Standing::Unknown;
     }
-    // With the lock in hand nobody else can begin, and once its end is recorded nobody can later.
+    // Holding the lock prevents a shim from starting now, and the exit record prevents it later.
     let locked = match records::try_lock(folder) {
-        // With an exit record it has ended: whoever has the lock is only looking as well.
+        // If there is an exit record, it has terminated and the lock holder is just another reader.
         Ok(None) if !matches!(records::read_exit(folder), Ok(Some(_))) => return Standing::Running,
         Ok(locked) => locked,
         Err(error) => return Standing::Ended(Exit::Unknown { message: error.to_string() }),
     };
-    let exit = watch::conclude(folder, name, "supervising process ended without an exit record");
+    let exit = watch::conclude(folder, name, "the shim exited without writing an exit record");
     let _none = fs::remove_dir_all(folder.join(ROOT));
     leave_groups(folder);
     drop(locked);
     Standing::Ended(exit)
 }
 
-/// Blocking.
+/// Removes the container's own cgroups, if it has any. Blocking.
 fn leave_groups(folder: &Path) {
     if let Ok(spec) = records::read_spec(folder) {
         cgroups::leave(&spec.confinement.groups);

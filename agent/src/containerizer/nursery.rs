@@ -1,5 +1,5 @@
-//! The agent's side of the process that forks supervising processes. Owns that process, and starts another one should it ever end or hang:
-//! what it had forked goes on, and is watched by its locks from then on.
+//! Client of the zygote, the process that forks shims. Starts the zygote and replaces it if it exits or hangs. Shims
+//! forked by a lost zygote keep running and are monitored through their lock files from then on.
 
 use std::collections::BTreeMap;
 use std::io::{self, PipeReader, Read};
@@ -23,46 +23,48 @@ use crate::supervise::records::{self, ExitRecord, Started};
 use crate::supervise::{next, processes};
 
 const QUEUE: usize = 64;
-const LOST: &str = "the supervising process ended before it started the command";
-/// Of one start, while the processes that are asked for it die without a word.
+const LOST: &str = "the shim exited before starting the command";
+/// Attempts per launch when the zygote or the shim dies without responding.
 const ATTEMPTS: u32 = 5;
-/// Between two looks at a supervising process that has its lock and no record yet.
+/// Poll interval for a shim that holds its lock but has not written a record yet.
 const FIND_PAUSE: Duration = Duration::from_millis(5);
-/// Between two attempts to have a process that forks.
+/// Delay between attempts to start a zygote.
 const PAUSE: Duration = Duration::from_millis(200);
-/// How often it is asked for a sign of life in the time that a start may take, and how many of these it may miss: the next one has half of that
-/// time left. Counted and not timed, so that an agent that stood still itself does not blame it.
+/// Number of pings sent to the zygote per launch timeout, and how many it may miss (`MISSED_MAX`), which leaves half of
+/// the timeout for its replacement. Misses are counted rather than timed, so that an agent that was paused itself does
+/// not blame the zygote.
 const ROLL_CALLS: u32 = 10;
 const MISSED_MAX: u32 = 4;
 
-/// A supervising process that runs its command.
+/// A shim whose command is running.
 #[derive(Debug)]
 pub(super) struct Supervisor {
     pub(super) started: Started,
-    /// An error means that nobody will tell: its lock does.
+    /// An error means that no notification will come; the shim's lock must be polled instead.
     pub(super) ended: oneshot::Receiver<End>,
 }
 
-/// How a supervising process is done with its command.
+/// How a shim finished its command.
 #[derive(Debug)]
 pub(super) enum End {
-    /// It is gone; its folder tells the rest.
+    /// The shim has exited; its runtime directory has the details.
     Gone,
-    /// The command has ended by itself, with this raw wait status, and left nothing. That is in the exit record, too.
+    /// The shim waits for another command. The last one exited by itself with this raw wait status and left no
+    /// processes. The exit record has the same status.
     Waits(Waiting, i32),
 }
 
-/// A supervising process that waits for another command.
+/// An idle shim that waits for another command.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Waiting {
     pub(super) id: u64,
 }
 
-/// Why there is no command.
+/// Why a command was not started.
 #[derive(Debug)]
 pub(super) struct Failure {
     pub(super) message: String,
-    /// The process that may still hang in the middle of the start.
+    /// PID of a shim that may still be hanging mid-launch.
     pub(super) pid: Option<i32>,
 }
 
@@ -74,13 +76,13 @@ struct Wish {
     ended: oneshot::Sender<End>,
 }
 
-/// Where supervising processes come from.
+/// Handle for requesting shims from the zygote.
 pub(super) struct Nursery {
     wishes: mpsc::Sender<Wish>,
 }
 
 impl Nursery {
-    /// Returns it, and the work to be done beside the agent until it stops.
+    /// Returns the handle and a background task that must run until the agent stops.
     pub(super) fn new(
         settings: &Settings,
         stop: CancellationToken,
@@ -89,11 +91,11 @@ impl Nursery {
         (Self { wishes }, serve(settings.clone(), queue, stop))
     }
 
-    /// Gives a prepared container to the supervising process that waits at its folder, or else to a new one, and waits until that runs the
-    /// command.
+    /// Hands a prepared container to the idle shim in its runtime directory, or else to a new one, and waits until the
+    /// command is running.
     ///
     /// # Errors
-    /// There is no command, but there may be a process to be ended.
+    /// The command was not started, but there may be a shim to kill.
     pub(super) async fn start(
         &self,
         folder: &Path,
@@ -103,7 +105,7 @@ impl Nursery {
         let deadline = Instant::now() + timeout;
         for _ in 0..ATTEMPTS {
             match self.ask(folder, waiting.take(), timeout).await {
-                // The process that forks has died, or the one that waited has left just now. That says nothing about the command.
+                // The zygote died, or the idle shim has just exited. The command may or may not have started.
                 Err(Failure { message, .. }) if message == LOST => {
                     if let Some(found) = find(folder, deadline).await {
                         return found;
@@ -132,9 +134,9 @@ impl Nursery {
         let answer = tokio::time::timeout(timeout, sent_and_answered).await;
         let message = match answer {
             Ok(Ok(Ok(start_time))) => {
-                // Two processes tell of it, in whatever order.
+                // The zygote and the shim both report, in either order.
                 if let Ok(pid) = pid.await {
-                    // One of another build may not tell.
+                    // A shim of another version may not report its start time.
                     let start_time = start_time.or_else(|| Some(processes::stat(pid)?.start_time));
                     let started = Started { pid, start_time: start_time.unwrap_or_default(), earlier: None };
                     return Ok(Supervisor { started, ended: end });
@@ -149,11 +151,11 @@ impl Nursery {
     }
 }
 
-/// Returns what came of a start that nobody will tell of, or nothing if it has not begun. To ask for it again is safe even if it just does: of two
-/// supervising processes in one folder only the first starts anything.
+/// Determines from the records the outcome of a launch whose response was lost. Returns `None` if it has not begun.
+/// Retrying is safe even if it is just beginning: of two shims in one directory, only the first starts the command.
 async fn find(folder: &Path, deadline: Instant) -> Option<Result<Supervisor, Failure>> {
     loop {
-        // Before the records: who has let go of the lock has written all of them.
+        // Check the lock before the records: a shim that has released it has written all of them.
         let is_attended = matches!(records::try_lock(folder), Ok(None));
         if let Ok(Some(ExitRecord::NotStarted { message, .. })) = records::read_exit(folder) {
             return Some(Err(Failure { message, pid: None }));
@@ -169,7 +171,8 @@ async fn find(folder: &Path, deadline: Instant) -> Option<Result<Supervisor, Fai
 }
 
 async fn serve(settings: Settings, mut wishes: mpsc::Receiver<Wish>, stop: CancellationToken) {
-    // Containers that are to end with the agent see that by the input of the process that forked them, not by its end.
+    // Containers that must terminate with the agent detect its exit by EOF on their zygote's stdin, so those pipes stay
+    // open after a zygote is lost.
     let mut inputs = Vec::new();
     let mut asked = Asked::default();
     let between_calls = (settings.timers.launch_timeout / ROLL_CALLS).max(PAUSE);
@@ -178,18 +181,18 @@ async fn serve(settings: Settings, mut wishes: mpsc::Receiver<Wish>, stop: Cance
             Ok(mut process) => {
                 let talked = tokio::select! {
                     talked = talk(&mut process, &mut asked, &mut wishes, between_calls) => talked,
-                    // It sees that its input ends.
+                    // The zygote exits on EOF on its stdin.
                     () = stop.cancelled() => return,
                 };
                 let before = asked.open.len();
                 if let Err(error) = talked {
-                    tracing::warn!(%error, "the process that starts commands is lost; there will be another");
-                    // Not waited for: it may hang where no signal reaches it.
+                    tracing::warn!(%error, "lost the zygote; starting a new one");
+                    // Do not wait for it: it may be in uninterruptible sleep.
                     let _gone = process.child.start_kill();
                     if error.kind() == io::ErrorKind::TimedOut {
                         asked.keep_unread(take_back(&process.unread));
                     } else {
-                        // It may be a program that cannot run at all: nobody is to wait for that.
+                        // The executable may be unable to run at all, so fail the pending requests now.
                         asked.give_up();
                     }
                 }
@@ -197,7 +200,7 @@ async fn serve(settings: Settings, mut wishes: mpsc::Receiver<Wish>, stop: Cance
                     inputs.push(process.input);
                 }
             }
-            Err(error) => tracing::error!(%error, "no process that starts commands"),
+            Err(error) => tracing::error!(%error, "failed to start the zygote"),
         }
         tokio::select! {
             () = tokio::time::sleep(PAUSE) => {}
@@ -209,7 +212,7 @@ async fn serve(settings: Settings, mut wishes: mpsc::Receiver<Wish>, stop: Cance
     }
 }
 
-/// The process that forks, and both ends of its input.
+/// The zygote process and both ends of its stdin pipe.
 struct Process {
     child: Child,
     input: pipe::Sender,
@@ -224,7 +227,7 @@ fn spawn(settings: &Settings) -> io::Result<Process> {
     Ok(Process { child: command.kill_on_drop(false).spawn()?, input, unread })
 }
 
-/// Empties a pipe. It gives each byte to one reader, so nobody else has acted on these or ever will.
+/// Drains a pipe. Each byte goes to exactly one reader, so the zygote has not acted on these bytes and never will.
 fn take_back(mut pipe: &PipeReader) -> Vec<u8> {
     let mut bytes = Vec::new();
     if fcntl_setfl(pipe, OFlags::NONBLOCK).is_ok() {
@@ -233,7 +236,7 @@ fn take_back(mut pipe: &PipeReader) -> Vec<u8> {
     bytes
 }
 
-/// Passes wishes on and answers back, until the process ends or hangs (`TimedOut`), or nobody wishes any more.
+/// Forwards requests and responses until the zygote exits, hangs (`TimedOut`), or the request channel closes.
 async fn talk(
     process: &mut Process,
     asked: &mut Asked,
@@ -241,23 +244,24 @@ async fn talk(
     between_calls: Duration,
 ) -> io::Result<()> {
     let Process { child, input, .. } = process;
-    let output = child.stdout.take().ok_or_else(|| io::Error::other("it has no streams"))?;
+    let output =
+        child.stdout.take().ok_or_else(|| io::Error::other("failed to capture the zygote's stdout"))?;
     let mut lines = BufReader::new(output).lines();
-    // Also while nothing is to start: it tells of ends, too.
+    // Ping even when no launch is pending, because the zygote also reports exits.
     let mut roll_calls = tokio::time::interval(between_calls);
     roll_calls.set_missed_tick_behavior(MissedTickBehavior::Delay);
     roll_calls.reset();
     let mut missed = 0;
     loop {
         tokio::select! {
-            // Its children have its output too, so only its end tells that it is gone.
+            // Its children share its stdout, so EOF cannot be relied on to detect its exit.
             status = child.wait() => return Err(io::Error::other(status?.to_string())),
             line = lines.next_line() => match line? {
-                None => return Err(io::Error::other("it says nothing any more")),
+                None => return Err(io::Error::other("the zygote closed its stdout")),
                 Some(line) if line == PRESENT => missed = 0,
                 Some(line) => hear(&mut asked.open, &line),
             },
-            // Beside the others, since the pipe to one that hangs gets full.
+            // Write concurrently with the other branches, since the pipe to a hung zygote fills up.
             written = input.write(&asked.unsent), if !asked.unsent.is_empty() => {
                 asked.unsent.drain(..written?);
             }
@@ -267,7 +271,7 @@ async fn talk(
             },
             _ = roll_calls.tick() => {
                 if missed == MISSED_MAX {
-                    return Err(io::Error::new(io::ErrorKind::TimedOut, "it does not answer"));
+                    return Err(io::Error::new(io::ErrorKind::TimedOut, "the zygote does not respond"));
                 }
                 missed += 1;
                 asked.unsent.extend(ROLL_CALL);
@@ -276,7 +280,7 @@ async fn talk(
     }
 }
 
-/// What the process that forks still has to hear or to answer.
+/// Requests that the zygote has not yet received or completed.
 #[derive(Default)]
 struct Asked {
     last_id: u64,
@@ -287,7 +291,7 @@ struct Asked {
 impl Asked {
     fn add(&mut self, Wish { folder, waiting, forked, started, ended }: Wish) -> io::Result<()> {
         let (started, ended) = (Some(started), Some(ended));
-        // One that is not known here is gone, or speaks to nobody any more.
+        // An idle shim that is not in `open` has exited or can no longer report to the agent.
         if let Some(Waiting { id }) = waiting
             && let Some(one) = self.open.get_mut(&id)
             && let Some(pid) = one.pid
@@ -305,13 +309,13 @@ impl Asked {
         Ok(())
     }
 
-    /// Keeps nothing for the next process. Numbers go on: spares still have those that this one knew.
+    /// Drops all requests. IDs keep increasing, because the warm pool still holds IDs of the lost zygote.
     fn give_up(&mut self) {
         *self = Self { last_id: self.last_id, ..Self::default() };
     }
 
-    /// Keeps for the next process the wishes that somebody still waits for and of which this one has read nothing. Any other may have been
-    /// forked without a word: its folder tells.
+    /// Keeps for the next zygote the requests that a caller still waits for and that this zygote has not started to
+    /// read. Any other request may have been forked without a response; its runtime directory shows whether it was.
     fn keep_unread(&mut self, mut unread: Vec<u8>) {
         unread.append(&mut self.unsent);
         let mut all = std::mem::take(&mut self.open);
@@ -327,17 +331,17 @@ impl Asked {
     }
 }
 
-/// A wish whose process has not ended.
+/// A request whose shim has not exited.
 struct Open {
     pid: Option<i32>,
     forked: Option<oneshot::Sender<i32>>,
-    /// Hears since when the supervising process is there, or why it starts nothing.
+    /// Receives the shim's start time, or the reason why it did not start the command.
     started: Option<oneshot::Sender<Result<Option<u64>, String>>>,
-    /// None while it waits for another command.
+    /// `None` while the shim waits for another command.
     ended: Option<oneshot::Sender<End>>,
 }
 
-/// Whoever wished may not wait any more.
+/// Dispatches a line from the zygote or a shim. The requester may have stopped waiting.
 fn hear(open: &mut BTreeMap<u64, Open>, line: &str) {
     let mut words = line.splitn(3, ' ');
     let Some(id) = words.next().and_then(|id| id.parse::<u64>().ok()) else { return };
@@ -368,7 +372,7 @@ fn hear(open: &mut BTreeMap<u64, Open>, line: &str) {
                     started.send(if word == "started" { Ok(start_time()) } else { Err(rest.to_owned()) });
             }
         }
-        _ => tracing::debug!(line, "an odd word of the process that starts commands"),
+        _ => tracing::debug!(line, "unexpected line from the zygote"),
     }
 }
 
@@ -377,7 +381,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_nobody_has_read_is_asked_for_again() {
+    fn only_unread_requests_are_resent() {
         let mut asked = Asked::default();
         let mut ends = Vec::new();
         for _ in 0..5 {
@@ -387,7 +391,7 @@ mod tests {
             ends.push(end);
         }
         let (all, each) = (asked.unsent.clone(), asked.unsent.len() / 5);
-        // The first was read and the second begun; the fourth is sent in part, and the fifth given up.
+        // Request 1 was read, 2 partly read, 4 partly sent, and 5 abandoned.
         let unread = asked.unsent.drain(..3 * each + 4).skip(each + 1).collect();
         ends.pop();
         asked.keep_unread(unread);
@@ -396,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_that_is_heard_before_the_fork_loses_neither() {
+    fn an_exit_reported_before_the_fork_loses_neither_event() {
         let mut asked = Asked::default();
         let ((forked, mut pid), started, (ended, mut end)) =
             (oneshot::channel(), oneshot::channel().0, oneshot::channel());
@@ -411,9 +415,9 @@ mod tests {
     }
 
     #[test]
-    fn a_spare_of_a_lost_nursery_is_not_taken_for_the_command_of_another() {
+    fn an_idle_shim_of_a_lost_zygote_is_not_mistaken_for_a_new_request() {
         let folder = tempfile::tempdir().unwrap();
-        // As good as somebody who listens.
+        // A regular file stands in for a FIFO that has a reader.
         std::fs::write(folder.path().join("next"), "").unwrap();
         let mut asked = Asked::default();
         let add = |asked: &mut Asked, waiting| {

@@ -1,6 +1,6 @@
-//! Keeps what tasks write within a bound. Owns how: the beginning of a file that is too long gives its room back to the disk.
+//! Size limit for task output: frees the oldest part of an oversized `stdout` or `stderr` by punching a hole.
 //!
-//! Its length and all offsets in it stay, so whoever reads along, or writes, notices nothing; where the beginning was, there is a hole.
+//! The file's length and offsets do not change, so readers that follow it and writers are unaffected.
 
 use std::fs::File;
 use std::io;
@@ -10,35 +10,37 @@ use std::path::Path;
 
 use rustix::fs::{Dir, FallocateFlags, Mode, OFlags, fallocate, open, openat};
 
-/// Holes begin and end with pages.
+/// Holes are aligned to pages.
 const PAGE_BYTES: u64 = 4096;
-/// Unit in which the room of a file is counted.
+/// Unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
-/// Where sandboxes inside a sandbox are: those of tasks of a group, and of containers inside a container.
+/// Subdirectories of a sandbox that hold other sandboxes: those of task group tasks and of nested containers.
 const INNER: [&str; 2] = ["tasks", "containers"];
-/// As deep as containers can be inside each other, and more.
+/// Maximum depth of sandboxes to visit; more than containers are nested.
 const DEPTH_MAX: usize = 16;
 
-/// More sandboxes than that in one belong to nobody.
+/// Maximum number of inner sandboxes to visit; a real container does not have more.
 const INNER_MAX: usize = 4096;
 
-/// Cuts the output of a container, and of all inside it, that takes more than `bytes_max` on disk down to half of that. Blocking.
+/// Trims each output file of a container and its nested containers that uses more than `bytes_max` on disk to half of
+/// that. Blocking.
 pub(super) fn bound(sandbox: &Path, bytes_max: u64) {
     match open(sandbox, folder(), Mode::empty()) {
         Ok(opened) => bound_below(&opened, sandbox, bytes_max, DEPTH_MAX, &mut { INNER_MAX }),
-        // Its task may have removed it.
-        Err(error) => tracing::debug!(sandbox = %sandbox.display(), %error, "no output to be bounded"),
+        // The task may have deleted its sandbox.
+        Err(error) => tracing::debug!(sandbox = %sandbox.display(), %error, "failed to trim task output"),
     }
 }
 
-/// The same for output that was removed, and is still written to. Blocking.
+/// Trims an output file that was deleted but is still being written. Blocking.
 pub(super) fn bound_removed(file: &File, bytes_max: u64) {
     if let Err(error) = cut_off(file, bytes_max) {
-        tracing::debug!(%error, "output that was removed is not bounded");
+        tracing::debug!(%error, "failed to trim a deleted output file");
     }
 }
 
-/// The task may have put anything in the place of a folder or a file: a link, a pipe, another name of somebody's file.
+/// Flags for opening a directory. The task may have replaced any directory or file with a symlink, a FIFO, or a hard
+/// link to another user's file.
 fn folder() -> OFlags {
     OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC
 }
@@ -51,13 +53,14 @@ fn bound_below(sandbox: &OwnedFd, path: &Path, bytes_max: u64, depth: usize, lef
             Ok(0) => {}
             Ok(bytes) => {
                 let path = path.join(name);
-                tracing::debug!(path = %path.display(), bytes, "the beginning of an output is gone");
+                tracing::debug!(path = %path.display(), bytes, "trimmed the oldest part of task output");
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            // Whatever a task puts there instead is no output, and must not fill the agent's log either.
+            // Anything else that a task puts there is not output. Log at debug level so that it cannot flood the
+            // agent's log.
             Err(error) => {
                 let path = path.join(name);
-                tracing::debug!(path = %path.display(), %error, "no output to be bounded");
+                tracing::debug!(path = %path.display(), %error, "failed to trim task output");
             }
         }
     }
@@ -80,7 +83,7 @@ fn bound_below(sandbox: &OwnedFd, path: &Path, bytes_max: u64, depth: usize, lef
     }
 }
 
-/// Returns how many bytes were given back.
+/// Punches the hole and returns the number of bytes freed.
 fn cut_off(file: &File, bytes_max: u64) -> io::Result<u64> {
     let metadata = file.metadata()?;
     let room = metadata.blocks() * BLOCK_BYTES;
@@ -101,13 +104,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_beginning_goes_and_the_end_stays_where_it_was() {
+    fn the_oldest_output_is_freed_and_offsets_do_not_change() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("stdout");
         let text: Vec<u8> = (0..1_000_000_u32).map(|number| b'a' + (number % 26) as u8).collect();
         fs::write(&path, &text).unwrap();
         bound(folder.path(), 2_000_000);
-        assert_eq!(fs::read(&path).unwrap(), text, "short enough");
+        assert_eq!(fs::read(&path).unwrap(), text, "a file below the limit is unchanged");
         bound(folder.path(), 100_000);
         let left = fs::read(&path).unwrap();
         assert_eq!(left.len(), text.len());
@@ -117,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn sandboxes_inside_a_sandbox_are_bounded_too_but_not_where_a_link_leads() {
+    fn nested_sandboxes_are_trimmed_but_symlinks_are_not_followed() {
         let folder = tempfile::tempdir().unwrap();
         let (sandbox, other) = (folder.path().join("sandbox"), folder.path().join("other"));
         let inner = sandbox.join("tasks/t/containers/c");
@@ -134,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_the_tasks_own_file_is_left_alone() {
+    fn hard_links_and_symlinks_to_other_files_are_not_trimmed() {
         let folder = tempfile::tempdir().unwrap();
         let other = folder.path().join("other");
         fs::write(&other, vec![b'x'; 100_000]).unwrap();

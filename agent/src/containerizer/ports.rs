@@ -1,6 +1,7 @@
-//! Ports that containers listen on, and may not: they share the network of their host, so only looking tells. Owns whose sockets are whose.
+//! Port isolation (`network/ports`): finds containers that listen on ports not allocated to them. Containers share the
+//! host's network, so this scans `/proc` and maps listening sockets to containers.
 //!
-//! Only ports that the agent offers are anybody's: on others, such as those that the kernel chooses, every container may listen.
+//! Only ports that the agent offers are checked. Any container may listen on other ports, such as ephemeral ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -11,15 +12,15 @@ use tepui_proto::v1;
 
 use crate::supervise::processes::Family;
 
-/// What Linux calls a listening socket, in hexadecimal digits.
+/// State of a listening socket in `/proc/net/tcp`, in hexadecimal.
 const LISTENS: &str = "0A";
 
 fn ports(resources: &[v1::Resource]) -> Ranges {
-    // The master has checked them.
+    // The master has validated them.
     Resources::from_proto(resources).unwrap_or_default().ports()
 }
 
-/// Who has which ports at one moment: those of an executor change with its tasks.
+/// Snapshot of the port allocations. An executor's ports change with its tasks.
 pub(super) struct Claims {
     offered: Ranges,
     by_container: BTreeMap<String, Ranges>,
@@ -38,7 +39,8 @@ impl Claims {
         Self { offered: ports(&agent.config().agent_info.resources), by_container }
     }
 
-    /// Whether the port is one for others. Of a container that is not known nothing can be said.
+    /// Returns whether the agent offers the port but it is not allocated to the container. Returns `false` for an
+    /// unknown container.
     pub(super) fn forbid(&self, container: &str, port: u16) -> bool {
         let port = Ranges::new([(port.into(), port.into())]);
         self.offered.contains(&port)
@@ -46,15 +48,15 @@ impl Claims {
     }
 }
 
-/// One look at a host.
+/// Snapshot of the host's listening sockets and processes.
 pub(super) struct Listeners {
-    /// Sockets that listen for TCP, by their inode, with their port.
+    /// Port of each listening TCP socket, by inode.
     ports: BTreeMap<u64, u16>,
     processes: Family,
 }
 
 impl Listeners {
-    /// Blocking.
+    /// Takes the snapshot. Blocking.
     pub(super) fn look() -> Self {
         let tables =
             ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| fs::read_to_string(path).unwrap_or_default());
@@ -62,7 +64,7 @@ impl Listeners {
         Self { ports, processes: Family::look() }
     }
 
-    /// Returns the ports on which something below this supervising process listens. Blocking.
+    /// Returns the ports on which descendants of this shim listen. Blocking.
     pub(super) fn below(&self, supervisor: i32) -> BTreeSet<u16> {
         self.processes
             .descendants(supervisor)
@@ -77,7 +79,7 @@ impl Listeners {
     }
 }
 
-/// Returns inode and port of a line of the table, if that is a listener.
+/// Parses a line of `/proc/net/tcp` into inode and port, if the socket is listening.
 fn listener(line: &str) -> Option<(u64, u16)> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let port = fields.get(1)?.rsplit(':').next()?;
@@ -94,8 +96,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_belongs_to_whoever_listens_there() {
-        // A child that has the socket: this process is the supervising one.
+    fn a_listening_port_is_attributed_to_the_shim_above_its_process() {
+        // A child holds the socket; this process plays the shim.
         let socket = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = socket.local_addr().unwrap().port();
         let input = std::os::fd::OwnedFd::from(socket);

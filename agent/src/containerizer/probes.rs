@@ -1,4 +1,4 @@
-//! Looks at tasks, as their checks and health checks want it. Owns how; what follows is the core's to say.
+//! Runs the command, HTTP and TCP probes of task checks and health checks. The core interprets the results.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -18,12 +18,12 @@ use super::watched::Watched;
 use crate::Error;
 use crate::supervise::enter::Entering;
 
-/// What looks share.
+/// State shared by all probes.
 pub(crate) struct Looks {
     client: reqwest::Client,
 }
 
-/// A command and all that it started; dropped, they are killed.
+/// Process group of a check command; killed on drop.
 struct Group(Option<Pid>);
 
 impl Drop for Group {
@@ -36,15 +36,16 @@ impl Drop for Group {
 
 impl Looks {
     pub(crate) fn new() -> Result<Self, Error> {
-        // Fails only if there is one already.
+        // Fails only if a provider is already installed.
         drop(rustls::crypto::ring::default_provider().install_default());
-        // As with Mesos, a service may show any certificate to its own host. A connection that was kept would hide that nobody listens.
+        // As in Mesos, any certificate is accepted from a local service. Connections are not pooled, because an open
+        // one would hide that the service has stopped listening.
         let client =
             reqwest::Client::builder().danger_accept_invalid_certs(true).no_proxy().pool_max_idle_per_host(0);
         Ok(Self { client: client.build()? })
     }
 
-    /// Returns what is seen within the time that the look has. `enter` makes the command that joins the container.
+    /// Runs one probe within its timeout. `enter` builds the helper command that joins the container.
     pub(crate) async fn look(
         &self,
         how: &How,
@@ -84,7 +85,7 @@ fn host(ipv6: bool) -> &'static str {
     if ipv6 { "::1" } else { "127.0.0.1" }
 }
 
-/// Runs a command in a container; `enter` leads to a process that joins it. Dropped, it ends what it started.
+/// Runs a command in a container through the helper `enter`. Dropping the future kills the command's process group.
 pub(super) async fn run(
     command: &v1::CommandInfo,
     folder: &Path,
@@ -102,7 +103,8 @@ pub(super) async fn run(
     if let Some(mut input) = child.stdin.take() {
         input.write_all(&entering).await.map_err(|error| error.to_string())?;
     }
-    // What it left in the background goes with it. Before it is waited for: until then its number, and so its group's, is surely its own.
+    // Kill its background processes too. Do so before reaping it: until then its PID, and so its process group ID,
+    // cannot be reused.
     if let Some(pid) = group.0
         && let Ok(watched) = Watched::new(pid.as_raw())
     {

@@ -1,5 +1,5 @@
-//! What an agent that starts finds of the containers of an earlier run. Owns the proof that none of them can start any more
-//! unless it runs already.
+//! Container recovery at agent startup: determines the state of each container of the previous run, and guarantees that
+//! one that is not already running can never start.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,10 +19,10 @@ use crate::layout::{Layout, is_full, write_atomically};
 use crate::supervise::processes;
 use crate::supervise::records::{self, ExitRecord, Started};
 
-/// How long a supervising process may take from its lock to its first record.
+/// Maximum time from a shim taking its lock to writing its first record.
 const STARTED_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A container that runs on.
+/// A recovered container that is still running.
 #[derive(Clone, Debug)]
 pub(crate) struct Adopted {
     pub(crate) owner: Owner,
@@ -30,18 +30,18 @@ pub(crate) struct Adopted {
     pub(crate) started: Started,
 }
 
-/// What was found, and what of it runs on.
+/// The state of all recovered containers, and those that are still running.
 pub(crate) struct Recovered {
     pub(crate) processes: Vec<(TaskKey, Found)>,
     pub(crate) executors: Vec<(ExecutorKey, Found)>,
     pub(crate) adopted: Vec<Adopted>,
 }
 
-/// Looks for the processes of all tasks and executors in the checkpoint, and ends those of containers that are not in it, or
-/// whose framework wants them to end with the agent. Blocking.
+/// Recovers the containers of all checkpointed tasks and executors. Kills containers that are not in the checkpoint or
+/// whose framework has not enabled checkpointing. Blocking.
 ///
 /// # Errors
-/// The folders cannot be read or written.
+/// The runtime directories cannot be read or written.
 pub(crate) fn recover(layout: &Layout, state: &State) -> Result<Recovered, Error> {
     let rebooted = rebooted(layout);
     let (mut processes, mut executors, mut adopted) = (Vec::new(), Vec::new(), Vec::new());
@@ -49,7 +49,7 @@ pub(crate) fn recover(layout: &Layout, state: &State) -> Result<Recovered, Error
         let folder = layout.container(container_id);
         let (found, running) =
             find(&folder, container_id, rebooted).map_err(Error::file("examine", &folder))?;
-        tracing::info!(%owner, container_id, ?found, "container of an earlier run");
+        tracing::info!(%owner, container_id, ?found, "recovered a container");
         let container_id = container_id.to_owned();
         adopted.extend(running.map(|started| Adopted { owner, container_id, started }));
         Ok(found)
@@ -59,7 +59,7 @@ pub(crate) fn recover(layout: &Layout, state: &State) -> Result<Recovered, Error
         executors.push((executor.clone(), found));
     }
     for (task, record) in &state.tasks {
-        // Those of executors share their fate.
+        // Tasks of an executor are recovered with that executor.
         if record.info.executor.is_some()
             || !state.outlives_agent(&task.framework_id)
             || record.latest.as_ref().is_some_and(|status| status.state().is_terminal())
@@ -70,7 +70,7 @@ pub(crate) fn recover(layout: &Layout, state: &State) -> Result<Recovered, Error
         processes.push((task.clone(), found));
     }
     end_strangers(layout, state, rebooted).map_err(Error::file("clean up", &layout.containers()))?;
-    // Last: an attempt that breaks off before leaves the next one as wise.
+    // Do this last, so that the next attempt still detects the reboot if this one is interrupted.
     note_boot(layout, rebooted).map_err(Error::file("write", &layout.boot_id()))?;
     Ok(Recovered { processes, executors, adopted })
 }
@@ -81,7 +81,7 @@ fn surviving(state: &State) -> impl Iterator<Item = (&ExecutorKey, &ExecutorReco
 
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
-/// Whether the host was started anew since [`recover`] was last called. Blocking.
+/// Returns whether the host has rebooted since [`recover`] was last called. Blocking.
 pub(crate) fn rebooted(layout: &Layout) -> bool {
     let before = fs::read_to_string(layout.boot_id()).unwrap_or_default();
     !before.is_empty() && before != fs::read_to_string(BOOT_ID).unwrap_or_default()
@@ -96,14 +96,14 @@ fn note_boot(layout: &Layout, rebooted: bool) -> io::Result<()> {
         if !is_full(&error) {
             return Err(error);
         }
-        // All are of one length, so there is room for it where the last one stands.
+        // All boot IDs have the same length, so overwriting in place needs no free space.
         let mut file = fs::File::options().write(true).open(layout.boot_id())?;
         file.write_all(boot_id.as_bytes())?;
         file.sync_all()
     })
 }
 
-/// Writes down how a container ended. On a full disk it is enough that nothing begins there any more.
+/// Writes a container's exit record. If the disk is full, removes the spec instead, which also prevents a later start.
 fn write_end(folder: &Path, exit: &ExitRecord) -> io::Result<()> {
     records::write_exit(folder, exit).or_else(|error| match is_full(&error) {
         true => records::remove_spec(folder),
@@ -113,7 +113,7 @@ fn write_end(folder: &Path, exit: &ExitRecord) -> io::Result<()> {
 
 fn find(folder: &Path, container_id: &str, rebooted: bool) -> io::Result<(Found, Option<Started>)> {
     match fs::create_dir_all(folder) {
-        // The last agent did not come as far as this.
+        // The previous agent run never created the directory.
         Err(error) if is_full(&error) => return Ok((Found::NeverStarted, None)),
         made => made?,
     }
@@ -121,28 +121,28 @@ fn find(folder: &Path, container_id: &str, rebooted: bool) -> io::Result<(Found,
     if lock.is_some() && !rebooted {
         watch::conclude_inner(folder);
     }
-    // A supervising process writes it last, so nothing is left even if it has not quite gone yet.
-    // After a loss of power there may be half of it.
+    // The shim writes the exit record last, so the command is gone even if the shim has not exited yet. The record may
+    // be torn after a power loss.
     match records::read_exit(folder).or_else(|error| if rebooted { Ok(None) } else { Err(error) })? {
-        // The last agent came as far as this, and stopped again.
+        // The previous agent run wrote this during its recovery and then stopped.
         Some(ExitRecord::NotStarted { left: true, .. }) => return Ok((Found::NeverStarted, None)),
         Some(record) => return Ok((Found::Exited(exit_of(record)), None)),
         None => {}
     }
-    // With the lock in hand nobody else can begin; with an exit record nobody can later.
+    // Holding the lock prevents a shim from starting now, and an exit record prevents it later.
     let Some(_lock) = lock else {
         let started = await_started(folder)?;
         let (pid, ran_ms) = (started.pid.cast_unsigned(), processes::age_ms(started));
         return Ok((Found::Running { pid, ran_ms }, Some(started)));
     };
-    // It is not written durably: after a loss of power there may be half of it, about a process that is gone anyway.
+    // The record is not fsynced and may be torn after a power loss, but then the process is gone anyway.
     let started = if rebooted { None } else { records::read_started(folder)? };
     if started.is_none() && !rebooted {
-        let message = "the agent stopped before the start".to_owned();
+        let message = "the agent stopped before the launch".to_owned();
         write_end(folder, &ExitRecord::NotStarted { message, left: true })?;
         return Ok((Found::NeverStarted, None));
     }
-    let message = if rebooted { "the host was restarted" } else { "its supervising process is gone" };
+    let message = if rebooted { "the host was restarted" } else { "its shim is gone" };
     if !rebooted {
         watch::kill_leftovers(folder, container_id, started);
     }
@@ -158,14 +158,14 @@ fn await_started(folder: &Path) -> io::Result<Started> {
             return Ok(started);
         }
         if Instant::now() > deadline {
-            return Err(io::Error::other("a supervising process holds the lock and does not start"));
+            return Err(io::Error::other("a shim holds the lock but did not write its start record in time"));
         }
         thread::sleep(Duration::from_millis(5));
     }
 }
 
-/// Ends containers that nobody would ever hear of: the checkpoint does not know them, or their framework does not want them
-/// to outlive the agent.
+/// Kills orphan containers: those that are not in the checkpoint, or whose framework does not want them to outlive the
+/// agent.
 fn end_strangers(layout: &Layout, state: &State, rebooted: bool) -> io::Result<()> {
     let tasks = state.tasks.iter().filter(|(_, task)| task.info.executor.is_none());
     let tasks = tasks.filter(|(key, _)| state.outlives_agent(&key.framework_id));
@@ -179,13 +179,13 @@ fn end_strangers(layout: &Layout, state: &State, rebooted: bool) -> io::Result<(
         let folder = entry.path();
         let lock = records::try_lock(&folder)?;
         if lock.is_none() {
-            tracing::warn!(container_id, "ending a container that the agent does not keep");
+            tracing::warn!(container_id, "killing an orphan container");
             let started = await_started(&folder)?;
             processes::signal(started.pid, Signal::SIGKILL);
             watch::kill_leftovers(&folder, container_id, Some(started));
             watch::restart_age(&folder);
         } else if !rebooted && !matches!(records::read_exit(&folder), Ok(Some(_))) {
-            // Whoever supervised it is gone and did not see its end.
+            // Its shim is gone and did not record an exit.
             let started = records::read_started(&folder).ok().flatten();
             watch::kill_leftovers(&folder, container_id, started);
             watch::restart_age(&folder);

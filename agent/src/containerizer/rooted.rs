@@ -1,6 +1,7 @@
-//! A container inside another with a root of its own. Owns what is shown there of the host and of the sandbox around its own: whoever runs in
-//! that sandbox may change any name in it at any time, so folders are made by a process that has joined the container around, and looked up
-//! by the supervising process, which follows no link.
+//! Mounts of a nested container that has its own root file system: volumes from the host and from the parent's sandbox.
+//!
+//! Processes in the parent's sandbox can change any path in it at any time. Directories are therefore created by a
+//! process that has joined the parent container, and resolved by the shim without following symlinks.
 
 use std::fs;
 use std::io;
@@ -17,10 +18,11 @@ use crate::supervise::records::{self, Spec};
 use crate::supervise::view::{Mount, View};
 use crate::volumes;
 
-/// Returns what a container is to see, and the folders that have to be made for that, as the container around it sees them. Blocking.
+/// Returns the container's namespace configuration and the directories to create for it, as paths seen by the parent
+/// container. Blocking.
 ///
 /// # Errors
-/// It wants a volume that it cannot have.
+/// It requests an invalid volume.
 pub(super) fn lay_out(
     layout: &Layout,
     wanted: &Wanted,
@@ -42,10 +44,7 @@ pub(super) fn lay_out(
                 (from.display().to_string(), Some(below.display().to_string()))
             }
             Source::Own(_) => {
-                return refuse(
-                    volume,
-                    "of its own sandbox a container inside another shows nothing elsewhere",
-                );
+                return refuse(volume, "a nested container cannot mount paths from its own sandbox");
             }
         };
         let at = volume.container_path().to_owned();
@@ -67,7 +66,8 @@ pub(super) fn lay_out(
     Ok((view, places))
 }
 
-/// Returns a folder that nobody but the agent can replace, and the way from there to a path of the sandbox around.
+/// Splits a path in the parent's sandbox into a base directory that only the agent can replace and a path relative to
+/// it.
 fn within(
     layout: &Layout,
     outermost: &str,
@@ -75,7 +75,7 @@ fn within(
     view: Option<&View>,
     path: &Path,
 ) -> io::Result<(PathBuf, PathBuf)> {
-    // The way to a persistent volume leads through a link of the agent's.
+    // A persistent volume is reached through a symlink that the agent created.
     for place in path.ancestors() {
         let volume = volumes::linked(layout, &Path::new(around).join(place));
         if let Some(volume) = volume.filter(|volume| sees(view, volume)) {
@@ -84,12 +84,13 @@ fn within(
     }
     let around = fs::canonicalize(around)?;
     let inner = around.strip_prefix(outermost);
-    let inner = inner.map_err(|_| io::Error::other("the sandbox around it is not where it was"))?;
+    let inner = inner
+        .map_err(|_| io::Error::other("the parent's sandbox is no longer inside the top-level sandbox"))?;
     Ok((PathBuf::from(outermost), inner.join(path)))
 }
 
-/// Whether a container sees a volume by itself. Whoever runs in there may have laid the link, and one who sees the host has no more rights in the
-/// volume for it; one with a root of its own would get out of that.
+/// Returns whether a container can already access a volume. The container may have created the symlink itself. That
+/// gains it nothing if it sees the host's file system, but would be an escape from its own root file system.
 fn sees(view: Option<&View>, volume: &Path) -> bool {
     let Some(view) = view.filter(|view| view.root.is_some()) else { return true };
     let is_whole = |one: &Mount| one.below.as_ref().is_none_or(|below| Path::new(below) == Path::new("."));
@@ -106,7 +107,7 @@ mod tests {
     use crate::supervise::view::Root;
 
     #[test]
-    fn folders_are_looked_for_from_where_only_the_agent_changes_names() {
+    fn paths_are_resolved_from_a_base_that_only_the_agent_can_change() {
         let folder = tempfile::tempdir().unwrap();
         let (layout, _lock) = Layout::open(folder.path()).unwrap();
         let sandbox = layout.sandboxes().join("s");
@@ -123,7 +124,7 @@ mod tests {
         };
         assert_eq!(within(&sandbox, "data"), (volume.clone(), PathBuf::from(".")));
         assert_eq!(within(&sandbox, "data/x"), (volume, PathBuf::from("./x")));
-        // No volume is called like that: whoever follows no link does not get there.
+        // These are not volumes, and resolving them without following symlinks stays in the sandbox.
         for other in ["shared", "etc", "etc/x", "deeper"] {
             assert_eq!(within(&sandbox, other), (sandbox.clone(), PathBuf::from(other)));
         }
@@ -131,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_in_an_image_gets_no_volume_by_a_link_of_his_own() {
+    fn a_container_with_an_image_cannot_reach_a_foreign_volume_by_symlink() {
         let folder = tempfile::tempdir().unwrap();
         let (layout, _lock) = Layout::open(folder.path()).unwrap();
         let sandbox = layout.sandboxes().join("s");

@@ -1,5 +1,5 @@
-//! What is said to and by a container that somebody talks to. Owns the agent's end of its pipes or of its terminal, and the way to the
-//! terminal of a task, which its supervising process has.
+//! Interactive I/O of containers: the agent's end of a session's pipes or terminal, and input to a task's terminal,
+//! which the task's shim holds.
 
 use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind};
@@ -23,20 +23,20 @@ use tokio_util::sync::CancellationToken;
 use crate::supervise::streams::PIPES;
 use crate::supervise::terminal::{self, Size, TYPED_BYTES_MAX, Told};
 
-/// Pieces that may wait for somebody who listens in; whoever has more waiting is left.
+/// Maximum number of chunks queued for an attached reader. A reader that falls further behind is disconnected.
 const LISTENER_PIECES: usize = 256;
 const PIECE_BYTES: usize = 16 << 10;
-/// Ends the input of a program at a terminal.
+/// Ctrl-D, which signals EOF on a terminal.
 const END_OF_INPUT: &[u8] = b"\x04";
 
-/// A part of what a container says.
+/// A chunk of a container's stdout or stderr.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Piece {
     Output(Bytes),
     Errors(Bytes),
 }
 
-/// The agent's end, before the command has the other one.
+/// The agent's end of a session's streams, before the command has opened the other end.
 pub(super) struct Line {
     input: Input,
     output: BoxStream<'static, Piece>,
@@ -45,51 +45,51 @@ pub(super) struct Line {
 enum Input {
     Pipe(pipe::Sender),
     Terminal(pipe::Sender),
-    /// Leads to whoever has the terminal.
+    /// FIFO to the shim that holds a task's terminal.
     Task(pipe::Sender),
     Closed,
 }
 
-/// A conversation with a container.
+/// An interactive session with a container.
 pub(crate) struct Session {
     input: Arc<tokio::sync::Mutex<Input>>,
     listeners: Mutex<Vec<mpsc::Sender<Piece>>>,
     ended: CancellationToken,
 }
 
-/// The right to talk to a container, which one at a time has.
+/// Exclusive right to write to a container's input.
 pub(crate) struct Speaker {
     input: OwnedMutexGuard<Input>,
 }
 
 impl Line {
-    /// Makes the pipes in the folder of a container. Blocking.
+    /// Creates the FIFOs in a container's runtime directory. Blocking.
     pub(super) fn make_pipes(folder: &Path) -> io::Result<()> {
         PIPES.iter().try_for_each(|name| Ok(mkfifo(&folder.join(name), Mode::S_IRUSR | Mode::S_IWUSR)?))
     }
 
-    /// Opens them, before the other end is.
+    /// Opens the FIFOs, before the shim opens the other ends.
     pub(super) fn pipes(folder: &Path) -> io::Result<Self> {
         let [input, output, errors] = PIPES.map(|name| folder.join(name));
-        // To write where nobody reads yet one must be able to read oneself.
+        // A FIFO without a reader can only be opened for writing in read-write mode.
         let input = pipe::OpenOptions::new().read_write(true).open_sender(input)?;
         let read = |path| pipe::OpenOptions::new().open_receiver(path).map(pieces);
         let (output, errors) = (read(output)?.map(Piece::Output), read(errors)?.map(Piece::Errors));
         Ok(Self { input: Input::Pipe(input), output: stream::select(output, errors).boxed() })
     }
 
-    /// Opens a terminal; returns the path of its other end as well.
+    /// Opens a pseudoterminal. Also returns the path of the command's end.
     pub(super) fn terminal(info: &v1::TtyInfo) -> io::Result<(Self, String)> {
         let (terminal, path) = terminal::open(Size::of(info))?;
         ioctl_fionbio(&terminal, true)?;
-        // To the runtime the agent's end of a terminal is like that of a pipe. Reading fails when nobody has the other end any more.
+        // Tokio can treat the pty master like a pipe. Reads fail once the other end is closed everywhere.
         let output = pieces(pipe::Receiver::from_owned_fd_unchecked(terminal.try_clone()?)?);
         let input = pipe::Sender::from_owned_fd_unchecked(terminal)?;
         Ok((Self { input: Input::Terminal(input), output: output.map(Piece::Output).boxed() }, path))
     }
 }
 
-/// Returns what comes until the end, or until reading fails.
+/// Returns the chunks of a pipe until EOF or a read error.
 fn pieces(pipe: pipe::Receiver) -> impl Stream<Item = Bytes> + Send + 'static {
     ReaderStream::with_capacity(pipe, PIECE_BYTES).filter_map(|piece| std::future::ready(piece.ok()))
 }
@@ -101,10 +101,10 @@ impl Session {
         (Arc::new(session), line.output)
     }
 
-    /// Passes on what the container says until it says nothing more, as fast as `first` takes it.
+    /// Forwards the container's output until it ends, with back-pressure from `first`.
     pub(super) async fn relay(&self, mut output: BoxStream<'static, Piece>, first: &mpsc::Sender<Piece>) {
         while let Some(piece) = output.next().await {
-            // Whoever listens in must not hold up the container.
+            // Additional readers must not block the container.
             self.listeners().retain(|listener| listener.try_send(piece.clone()).is_ok());
             if first.send(piece).await.is_err() {
                 return;
@@ -117,41 +117,42 @@ impl Session {
         self.listeners().clear();
     }
 
-    /// Ready when the conversation is over.
+    /// Completes when the session has ended.
     pub(crate) async fn ended(&self) {
         self.ended.cancelled().await;
     }
 
-    /// Listens in, from now on.
+    /// Attaches an additional reader, which receives the output from now on.
     pub(crate) fn listen(&self) -> mpsc::Receiver<Piece> {
         let (listener, pieces) = mpsc::channel(LISTENER_PIECES);
         let mut listeners = self.listeners();
-        // Under the lock: nobody is left behind by an end that comes at the same time.
+        // Check under the lock, so that a concurrent `end` cannot miss this reader.
         if !self.ended.is_cancelled() {
             listeners.push(listener);
         }
         pieces
     }
 
-    /// Returns the right to talk, unless somebody else has it.
+    /// Returns the right to write input, unless another client holds it.
     pub(crate) fn speak(&self) -> Option<Speaker> {
         self.input.clone().try_lock_owned().ok().map(|input| Speaker { input })
     }
 
     fn listeners(&self) -> std::sync::MutexGuard<'_, Vec<mpsc::Sender<Piece>>> {
-        // Nothing panics while it is held.
+        // Nothing panics while the lock is held.
         self.listeners.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Speaker {
-    /// Returns the right to type at the terminal of a task, to which a pipe in this folder leads, unless somebody else has it.
+    /// Returns the right to write to a task's terminal through the FIFO `pipe` in `folder`, unless another client holds
+    /// it.
     ///
     /// # Errors
-    /// There is no such pipe, or nobody listens there any more.
+    /// The FIFO does not exist or has no reader any more.
     pub(crate) fn at_task(folder: &Path, pipe: &Path) -> io::Result<Option<Self>> {
         let folder = File::open(folder)?;
-        // A task of a group may put there what it likes: a link, or another name of somebody's pipe.
+        // A task of a task group can replace the FIFO with a symlink or a hard link to another user's FIFO.
         let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
         let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
         let pipe = File::from(openat2(&folder, pipe, flags, rustix::fs::Mode::empty(), resolve)?);
@@ -167,10 +168,10 @@ impl Speaker {
         Ok(input.try_lock_owned().ok().map(|input| Self { input }))
     }
 
-    /// Says something; nothing at all means that this was the end. Waits until the container takes it.
+    /// Writes to the container's input; empty `data` means EOF. Waits until the container accepts it.
     ///
     /// # Errors
-    /// It takes nothing any more.
+    /// The container has closed its input.
     pub(crate) async fn say(&mut self, data: &[u8]) -> io::Result<()> {
         match &mut *self.input {
             Input::Closed => Ok(()),
@@ -190,10 +191,10 @@ impl Speaker {
         }
     }
 
-    /// Tells a terminal its size; pipes have none.
+    /// Sets the terminal's window size. Does nothing for pipes.
     ///
     /// # Errors
-    /// Whatever the operating system refuses.
+    /// Any I/O error.
     pub(crate) async fn resize(&mut self, size: &v1::tty_info::WindowSize) -> io::Result<()> {
         let size = Size::new(size);
         match &mut *self.input {

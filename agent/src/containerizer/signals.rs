@@ -1,5 +1,5 @@
-//! Signals to a whole container, as operators ask for them. Owns who gets one: the command and what it started, never the
-//! supervising process, which has the end to record.
+//! Sends an operator's signal to a whole container: to the command and its descendants, but never to the shim, which
+//! must record the exit.
 
 use std::path::Path;
 
@@ -7,15 +7,15 @@ use nix::sys::signal::Signal;
 
 use crate::supervise::{processes, records};
 
-/// Sends a signal to the processes of the container that has this folder. Returns how many there were. Blocking.
+/// Signals the processes of the container with this runtime directory. Returns their number. Blocking.
 pub(crate) fn signal_container(folder: &Path, signal: Signal) -> usize {
     let supervisor = || records::read_started(folder).ok().flatten().filter(|one| processes::is_alive(*one));
     let mut reached = Vec::new();
-    // A process may start another one while the list is made: whoever is new the second time is reached, too.
+    // A process may fork while the list is being built, so a second pass signals the new ones.
     for _ in 0..2 {
         let Some(started) = supervisor() else { break };
         let below = processes::descendants(started.pid);
-        // It may have gone on to another container meanwhile.
+        // The shim may have been reused for another container meanwhile.
         if supervisor().is_none() {
             break;
         }
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_is_below_a_process_that_is_not_there() {
+    fn no_process_is_signalled_if_the_shim_is_gone() {
         let folder = tempfile::tempdir().unwrap();
         let started = records::Started { pid: i32::MAX, start_time: 1, earlier: None };
         records::write_started(folder.path(), started).unwrap();

@@ -1,11 +1,13 @@
-//! Containers whose short command has ended cleanly, kept for a moment so that the next command of the same framework, user and size can have their
-//! folder, control groups and supervising process. Owns which may be taken and when they go; touches nothing.
+//! Warm pool: briefly keeps containers whose short command exited cleanly, so that the next command of the same
+//! framework, user and size can reuse their runtime directory, cgroups and shim. This module only does the bookkeeping
+//! and has no I/O.
 //!
 //! ```text
-//! runs ─ ends cleanly ─► ended ─ its task is forgotten ─► free ─► taken by the next command
-//!                          └─ too old: removed with its task     └─ too old: removed
+//! runs ─ exits cleanly ─► ended ─ its task is forgotten ─► free ─► taken by the next command
+//!                           └─ expired: removed with its task  └─ expired: removed
 //! ```
-//! Only a forgotten one is given away: until then its exit record is needed, and its process is that of its task.
+//! A container is reused only after its task is forgotten. Until then its exit record is needed, and its shim is still
+//! the task's process.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -15,24 +17,24 @@ use tepui_agent_core::Allowance;
 use super::nursery::Waiting;
 use crate::supervise::next;
 
-/// From the end of its command; its supervising process waits longer.
-pub(super) const KEPT: Duration = next::WAIT.checked_div(2).expect("a half");
-/// No more are asked for while there are so many. Each has a process of some 0.2 MB.
+/// How long a container stays in the pool after its command exits. Its shim waits longer than this.
+pub(super) const KEPT: Duration = next::WAIT.checked_div(2).expect("the divisor is not zero");
+/// Pool size at which no more containers are requested for it. Each has a process of about 0.2 MB.
 const SPARES_MAX: usize = 256;
-/// An agent that starts fewer commands in the time that spares are kept has no use for any.
+/// Minimum number of launches within `KEPT` for the pool to be worth using.
 const STARTS_MIN: usize = 8;
 
-/// What two commands must have in common: no limit has to change, and what little the first leaves on the account of its groups is no
-/// stranger's.
+/// What two commands must have in common for reuse. No limit has to change then, and the little memory that stays
+/// charged to the cgroups does not come from another tenant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Kind {
     pub(super) framework_id: String,
-    /// As its command names it, or else its framework.
+    /// The command's user, or else the framework's.
     pub(super) user: String,
     pub(super) allowance: Allowance,
 }
 
-/// One such container.
+/// A container in the warm pool.
 #[derive(Debug)]
 pub(super) struct Spare {
     pub(super) container_id: String,
@@ -41,38 +43,40 @@ pub(super) struct Spare {
     pub(super) ended_at: Instant,
 }
 
-/// Those of one agent.
+/// The warm pool of one agent.
 #[derive(Debug, Default)]
 pub(super) struct Spares {
-    /// Of the latest commands, oldest first.
+    /// Times of the latest launches, oldest first.
     starts: VecDeque<Instant>,
     ended: BTreeMap<String, Spare>,
     free: Vec<Spare>,
 }
 
 impl Spares {
-    /// Notes the start of a command. Returns a spare for it, if there is one, and whether its container is wanted afterwards.
+    /// Records a launch. Returns a pooled container for it, if there is one, and whether its container should be pooled
+    /// afterwards.
     pub(super) fn start(&mut self, kind: &Kind, now: Instant) -> (Option<Spare>, bool) {
         let oldest = (self.starts.len() == STARTS_MIN).then(|| self.starts.pop_front()).flatten();
         self.starts.push_back(now);
-        // The newest, so that those which are too many grow old.
+        // Take the newest, so that surplus containers expire.
         let place = self.free.iter().rposition(|spare| spare.kind == *kind && is_recent(spare.ended_at, now));
         let spare = place.map(|place| self.free.remove(place));
         let has_room = self.ended.len() + self.free.len() < SPARES_MAX;
         (spare, has_room && oldest.is_some_and(|oldest| is_recent(oldest, now)))
     }
 
-    /// Notes a container whose supervising process waits for another command.
+    /// Adds a container whose shim waits for another command.
     pub(super) fn ended(&mut self, spare: Spare) {
         self.ended.insert(spare.container_id.clone(), spare);
     }
 
-    /// Notes that nobody asks about a container any more. Returns whether it is kept; if not, it is the caller's to remove.
+    /// Records that a container's task is forgotten. Returns whether the pool keeps it; if not, the caller must remove
+    /// it.
     pub(super) fn forgotten(&mut self, container_id: &str) -> bool {
         self.ended.remove(container_id).map(|spare| self.free.push(spare)).is_some()
     }
 
-    /// Gives up those that are too old by then. Returns the containers that are the caller's to remove.
+    /// Drops the entries that have expired by `now`. Returns the containers that the caller must remove.
     pub(super) fn expire(&mut self, now: Instant) -> Vec<String> {
         self.ended.retain(|_, spare| is_recent(spare.ended_at, now));
         let old = self.free.extract_if(.., |spare| !is_recent(spare.ended_at, now));
@@ -102,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_forgotten_goes_to_the_same_framework_and_size_and_only_once() {
+    fn only_forgotten_containers_are_reused_once_for_the_same_framework_user_and_size() {
         let (mut spares, now) = (Spares::default(), Instant::now());
         let take = |spares: &mut Spares, kind| spares.start(&kind, now).0.map(|spare| spare.container_id);
         spares.ended(spare("a", now));
@@ -116,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn each_that_grows_old_is_removed_by_somebody() {
+    fn every_expired_container_is_removed_by_the_pool_or_with_its_task() {
         let (mut spares, now) = (Spares::default(), Instant::now());
         for id in ["forgotten", "remembered"] {
             spares.ended(spare(id, now));
@@ -125,11 +129,11 @@ mod tests {
         assert_eq!(spares.expire(now + KEPT / 2), Vec::<String>::new());
         assert!(spares.start(&kind("f", 1), now + KEPT).0.is_none());
         assert_eq!(spares.expire(now + KEPT), ["forgotten"]);
-        assert!(!spares.forgotten("remembered"), "it goes with its task");
+        assert!(!spares.forgotten("remembered"), "it is removed with its task");
     }
 
     #[test]
-    fn spares_are_wanted_by_a_busy_agent_that_has_room() {
+    fn containers_are_pooled_only_on_a_busy_agent_with_free_pool_capacity() {
         let (mut spares, now) = (Spares::default(), Instant::now());
         let wanted = |spares: &mut Spares, now| spares.start(&kind("f", 1), now).1;
         assert!((0..STARTS_MIN).all(|_| !wanted(&mut spares, now)));

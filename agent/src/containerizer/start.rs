@@ -1,4 +1,4 @@
-//! What is to be started, whether a command of a task or an executor. Owns what both have in common.
+//! Launch request: the common form of launching a command task and launching an executor.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use tepui_proto::v1;
 
 use crate::images::Image;
 
-/// Whose container it is.
+/// The task or executor that a container belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Owner {
     Task(TaskKey),
@@ -46,13 +46,13 @@ impl fmt::Display for Owner {
     }
 }
 
-/// Returns the name of the image that a container wants.
+/// Returns the name of the image that a container requests.
 pub(super) fn wanted_image(container: Option<&v1::ContainerInfo>) -> Option<&str> {
     let image = container?.mesos.as_ref()?.image.as_ref()?;
     Some(image.docker.as_ref().map_or("", v1::image::Docker::name))
 }
 
-/// One start.
+/// A request to launch one container.
 #[derive(Clone, Debug)]
 pub(crate) struct Start {
     pub(crate) owner: Owner,
@@ -62,28 +62,28 @@ pub(crate) struct Start {
     pub(crate) framework_id: String,
     pub(crate) executor_id: String,
     pub(crate) command: v1::CommandInfo,
-    /// Of the task, or of the executor; with their allocation.
+    /// Resources of the task or executor, with their allocation info.
     pub(crate) resources: Vec<v1::Resource>,
     pub(crate) container: Option<v1::ContainerInfo>,
-    /// That its container wants, once it is unpacked.
+    /// The requested image, set once it is unpacked.
     pub(crate) image: Option<Image>,
     pub(crate) allowance: Allowance,
     pub(crate) grace_ms: u64,
-    /// A command, or the executor that Mesos calls the default one.
+    /// Whether this is a command task or the default executor.
     pub(crate) is_built_in: bool,
-    /// It has what isolators prepared for a container before it.
+    /// Whether it reuses what the isolators prepared for an earlier container.
     pub(crate) inherits: bool,
-    /// Its container is wanted for another command afterwards.
+    /// Whether the container should go to the warm pool afterwards.
     pub(crate) is_wanted_again: bool,
 }
 
 impl Start {
-    /// Returns whom its command names as its user, or else its framework.
+    /// Returns the command's user, or else the framework's.
     pub(super) fn user(&self) -> &str {
         self.command.user.as_deref().unwrap_or_else(|| self.framework.user())
     }
 
-    /// What a framework without checkpointing runs does not outlive the agent.
+    /// Returns whether the container must terminate with the agent, which is so for frameworks without checkpointing.
     pub(super) fn ends_with_agent(&self) -> bool {
         !self.framework.checkpoint()
     }

@@ -1,10 +1,10 @@
-//! What went through the networks that processes have for themselves. Owns which interfaces count: those of the agent's own network belong to
-//! no container, and what goes over loopback never leaves one.
+//! Network statistics of containers that have their own network namespaces. The agent's namespace is not counted
+//! because it belongs to no container, and loopback is not counted because its traffic never leaves one.
 
 use std::collections::BTreeMap;
 use std::fs;
 
-/// One direction.
+/// Counters for one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
     pub(crate) bytes: u64,
@@ -22,7 +22,7 @@ impl Counts {
     }
 }
 
-/// Since the interfaces were made.
+/// Traffic since the interfaces were created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Traffic {
     pub(crate) received: Counts,
@@ -30,7 +30,8 @@ pub(crate) struct Traffic {
 }
 
 impl Traffic {
-    /// Returns the sum over the network namespaces of these processes, each once; nothing if all are in that of the agent. Blocking.
+    /// Sums the traffic of these processes' network namespaces, counting each once. Returns `None` if all of them are
+    /// in the agent's namespace. Blocking.
     pub(super) fn of(pids: impl Iterator<Item = i32>) -> Option<Self> {
         let own = fs::read_link("/proc/self/ns/net").ok()?;
         let mut tables = BTreeMap::new();
@@ -38,7 +39,7 @@ impl Traffic {
             let network = || fs::read_link(format!("/proc/{pid}/ns/net")).ok();
             if let Some(found) = network().filter(|found| *found != own && !tables.contains_key(found))
                 && let Ok(table) = fs::read(format!("/proc/{pid}/net/dev"))
-                // It may have gone elsewhere meanwhile, or left its id to another process.
+                // The process may have changed namespaces meanwhile, or its PID may have been reused.
                 && network().as_ref() == Some(&found)
             {
                 tables.insert(found, String::from_utf8_lossy(&table).into_owned());

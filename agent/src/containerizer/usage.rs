@@ -1,4 +1,5 @@
-//! What the processes of containers use, read from /proc. Owns what belongs to a container and how often it is looked at.
+//! Resource usage of containers, sampled from `/proc`. Defines which processes belong to a container and limits the
+//! sampling rate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,22 +9,22 @@ use super::Traffic;
 use crate::supervise::processes::{self, Stat};
 use crate::supervise::records::Earlier;
 
-/// A look at all processes of the host serves everybody who asks within this time: looks are not cheap, and anybody may ask.
+/// How long a sample of all processes is reused. Sampling is expensive, and any client can trigger it.
 const FRESH: Duration = Duration::from_millis(250);
 
-/// What one container uses.
+/// Resource usage of one container.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Usage {
     pub(crate) processes: u32,
     pub(crate) threads: u32,
     pub(crate) rss_bytes: u64,
-    /// Since the start of the container, ended processes included.
+    /// CPU time since the container started, including processes that have exited.
     pub(crate) user: Duration,
     pub(crate) system: Duration,
 }
 
 impl Usage {
-    /// Takes away what belongs to other commands of its supervising process.
+    /// Subtracts the CPU time of earlier commands that used the same shim.
     pub(crate) fn without(self, earlier: &Earlier) -> Self {
         let user = self.user.saturating_sub(Duration::from_millis(earlier.user_ms));
         Self { user, system: self.system.saturating_sub(Duration::from_millis(earlier.system_ms)), ..self }
@@ -40,27 +41,27 @@ impl Usage {
     }
 }
 
-/// All processes at one instant.
+/// A snapshot of all processes.
 #[derive(Debug)]
 pub(crate) struct Sample {
     pub(crate) taken: SystemTime,
     by_root: BTreeMap<i32, Vec<Stat>>,
-    /// Supervisors that were asked for when it was taken: the look is newer than they are.
+    /// Shims that were requested when the sample was taken, so it is known to be newer than they are.
     sought: BTreeSet<i32>,
 }
 
-/// Looks at processes, not too often.
+/// Takes samples and caches the latest one.
 #[derive(Debug, Default)]
 pub(crate) struct Sampler {
-    /// With its beginning, in milliseconds since boot, and its end.
+    /// The latest sample, with its start in milliseconds since boot and its end.
     last: Mutex<Option<(u64, Instant, Arc<Sample>)>>,
 }
 
 impl Sampler {
-    /// Returns a look that is hardly older than now and not older than any of these supervising processes, nor than that time since
-    /// boot. Blocking; one look at a time.
+    /// Returns a recent sample that was taken after these shims started and after `after_ms` since boot. Blocking; only
+    /// one sample is taken at a time.
     pub(crate) fn sample(&self, supervisors: BTreeSet<i32>, after_ms: u64) -> Arc<Sample> {
-        // It guards a value that is replaced as a whole.
+        // Poisoning is harmless: the value is only replaced as a whole.
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         match &*last {
             Some((began_ms, at, sample))
@@ -80,14 +81,14 @@ impl Sampler {
 }
 
 impl Sample {
-    /// Whether it was taken when these were there already. One that it was taken for and that it does not have is gone: that is
-    /// no reason to look again.
+    /// Returns whether the sample was taken after these shims started. A shim that was requested but not found has
+    /// exited, which is no reason to sample again.
     fn covers(&self, supervisors: &BTreeSet<i32>) -> bool {
         let has = |pid: &i32| self.by_root.get(pid).is_some_and(|all| all.iter().any(|one| one.pid == *pid));
         supervisors.iter().all(|pid| self.sought.contains(pid) || has(pid))
     }
 
-    /// Returns what a container uses whose supervising process has this id; `None` if that is gone.
+    /// Returns the usage of the container whose shim has this PID, or `None` if the shim is gone.
     pub(crate) fn of(&self, supervisor: i32) -> Option<Usage> {
         let members = self.members(supervisor)?;
         let ticks_per_second = rustix::param::clock_ticks_per_second().max(1);
@@ -104,20 +105,20 @@ impl Sample {
         })
     }
 
-    /// Likewise for a container with others inside it, each with a supervising process of its own: the first is that of the whole. What ran
-    /// in one that has ended counts no more.
+    /// Returns the total usage of a container and its nested containers, given their shims with the top-level one
+    /// first. Nested containers that have terminated no longer count.
     pub(crate) fn of_all(&self, supervisors: &[i32]) -> Option<Usage> {
         let (own, inner) = supervisors.split_first()?;
         Some(inner.iter().filter_map(|one| self.of(*one)).fold(self.of(*own)?, Usage::and))
     }
 
-    /// Returns what has gone through the networks that processes of these containers have apart from the agent's, until now. Blocking.
+    /// Returns the current traffic counters of these containers' network namespaces, excluding the agent's. Blocking.
     pub(crate) fn traffic(&self, supervisors: &[i32]) -> Option<Traffic> {
         Traffic::of(supervisors.iter().filter_map(|one| self.members(*one)).flatten().map(|stat| stat.pid))
     }
 
-    /// The processes of a container are those of its supervisor's session and those below any of them: whatever a command
-    /// leaves behind becomes a child of its supervisor.
+    /// Returns the processes of a container: those in its shim's session and all their descendants. Orphans are
+    /// included because they are reparented to the shim.
     fn members(&self, supervisor: i32) -> Option<Vec<Stat>> {
         let mut open = vec![supervisor];
         let mut members: BTreeMap<i32, Stat> = BTreeMap::new();
@@ -133,7 +134,7 @@ impl Sample {
     }
 }
 
-/// Puts every process under the leader of its session and under its parent.
+/// Indexes every process by its session leader and by its parent.
 fn by_session(all: Vec<Stat>) -> BTreeMap<i32, Vec<Stat>> {
     let mut by_root: BTreeMap<i32, Vec<Stat>> = BTreeMap::new();
     for stat in all {
@@ -165,11 +166,11 @@ mod tests {
     }
 
     #[test]
-    fn a_container_is_a_session_and_what_is_below_it() {
+    fn a_container_is_its_shims_session_and_all_descendants() {
         let all = vec![
             stat(10, 1, 10),
             stat(11, 10, 10),
-            // Left the session, and its child, too.
+            // This process and its child have left the session.
             stat(12, 11, 12),
             stat(13, 12, 12),
             Stat { zombie: true, ..stat(14, 10, 10) },
@@ -189,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_look_serves_everybody_for_a_while() {
+    fn a_recent_sample_is_reused() {
         let sampler = Sampler::default();
         let first = sampler.sample(BTreeSet::new(), 0);
         assert!(Arc::ptr_eq(&first, &sampler.sample(BTreeSet::new(), 0)));
@@ -199,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_look_is_not_older_than_what_is_asked_for() {
+    fn a_sample_is_never_older_than_the_requested_shims() {
         let found = |supervisors: &[i32], sought: &[i32]| {
             let by_root = by_session(vec![stat(10, 1, 10), stat(11, 10, 10)]);
             let sought = sought.iter().copied().collect();
@@ -207,9 +208,9 @@ mod tests {
             sample.covers(&supervisors.iter().copied().collect())
         };
         assert!(found(&[], &[]) && found(&[10], &[]));
-        // It came later, or it does not stand by a container.
+        // 20 started after the sample, and 11 is not a shim.
         assert!(!found(&[10, 20], &[]) && !found(&[11], &[]));
-        // It was gone when it was looked for.
+        // It had already exited when it was requested.
         assert!(found(&[10, 20], &[20]));
         let sampler = Sampler {
             last: Mutex::new(Some((
@@ -222,7 +223,7 @@ mod tests {
                 }),
             ))),
         };
-        // No process has this id, so that only having looked for it counts.
+        // No process has this PID, so it is covered only by having been requested.
         let sample = sampler.sample(BTreeSet::from([i32::MAX]), 0);
         assert!(!sample.by_root.is_empty());
         assert!(Arc::ptr_eq(&sample, &sampler.sample(BTreeSet::from([i32::MAX]), 0)));

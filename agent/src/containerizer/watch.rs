@@ -1,4 +1,5 @@
-//! Waits for the end of a container, and makes sure of it. Owns the reading of exit records.
+//! Finalizes terminated containers: reads the exit record, and if there is none, kills leftover processes and writes
+//! one.
 
 use std::io;
 use std::path::Path;
@@ -12,13 +13,13 @@ use crate::gc;
 use crate::supervise::records::{self, ExitRecord, Started};
 use crate::supervise::{kill_group, processes};
 
-/// How often a container is looked at whose supervising process is not a child of this agent.
+/// Poll interval for a container whose shim is not a child of this agent.
 pub(super) const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long killed processes may take to disappear.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns how a container ended whose supervising process is gone. If that left no record, what it left behind is killed
-/// and a record is written in its place, so that the answer is the same ever after. Blocking.
+/// Returns the exit of a container whose shim is gone. If the shim left no record, kills the leftover processes and
+/// writes one, so that later calls return the same result. Blocking.
 pub(crate) fn conclude(folder: &Path, container_id: &str, what_happened: &str) -> Exit {
     conclude_inner(folder);
     match settle(folder, container_id, what_happened) {
@@ -27,7 +28,7 @@ pub(crate) fn conclude(folder: &Path, container_id: &str, what_happened: &str) -
     }
 }
 
-/// Likewise for a container whose start went wrong: its supervising process may still come, hang, or just begin. Blocking.
+/// Like `conclude`, for a failed launch: the shim may be hanging, just starting, or not started yet. Blocking.
 pub(super) fn break_off(folder: &Path, container_id: &str, what_happened: &str) -> Exit {
     let deadline = Instant::now() + END_TIMEOUT;
     let held = loop {
@@ -42,16 +43,16 @@ pub(super) fn break_off(folder: &Path, container_id: &str, what_happened: &str) 
             Ok(None) | Err(_) => break None,
         }
     };
-    // Whoever gets the lock after this finds the record, and starts nothing.
+    // A shim that gets the lock later finds the exit record and starts nothing.
     let exit = conclude(folder, container_id, what_happened);
     drop(held);
     exit
 }
 
-/// Makes sure of the end of all containers inside one whose supervising process is gone. Blocking.
+/// Finalizes all nested containers of a container whose shim is gone. Blocking.
 pub(super) fn conclude_inner(folder: &Path) {
     for inner in inner_folders(folder) {
-        // Their supervising processes see by themselves that the outer one has ended.
+        // Their shims detect by themselves that the parent has terminated.
         let deadline = Instant::now() + END_TIMEOUT;
         let held = loop {
             match records::try_lock(&inner) {
@@ -61,7 +62,7 @@ pub(super) fn conclude_inner(folder: &Path) {
             }
         };
         let Ok(spec) = records::read_spec(&inner) else { continue };
-        conclude(&inner, &spec.container_id, "the container around it has ended");
+        conclude(&inner, &spec.container_id, "the parent container has terminated");
         drop(held);
     }
 }
@@ -78,18 +79,18 @@ fn settle(folder: &Path, container_id: &str, what_happened: &str) -> io::Result<
     Ok(record)
 }
 
-/// Lets a sandbox be kept from now on: its supervising process was gone before it could do so. Blocking.
+/// Restarts the garbage collection delay of a sandbox, for a shim that died before doing so. Blocking.
 pub(super) fn restart_age(folder: &Path) {
-    // Without a specification there is no sandbox that could be named, and none that was used.
+    // Without a spec the sandbox path is unknown, and no sandbox was used.
     if let Ok(spec) = records::read_spec(folder) {
         gc::restart_age(Path::new(&spec.sandbox));
     }
 }
 
-/// Kills everything that belongs to a container and waits until it is gone. Blocking.
+/// Kills all processes of a container and waits until they are gone. Blocking.
 pub(super) fn kill_leftovers(folder: &Path, container_id: &str, started: Option<Started>) {
     let deadline = Instant::now() + END_TIMEOUT;
-    // Who has left its session and has no environment any more is found by its group alone.
+    // A process that left the session and cleared its environment can only be found through its cgroup.
     if let Ok(spec) = records::read_spec(folder) {
         kill_group(&spec);
     }
@@ -99,7 +100,7 @@ pub(super) fn kill_leftovers(folder: &Path, container_id: &str, started: Option<
             return;
         }
         if Instant::now() > deadline {
-            tracing::warn!(container_id, ?left, "processes of a container cannot be killed");
+            tracing::warn!(container_id, ?left, "failed to kill all processes of a container");
             return;
         }
         for pid in left {

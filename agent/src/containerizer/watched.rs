@@ -1,4 +1,4 @@
-//! Waits for the end of a process of this host, child or not. Owns nothing but the wait.
+//! Waits through a pidfd for any local process to exit, whether or not it is a child.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -7,25 +7,27 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// A process that was there when this was made.
+/// A pidfd of a process that existed when it was opened.
 pub(super) struct Watched(AsyncFd<OwnedFd>);
 
 impl Watched {
+    /// Opens a pidfd.
+    ///
     /// # Errors
-    /// There is no such process, or the kernel is older than 5.3.
+    /// The process does not exist, or the kernel is older than 5.3.
     pub(super) fn new(pid: i32) -> io::Result<Self> {
         let pid = Pid::from_raw(pid).ok_or(io::ErrorKind::InvalidInput)?;
         let descriptor = pidfd_open(pid, PidfdFlags::empty())?;
         #[expect(
             deprecated,
-            reason = "unsound only for what gives its descriptor away; the new form is unsafe"
+            reason = "unsound only for types that give up their file descriptor; the replacement is unsafe"
         )]
         AsyncFd::with_interest(descriptor, Interest::READABLE).map(Self)
     }
 
-    /// Returns once it has ended. Its parent is still to wait for it, so that its number is nobody else's.
+    /// Completes when the process has exited. Does not reap it, so its PID is not reused until its parent does.
     pub(super) async fn ended(&self) {
-        // An error would mean that nobody tells any more; whoever waits looks again anyway.
+        // An error would mean that no notification can arrive; callers check the process again anyway.
         let _ended = self.0.readable().await;
     }
 }

@@ -1,7 +1,7 @@
-//! Files that were fetched before. Owns who may use one, that each is fetched once at a time, and what goes when there are too many.
+//! Fetcher cache: keeps downloaded files, downloads each only once at a time, and evicts the least recently used.
 //!
-//! Files of one user are of no use to another one: whoever may read a file on this host, or is the first to fetch it, may be nobody whom
-//! the other trusts. A new agent begins with an empty cache.
+//! Entries are per user, because the user who can read a local file, or who fetches a file first, may not be trusted by
+//! another. The cache is emptied when the agent starts.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::watch;
 
-/// Whose it is, and where it comes from.
+/// UID and URI.
 type Key = (u32, String);
 
 pub(crate) struct Cache {
@@ -23,34 +23,34 @@ pub(crate) struct Cache {
 #[derive(Default)]
 struct Entries {
     all: BTreeMap<Key, Entry>,
-    /// Counts files and uses.
+    /// Logical clock for file names and LRU order.
     clock: u64,
 }
 
 struct Entry {
     path: PathBuf,
-    /// Who uses it now.
+    /// Number of current users.
     users: usize,
     last_use: u64,
     state: State,
 }
 
 enum State {
-    /// Closes when it is decided.
+    /// The channel closes when the download succeeds or fails.
     Fetching(watch::Receiver<()>),
     Ready {
         bytes: u64,
     },
 }
 
-/// A file that stays as long as this does.
+/// A cached file that is not evicted while this guard lives.
 pub(crate) struct Kept {
     cache: Arc<Cache>,
     key: Key,
     pub(crate) path: PathBuf,
 }
 
-/// A place for a file that is being fetched. Unless it is kept, others who wait for it try themselves.
+/// A cache slot for a file that is being downloaded. If it is dropped without `keep`, the waiters retry themselves.
 pub(crate) struct Vacant {
     cache: Arc<Cache>,
     key: Key,
@@ -65,10 +65,10 @@ pub(crate) enum Found {
 }
 
 impl Cache {
-    /// Begins with an empty folder.
+    /// Opens the cache, emptying its directory.
     ///
     /// # Errors
-    /// The folder cannot be made.
+    /// The directory cannot be emptied or created.
     pub(crate) fn open(folder: PathBuf, bytes_max: u64) -> io::Result<Self> {
         match fs::remove_dir_all(&folder) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -78,15 +78,15 @@ impl Cache {
         Ok(Self { folder, bytes_max, entries: Mutex::default() })
     }
 
-    /// What all files may take, beside those that are being fetched or used.
+    /// Returns the capacity. Files that are being downloaded or used may exceed it.
     pub(crate) fn bytes_max(&self) -> u64 {
         self.bytes_max
     }
 
-    /// Returns the file, or the place for it if nobody is fetching it.
+    /// Returns the cached file, waiting for a download in progress, or else a slot to download it into.
     ///
     /// # Errors
-    /// The folder of this user cannot be made.
+    /// The user's cache directory cannot be created.
     pub(crate) async fn find(self: &Arc<Self>, uid: u32, uri: &str) -> io::Result<Found> {
         let key = (uid, uri.to_owned());
         loop {
@@ -119,7 +119,7 @@ impl Cache {
         }
     }
 
-    /// Only its user may look into it, and write there.
+    /// Returns a user's cache directory, which only that user can access. Creates it if necessary.
     fn folder_of(&self, uid: u32) -> io::Result<PathBuf> {
         use std::os::unix::fs::{DirBuilderExt, chown};
         let folder = self.folder.join(uid.to_string());
@@ -133,11 +133,12 @@ impl Cache {
     }
 
     fn entries(&self) -> MutexGuard<'_, Entries> {
-        // Nothing panics while it is held.
+        // Nothing panics while the lock is held.
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The files that were not used for the longest time go until the others fit. One that alone is too large goes after its use.
+    /// Evicts the least recently used files until the rest fit. A file larger than the whole cache is evicted after
+    /// use.
     fn shrink(&self, entries: &mut Entries) {
         let bytes = |entry: &Entry| match entry.state {
             State::Ready { bytes } => bytes,
@@ -156,7 +157,7 @@ impl Cache {
 }
 
 impl Vacant {
-    /// The file is there, whole.
+    /// Marks the download as complete.
     pub(crate) fn keep(mut self) -> Kept {
         self.kept = true;
         let bytes = fs::metadata(&self.path).map_or(0, |metadata| metadata.len());
@@ -218,15 +219,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_comes_meanwhile_waits_and_tries_again_if_it_fails() {
+    async fn concurrent_requests_wait_for_a_download_and_retry_if_it_fails() {
         let folder = tempfile::tempdir().unwrap();
         let cache = Arc::new(Cache::open(folder.path().join("cache"), 100).unwrap());
-        let Found::Vacant(first) = cache.find(own(), "a").await.unwrap() else { panic!("there is one") };
-        // Both are polled in their order: whoever comes second already waits when the first one gives up.
+        let Found::Vacant(first) = cache.find(own(), "a").await.unwrap() else { panic!("already cached") };
+        // The futures are polled in order, so the second is already waiting when the first gives up.
         let second = async { matches!(cache.find(own(), "a").await.unwrap(), Found::Vacant(_)) };
         let (is_next, ()) = tokio::join!(biased; second, async { drop(first) });
-        assert!(is_next, "it is the next to try");
-        let Found::Vacant(third) = cache.find(own(), "a").await.unwrap() else { panic!("there is one") };
+        assert!(is_next, "the waiter must get the slot");
+        let Found::Vacant(third) = cache.find(own(), "a").await.unwrap() else { panic!("already cached") };
         let fetched = async {
             fs::write(&third.path, "x").unwrap();
             third.keep()
@@ -236,7 +237,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_not_used_for_long_goes_first_and_what_is_used_stays() {
+    async fn eviction_is_lru_and_skips_files_in_use() {
         let folder = tempfile::tempdir().unwrap();
         let cache = Arc::new(Cache::open(folder.path().join("cache"), 100).unwrap());
         let used = fetch(&cache, "used", 40).await;

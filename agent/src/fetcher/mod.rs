@@ -1,7 +1,8 @@
-//! Files that a command needs: they are in its sandbox before it starts. Owns which there are, where they go, and what is cached.
+//! Fetcher: puts a command's URIs into its sandbox before it starts. Decides the target file names and what is cached.
 //!
-//! A process of its own fetches and unpacks them (`supervise/fetch.rs`), confined like the command and as its user: so nobody gets a file of
-//! this host that he could not read himself, and nothing that an archive contains can do more than the command.
+//! A separate process downloads and extracts the files (`supervise/fetch.rs`), with the command's confinement and user.
+//! A task therefore cannot get a local file that its user could not read, and an archive cannot do more than the
+//! command could.
 
 pub(crate) mod cache;
 
@@ -20,31 +21,31 @@ use crate::supervise::confinement::Confinement;
 use crate::supervise::fetch::{Item, Job, TOO_LARGE};
 use crate::supervise::records::Spec;
 
-/// What a failure says is for people.
+/// Maximum length of the error message read from the fetch helper.
 const REASON_BYTES: u64 = 4096;
-/// Begins the part of an address that names the SHA-256 of the file.
+/// Prefix of the URI fragment that gives the file's SHA-256.
 const DIGEST: &str = "#sha256=";
 
-/// Whatever says a little now and then would never end otherwise, and a file system of another host that is gone says nothing to anybody.
+/// Overall timeout. Without it, a source that trickles data or an unreachable network file system could block forever.
 const LONGEST: Duration = Duration::from_secs(24 * 3600);
 
 /// Fetches files for containers.
 pub(crate) struct Fetcher {
-    /// Without one, each file is fetched anew.
+    /// `None` downloads every file each time.
     pub(crate) cache: Option<Arc<Cache>>,
-    /// How long a source may say nothing.
+    /// A download is aborted if it receives no data for this long.
     pub(crate) stall_timeout: Duration,
-    /// Where relative paths begin.
+    /// Base directory of relative paths.
     pub(crate) frameworks_home: Option<PathBuf>,
-    /// Whether a sandbox may take no more than the disk of its task.
+    /// Whether a file may not exceed the task's disk quota.
     pub(crate) limits_disk: bool,
 }
 
 impl Fetcher {
-    /// Puts all files into the sandbox. Dropped, it ends what it has begun.
+    /// Fetches all files into the sandbox. Dropping the future kills the fetch helper.
     ///
     /// # Errors
-    /// The reason why one is not there.
+    /// Returns the reason why a file could not be fetched.
     pub(crate) async fn fetch(
         &self,
         uris: &[Uri],
@@ -52,7 +53,7 @@ impl Fetcher {
         helper: impl Fn() -> Command,
     ) -> Result<(), String> {
         let fetched = tokio::time::timeout(LONGEST, self.fetch_all(uris, spec, helper)).await;
-        fetched.unwrap_or_else(|_| Err(format!("the files of the command were not there within {LONGEST:?}")))
+        fetched.unwrap_or_else(|_| Err(format!("fetching the command's files timed out after {LONGEST:?}")))
     }
 
     async fn fetch_all(&self, uris: &[Uri], spec: &Spec, helper: impl Fn() -> Command) -> Result<(), String> {
@@ -64,7 +65,9 @@ impl Fetcher {
             let mut item = self.item(uri)?;
             if let Some(cache) = self.cache.as_ref().filter(|_| uri.cache()) {
                 let found = cache.find(uid, uri.value()).await;
-                let found = found.map_err(|error| format!("make room for {}: {error}", uri.value()))?;
+                let found = found.map_err(|error| {
+                    format!("failed to create a cache entry for {}: {error}", uri.value())
+                })?;
                 let file = match found {
                     Found::Kept(file) => file,
                     Found::Vacant(vacant) => {
@@ -73,7 +76,7 @@ impl Fetcher {
                         let most = disk_bytes.unwrap_or(u64::MAX).min(cache.bytes_max());
                         match self.run(vec![plain], spec, Some(most), &helper).await {
                             Ok(()) => vacant.keep(),
-                            // As in Mesos, what has no room in the cache goes past it.
+                            // As in Mesos, a file that does not fit into the cache bypasses it.
                             Err(reason) if reason.ends_with(TOO_LARGE) && disk_bytes != Some(most) => {
                                 items.push(item);
                                 continue;
@@ -101,20 +104,20 @@ impl Fetcher {
             .as_ref()
             .is_some_and(|digest| digest.len() != 64 || !digest.bytes().all(|byte| byte.is_ascii_hexdigit()))
         {
-            return Err(format!("fetch {asked}: the SHA-256 must have 64 hexadecimal digits"));
+            return Err(format!("failed to fetch {asked}: the SHA-256 must have 64 hexadecimal digits"));
         }
-        let source = self.source(address).map_err(|reason| format!("fetch {asked}: {reason}"))?;
+        let source = self.source(address).map_err(|reason| format!("failed to fetch {asked}: {reason}"))?;
         let path = address.split(['?', '#']).next().unwrap_or_default();
         let last = path.rsplit('/').next().unwrap_or_default();
         let name = uri.output_file.as_deref().filter(|name| !name.is_empty()).unwrap_or(last);
         let inside = Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
         if name.is_empty() || !inside {
-            return Err(format!("fetch {asked}: '{name}' is not a file in the sandbox"));
+            return Err(format!("failed to fetch {asked}: '{name}' is not a file in the sandbox"));
         }
         Ok(Item {
             asked: asked.to_owned(),
             source,
-            // As in Mesos, its name in the sandbox tells how it is packed.
+            // As in Mesos, the name in the sandbox determines the archive format.
             packed_as: name.to_owned(),
             target: name.to_owned(),
             sha256,
@@ -124,16 +127,16 @@ impl Fetcher {
         })
     }
 
-    /// Returns an address of HTTP or an absolute path.
+    /// Resolves a URI to an HTTP(S) URL or an absolute path.
     fn source(&self, address: &str) -> Result<String, String> {
         match address.split_once("://") {
             Some(("http" | "https", _)) => Ok(address.to_owned()),
             Some(("file", path)) => Ok(path.strip_prefix("localhost").unwrap_or(path).to_owned()),
-            Some((scheme, _)) => Err(format!("'{scheme}' is not supported; http, https and file are")),
+            Some((scheme, _)) => Err(format!("unsupported scheme '{scheme}'; use http, https or file")),
             None if address.starts_with('/') => Ok(address.to_owned()),
             None => match &self.frameworks_home {
                 Some(home) => Ok(home.join(address).display().to_string()),
-                None => Err("it is relative, and the agent has no --frameworks-home".to_owned()),
+                None => Err("a relative path requires --frameworks-home on the agent".to_owned()),
             },
         }
     }
@@ -149,12 +152,13 @@ impl Fetcher {
             return Ok(());
         }
         let stall_ms = u64::try_from(self.stall_timeout.as_millis()).unwrap_or(u64::MAX);
-        // It sees the host, where those folders may have other names.
+        // The helper sees the host's file system, where the read-only directories may have other paths.
         let confinement = Confinement { read_only: Vec::new(), ..spec.confinement.clone() };
         let sandbox = spec.sandbox.clone();
         let job = Job { confinement, sandbox, items, stall_ms, bytes_max };
-        let job = serde_json::to_vec(&job).map_err(|error| format!("describe what to fetch: {error}"))?;
-        let failed = |error: std::io::Error| format!("run the fetcher: {error}");
+        let job =
+            serde_json::to_vec(&job).map_err(|error| format!("failed to encode the fetch job: {error}"))?;
+        let failed = |error: std::io::Error| format!("failed to run the fetcher: {error}");
         let mut child = helper()
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -162,7 +166,7 @@ impl Fetcher {
             .kill_on_drop(true)
             .spawn()
             .map_err(failed)?;
-        // Its input stays open as long as this agent lives: when it closes, nobody needs the files any more.
+        // Keep its stdin open while this agent lives: the helper exits when the pipe closes.
         let mut input = child.stdin.take();
         if let Some(input) = &mut input {
             use tokio::io::AsyncWriteExt;
@@ -180,7 +184,7 @@ impl Fetcher {
         let status = child.wait().await.map_err(failed)?;
         match said.trim() {
             _ if status.success() => Ok(()),
-            "" => Err(format!("the fetcher ended with {status}")),
+            "" => Err(format!("the fetcher failed: {status}")),
             reason => Err(reason.to_owned()),
         }
     }
@@ -204,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_become_names_in_the_sandbox() {
+    fn uris_map_to_file_names_in_the_sandbox() {
         let folder = tempfile::tempdir().unwrap();
         let fetcher = fetcher(folder.path());
         let digest = "0123456789abcdefABCDEF0123456789abcdef0123456789abcdef0123456789";

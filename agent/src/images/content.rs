@@ -1,6 +1,8 @@
-//! What is in an archive of `docker save` or in an OCI layout. Owns which files make up an image; a newer archive is both.
+//! Reader for `docker save` archives and OCI image layouts: finds the configuration and layers of an image. Archives of
+//! newer Docker versions are in both formats.
 //!
-//! Sources: the OCI image specification 1.1 (index, manifest, configuration), and the `manifest.json` of Docker's archives.
+//! Sources: the OCI image specification 1.1 (index, manifest, configuration), and the `manifest.json` of Docker's
+//! archives.
 
 use std::fs::{self, File};
 use std::io;
@@ -12,13 +14,13 @@ use serde::de::DeserializeOwned;
 use super::Runtime;
 
 const REF_NAME: &str = "org.opencontainers.image.ref.name";
-/// An index may name another one; more than this is a loop.
+/// Maximum nesting of image indexes. Anything deeper is treated as a cycle.
 const DEPTH_MAX: usize = 4;
 
-/// Where an image comes from.
+/// Location and tag of an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Source {
-    /// An archive, or the folder of a layout.
+    /// An archive file or an OCI layout directory.
     pub(super) path: PathBuf,
     pub(super) tag: String,
 }
@@ -67,16 +69,16 @@ struct Configuration {
 
 #[derive(Deserialize)]
 struct Layers {
-    /// Digests of the layers as they are unpacked.
+    /// Digests of the uncompressed layers.
     diff_ids: Vec<String>,
 }
 
 impl Source {
-    /// Hands each layer over in its order, with the digest that it has unpacked, and returns what the image says about its command.
-    /// `home` is for what has to be unpacked on the way.
+    /// Calls `layer` for each layer in order, with its uncompressed digest, and returns the image's runtime
+    /// configuration. `home` is a scratch directory for extracting an archive.
     ///
     /// # Errors
-    /// A part is missing or is not what it should be.
+    /// A part of the image is missing or invalid.
     pub(super) fn open(
         &self,
         home: &Path,
@@ -93,7 +95,8 @@ impl Source {
         let (config, layers) = parts(folder, &self.tag)?;
         let config: Configuration = json(folder, &config)?;
         if config.rootfs.diff_ids.len() != layers.len() {
-            let reason = format!("{} layers, and digests for {}", layers.len(), config.rootfs.diff_ids.len());
+            let reason =
+                format!("the image has {} layers but {} digests", layers.len(), config.rootfs.diff_ids.len());
             return Err(io::Error::other(reason));
         }
         for (path, digest) in layers.iter().zip(&config.rootfs.diff_ids) {
@@ -110,8 +113,8 @@ impl Source {
 fn parts(folder: &Path, tag: &str) -> io::Result<(String, Vec<String>)> {
     if folder.join("manifest.json").is_file() {
         let saved: Vec<Saved> = json(folder, "manifest.json")?;
-        // An archive has the name of its image, so that it has one.
-        let one = saved.into_iter().next().ok_or_else(|| io::Error::other("manifest.json names no image"))?;
+        // An archive is named after its image, so it is expected to contain just one.
+        let one = saved.into_iter().next().ok_or_else(|| io::Error::other("manifest.json lists no image"))?;
         return Ok((one.config, one.layers));
     }
     let index: Index = json(folder, "index.json")?;
@@ -125,10 +128,10 @@ fn parts(folder: &Path, tag: &str) -> io::Result<(String, Vec<String>)> {
         }
         found = choose(&json(folder, &blob(&found.digest)?)?, None)?;
     }
-    Err(io::Error::other("its index leads to no manifest"))
+    Err(io::Error::other("the image index does not resolve to a manifest"))
 }
 
-/// Returns the manifest of this tag for Linux on this kind of processor.
+/// Returns the manifest with this tag for Linux on this CPU architecture.
 fn choose(index: &Index, tag: Option<&str>) -> io::Result<Descriptor> {
     let name = |one: &Descriptor| one.annotations.get(REF_NAME).cloned();
     let tagged: Vec<&Descriptor> = match tag {
@@ -152,7 +155,7 @@ fn choose(index: &Index, tag: Option<&str>) -> io::Result<Descriptor> {
 fn blob(digest: &str) -> io::Result<String> {
     match digest.split_once(':') {
         Some((kind, value)) if !value.is_empty() => Ok(format!("blobs/{kind}/{value}")),
-        _ => Err(io::Error::other(format!("'{digest}' is no digest"))),
+        _ => Err(io::Error::other(format!("'{digest}' is not a valid digest"))),
     }
 }
 
@@ -162,7 +165,7 @@ fn json<T: DeserializeOwned>(folder: &Path, path: &str) -> io::Result<T> {
     serde_json::from_slice(&bytes).map_err(|error| explain(&error))
 }
 
-/// An image names its own files, and no others.
+/// Resolves a path inside the image. Rejects paths that escape it.
 fn below(folder: &Path, path: &str) -> io::Result<PathBuf> {
     if !Path::new(path).components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir)) {
         return Err(io::Error::other(format!("'{path}' is not inside the image")));
@@ -172,7 +175,7 @@ fn below(folder: &Path, path: &str) -> io::Result<PathBuf> {
     if whole.starts_with(fs::canonicalize(folder)?) {
         Ok(whole)
     } else {
-        Err(io::Error::other(format!("'{path}' leads out of the image")))
+        Err(io::Error::other(format!("'{path}' resolves to a path outside the image")))
     }
 }
 
@@ -187,7 +190,7 @@ mod tests {
     const INDEX: &str = "application/vnd.oci.image.index.v1+json";
     const LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
 
-    /// An OCI layout whose layers are words.
+    /// An OCI layout whose layers are plain strings.
     struct Layout(tempfile::TempDir);
 
     impl Layout {
@@ -241,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tag_chooses_the_image_of_a_layout_packed_or_not() {
+    fn a_tag_selects_the_image_in_a_layout_directory_or_archive() {
         let layout = Layout::new();
         assert_eq!(layout.open(&[layout.image("only")], "any").unwrap(), "1=base 2=only only");
         let both = [tagged(layout.image("new"), "host/app:11"), tagged(layout.image("old"), "1")];
@@ -256,7 +259,7 @@ mod tests {
 
     #[test]
     #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
-    fn an_inner_index_leads_to_the_image_for_this_host() {
+    fn a_nested_index_resolves_to_the_image_for_this_platform() {
         let layout = Layout::new();
         let own = if cfg!(target_arch = "x86_64") { "amd64" } else { "arm64" };
         let platforms = [("unknown", "unknown"), ("linux", "s390x"), ("windows", own), ("linux", own)];
@@ -273,20 +276,20 @@ mod tests {
     }
 
     #[test]
-    fn a_layout_that_is_damaged_or_leads_elsewhere_is_refused() {
+    fn a_corrupt_or_escaping_layout_is_rejected() {
         let layout = Layout::new();
         let named = |digest: &str| json!({ "mediaType": INDEX, "digest": digest });
         let blobs = layout.0.path().join("blobs/sha256");
         fs::write(blobs.join("loop"), json!({ "manifests": [named("sha256:loop")] }).to_string()).unwrap();
         std::os::unix::fs::symlink("/etc/passwd", blobs.join("link")).unwrap();
         for (descriptor, words) in [
-            (named("sha256:loop"), "leads to no manifest"),
-            (named("sha256:link"), "leads out of the image"),
+            (named("sha256:loop"), "does not resolve to a manifest"),
+            (named("sha256:link"), "resolves to a path outside the image"),
             (named("sha256:../../../other"), "not inside the image"),
-            (named("sha256:"), "is no digest"),
+            (named("sha256:"), "is not a valid digest"),
             (named("sha256:missing"), "blobs/sha256/missing"),
             (layout.put(MANIFEST, "{}"), "missing field"),
-            (layout.manifest("short", &["base"]), "1 layers, and digests for 2"),
+            (layout.manifest("short", &["base"]), "1 layers but 2 digests"),
         ] {
             let error = layout.open(&[descriptor], "1").unwrap_err();
             assert!(error.contains(words), "{error}");

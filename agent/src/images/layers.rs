@@ -1,5 +1,5 @@
-//! One layer on top of those below it. Owns that what a layer removes is gone, that it is what its digest says, and that nothing is touched
-//! outside the root.
+//! Applies an image layer to a root file system: processes whiteouts, verifies the layer's digest, and never touches
+//! anything outside the root.
 //!
 //! Source: "Representing Changes" in the layer part of the OCI image specification 1.1.
 
@@ -14,10 +14,10 @@ use sha2::{Digest, Sha256};
 use tar::EntryType;
 
 const REMOVED: &[u8] = b".wh.";
-/// Nothing in this folder of what lower layers have there is left.
+/// Opaque whiteout: removes everything that lower layers have in this directory.
 const ALL_REMOVED: &[u8] = b".wh..wh..opq";
 
-/// Counts what goes by.
+/// A reader that hashes the bytes that pass through it.
 struct Hashing<R> {
     inner: R,
     hash: Sha256,
@@ -31,10 +31,10 @@ impl<R: Read> Read for Hashing<R> {
     }
 }
 
-/// Unpacks a layer, packed or not.
+/// Unpacks a layer, which may be compressed.
 ///
 /// # Errors
-/// It is damaged, or leads out of the root.
+/// The layer is corrupt, or an entry escapes the root.
 pub(super) fn apply(layer: File, digest: &str, root: &Path) -> io::Result<()> {
     let mut packed = BufReader::new(layer);
     let plain: Box<dyn Read> = match packed.fill_buf()? {
@@ -46,13 +46,13 @@ pub(super) fn apply(layer: File, digest: &str, root: &Path) -> io::Result<()> {
     };
     let mut plain = Hashing { inner: plain, hash: Sha256::new() };
     unpack(&mut plain, root)?;
-    // An archive ends before its file does.
+    // Hash the padding after the end of the tar archive too.
     io::copy(&mut plain, &mut io::sink())?;
     let found: String = plain.hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
     if digest == format!("sha256:{found}") {
         Ok(())
     } else {
-        Err(io::Error::other(format!("a layer is damaged: its digest is sha256:{found}, not {digest}")))
+        Err(io::Error::other(format!("corrupt layer: its digest is sha256:{found}, expected {digest}")))
     }
 }
 
@@ -70,11 +70,12 @@ fn unpack(plain: &mut impl Read, root: &Path) -> io::Result<()> {
             .filter(|part| !matches!(part, Component::CurDir | Component::RootDir))
             .collect();
         if path.components().any(|part| part == Component::ParentDir) {
-            return Err(io::Error::other(format!("'{}' leads out of the image", path.display())));
+            return Err(io::Error::other(format!("'{}' escapes the image", path.display())));
         }
         let Some(name) = path.file_name().map(OsStr::as_bytes) else { continue };
         let Some(parent) = parent_of(root, &path)? else {
-            // What is to be removed is not there, and what is to be made has its folders made.
+            // The parent does not exist: a whiteout has nothing to remove, and `unpack_in` creates the directories for
+            // any other entry.
             if !name.starts_with(REMOVED) {
                 entry.unpack_in(root)?;
                 own.insert(path);
@@ -91,16 +92,13 @@ fn unpack(plain: &mut impl Read, root: &Path) -> io::Result<()> {
             }
         } else if let Some(name) = name.strip_prefix(REMOVED) {
             if matches!(name, b"" | b"." | b"..") {
-                return Err(io::Error::other(format!(
-                    "'{}' removes nothing that has a name",
-                    path.display()
-                )));
+                return Err(io::Error::other(format!("'{}' is an invalid whiteout", path.display())));
             }
             remove(&parent.join(OsStr::from_bytes(name)))?;
         } else {
             let there = parent.join(OsStr::from_bytes(name));
             let is_folder = fs::symlink_metadata(&there).is_ok_and(|found| found.is_dir());
-            // Another name of a file cannot be made where there is one already.
+            // A hard link cannot be created over an existing file.
             if !is_folder || entry.header().entry_type() != EntryType::Directory {
                 remove(&there)?;
             }
@@ -111,7 +109,7 @@ fn unpack(plain: &mut impl Read, root: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the folder that a path is in, if there is one; never one outside the root.
+/// Returns the resolved parent directory of a path, if it exists. Fails if it is outside the root.
 fn parent_of(root: &Path, path: &Path) -> io::Result<Option<PathBuf>> {
     let parent = match fs::canonicalize(root.join(path.parent().unwrap_or(Path::new("")))) {
         Ok(parent) => parent,
@@ -121,7 +119,7 @@ fn parent_of(root: &Path, path: &Path) -> io::Result<Option<PathBuf>> {
     if parent.starts_with(fs::canonicalize(root)?) {
         Ok(Some(parent))
     } else {
-        Err(io::Error::other(format!("'{}' leads out of the image by a link", path.display())))
+        Err(io::Error::other(format!("'{}' escapes the image through a symlink", path.display())))
     }
 }
 
@@ -209,10 +207,10 @@ mod tests {
         fs::write(outside.join("kept"), "").unwrap();
         std::os::unix::fs::symlink(&outside, root.join("link")).unwrap();
         let error = unpack(&mut &layer(&[("link/.wh.kept", "")])[..], &root).unwrap_err().to_string();
-        assert!(error.contains("by a link"), "{error}");
+        assert!(error.contains("through a symlink"), "{error}");
         assert!(unpack(&mut &layer(&[("link/new", "")])[..], &root).is_err());
         let error = unpack(&mut &layer(&[("a", ""), (".wh...", "")])[..], &root).unwrap_err().to_string();
-        assert!(error.contains("removes nothing"), "{error}");
+        assert!(error.contains("invalid whiteout"), "{error}");
         assert!(outside.join("kept").exists() && !outside.join("new").exists());
     }
 }

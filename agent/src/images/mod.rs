@@ -1,11 +1,12 @@
-//! Images of containers, from a folder of the host: what `docker save` writes, or an OCI layout. Owns the unpacked ones, each of which is
-//! made once and then never written to. Nothing is fetched over a network: a registry's images come here by whatever copies files.
+//! Image store: unpacks container images from a local directory of `docker save` archives and OCI layouts. Each image
+//! is unpacked once and never modified afterwards. Nothing is pulled over the network; operators copy images to the
+//! host with any tool.
 //!
 //! ```text
-//! <folder>/<name>.tar               an archive; `alpine:3.20` is alpine:3.20.tar
-//! <folder>/<name>/index.json        an OCI layout; the tag names one of its manifests
+//! <dir>/<name>.tar                  an archive; `alpine:3.20` is alpine:3.20.tar
+//! <dir>/<name>/index.json           an OCI layout; the tag selects one of its manifests
 //! <work_dir>/images/<key>/root      unpacked; the key changes when the source does
-//!                         config    what the image says about its command
+//!                         config    the image's runtime configuration
 //! ```
 
 mod content;
@@ -29,19 +30,20 @@ use crate::layout::Layout;
 use crate::supervise::records;
 use content::Source;
 
-/// Why an agent has none.
-pub(crate) const MISSING: &str = "this agent has no folder with images (--image-dir)";
-/// Longer than any image takes.
+/// Error message for an agent without an image directory.
+pub(crate) const MISSING: &str = "this agent has no image directory; start it with --image-dir";
+/// Longer than unpacking any image takes.
 const UNPACK_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-/// An image that was just asked for stays for so long, however full the disk is: its container may still wait for its turn.
+/// Minimum time to keep an image after its last use, however full the disk is: its container may still be waiting to
+/// launch.
 const AGE_MIN: Duration = Duration::from_secs(10 * 60);
 
-/// What an image says about the command in it.
+/// Runtime configuration of an image: environment, command and working directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct Runtime {
-    /// `NAME=value` each.
+    /// Entries of the form `NAME=value`.
     pub(crate) env: Option<Vec<String>>,
     pub(crate) entrypoint: Option<Vec<String>>,
     pub(crate) cmd: Option<Vec<String>>,
@@ -49,26 +51,26 @@ pub(crate) struct Runtime {
 }
 
 impl Runtime {
-    /// Returns the variables that its command finds.
+    /// Returns the image's environment variables.
     pub(crate) fn variables(&self) -> impl Iterator<Item = (String, String)> {
         let variables = self.env.iter().flatten().filter_map(|text| text.split_once('='));
         variables.map(|(name, value)| (name.to_owned(), value.to_owned()))
     }
 }
 
-/// One that is ready.
+/// An unpacked image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Image {
     pub(crate) root: PathBuf,
     pub(crate) runtime: Runtime,
 }
 
-/// All of an agent. Clones know the same ones.
+/// The image store of an agent. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Images {
     folder: PathBuf,
     layout: Layout,
-    /// One is unpacked at a time: several would only compete for the disk.
+    /// Only one image is unpacked at a time, since several would only compete for the disk.
     unpacking: Arc<Mutex<()>>,
 }
 
@@ -77,16 +79,17 @@ impl Images {
         Self { folder, layout, unpacking: Arc::default() }
     }
 
-    /// Returns an image, unpacking it if that was not done yet.
+    /// Returns an image, unpacking it if necessary.
     ///
     /// # Errors
-    /// There is no such image, or it is damaged, or it takes longer than any; the message says which and why.
+    /// The image does not exist, is corrupt, or took too long to unpack. The message names the image and the reason.
     pub(crate) async fn get(&self, name: &str) -> Result<Image, String> {
         let got = tokio::time::timeout(UNPACK_TIMEOUT, self.unpacked(name)).await;
         got.unwrap_or_else(|_| Err(format!("image '{name}' was not unpacked within {UNPACK_TIMEOUT:?}")))
     }
 
-    /// Removes those that no container has and none was started with for so long; nothing while one is being unpacked. Blocking.
+    /// Removes images that no container uses and that were last used more than `delay` ago. Does nothing while an image
+    /// is being unpacked. Blocking.
     pub(crate) fn sweep(&self, delay: Duration) {
         if let Ok(_alone) = self.unpacking.try_lock() {
             sweep(&self.layout, delay.max(AGE_MIN));
@@ -94,7 +97,7 @@ impl Images {
     }
 
     async fn unpacked(&self, name: &str) -> Result<Image, String> {
-        // Kept until the work is done, also if nobody waits for it any more.
+        // Held until the blocking work is done, even if the caller stops waiting.
         let alone = self.unpacking.clone().lock_owned().await;
         let (folder, layout, image) = (self.folder.clone(), self.layout.clone(), name.to_owned());
         let work = move || {
@@ -107,7 +110,7 @@ impl Images {
     }
 }
 
-/// Returns an error with what caused it: libraries say only what they were about.
+/// Formats an error with its chain of causes, since libraries often put only the context in the top-level message.
 fn whole(error: &io::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.get_ref().and_then(|inner| inner.source());
@@ -118,13 +121,13 @@ fn whole(error: &io::Error) -> String {
     text
 }
 
-/// Blocking.
+/// Returns an image, unpacking it if necessary. Blocking.
 fn get(folder: &Path, layout: &Layout, name: &str) -> io::Result<Image> {
     let source = find(folder, name)?;
     let store = layout.images();
     let home = store.join(key(&source)?);
     if !home.exists() {
-        // What runs with more rights than whoever starts it is in there as well: nobody gets at it from outside of a container.
+        // Images contain setuid programs, which must not be reachable from outside a container.
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&store)?;
         let draft = store.join(format!("draft-{}", uuid::Uuid::new_v4()));
         let made = unpack(&source, &draft).and_then(|()| fs::rename(&draft, &home));
@@ -134,7 +137,7 @@ fn get(folder: &Path, layout: &Layout, name: &str) -> io::Result<Image> {
         }
         tracing::info!(name, source = %source.path.display(), "image unpacked");
     }
-    // It is in use, and new again.
+    // Mark it as recently used.
     gc::restart_age(&home);
     let runtime = serde_json::from_slice(&fs::read(home.join("config"))?)?;
     Ok(Image { root: home.join("root"), runtime })
@@ -147,13 +150,13 @@ fn unpack(source: &Source, home: &Path) -> io::Result<()> {
     fs::write(home.join("config"), serde_json::to_vec(&runtime)?)
 }
 
-/// Looks for what an image may be called on disk.
+/// Finds the archive or layout for an image name.
 fn find(folder: &Path, name: &str) -> io::Result<Source> {
     let is_inside = Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
     if name.is_empty() || !is_inside {
-        return Err(io::Error::other("it has no usable name"));
+        return Err(io::Error::other("invalid image name"));
     }
-    // A colon before the last slash belongs to the port of a registry.
+    // A colon before the last slash separates a registry's port.
     let after_slash = name.rfind('/').map_or(0, |slash| slash + 1);
     let (plain, tag) = match name[after_slash..].rfind(':') {
         Some(colon) => (&name[..after_slash + colon], &name[after_slash + colon + 1..]),
@@ -172,10 +175,10 @@ fn find(folder: &Path, name: &str) -> io::Result<Source> {
         }
     }
     let folder = folder.display();
-    Err(io::Error::other(format!("there is neither {folder}/{name}.tar nor {folder}/{plain}/index.json")))
+    Err(io::Error::other(format!("found neither {folder}/{name}.tar nor {folder}/{plain}/index.json")))
 }
 
-/// Changes whenever the source does.
+/// Returns a cache key that changes whenever the source does.
 fn key(source: &Source) -> io::Result<String> {
     let file = if source.path.is_dir() { source.path.join("index.json") } else { source.path.clone() };
     let found = fs::metadata(&file)?;
@@ -191,7 +194,7 @@ fn key(source: &Source) -> io::Result<String> {
     Ok(digest.iter().take(16).map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// Returns the roots of the images that containers have. Blocking.
+/// Returns the root directories of the images that containers use. Blocking.
 fn used(layout: &Layout) -> io::Result<BTreeSet<PathBuf>> {
     let mut used = BTreeSet::new();
     for entry in fs::read_dir(layout.containers())? {
@@ -208,7 +211,7 @@ fn used(layout: &Layout) -> io::Result<BTreeSet<PathBuf>> {
     Ok(used)
 }
 
-/// Removes images that nobody has used for long, and what was left of unpacking. Blocking.
+/// Removes images unused for longer than `delay`, and the leftovers of interrupted unpacking. Blocking.
 fn sweep(layout: &Layout, delay: Duration) {
     let unpacked: Vec<_> = fs::read_dir(layout.images()).into_iter().flatten().flatten().collect();
     if unpacked.is_empty() {
@@ -216,7 +219,7 @@ fn sweep(layout: &Layout, delay: Duration) {
     }
     let used = match used(layout) {
         Ok(used) => used,
-        Err(error) => return tracing::warn!(%error, "all images stay: it is not known which are used"),
+        Err(error) => return tracing::warn!(%error, "failed to list the images in use; keeping all"),
     };
     for entry in unpacked {
         let path = entry.path();
@@ -224,8 +227,8 @@ fn sweep(layout: &Layout, delay: Duration) {
         let age = modified.ok().and_then(|at| SystemTime::now().duration_since(at).ok()).unwrap_or_default();
         let is_draft = entry.file_name().to_string_lossy().starts_with("draft-");
         if is_draft || (age > delay && !used.contains(&path.join("root"))) {
-            tracing::info!(path = %path.display(), "removing an image that nobody uses");
-            // Half an image must not be taken for a whole one.
+            tracing::info!(path = %path.display(), "removing an unused image");
+            // Rename first, so that a partly deleted image is never mistaken for a complete one.
             let draft = layout.images().join(format!("draft-{}", uuid::Uuid::new_v4()));
             if let Err(error) = fs::rename(&path, &draft).and_then(|()| fs::remove_dir_all(&draft)) {
                 tracing::warn!(path = %path.display(), %error, "failed to remove an image");
@@ -239,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_lead_to_archives_and_layouts_and_nowhere_else() {
+    fn names_resolve_only_to_archives_and_layouts_in_the_image_directory() {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path();
         for path in ["alpine:3.20.tar", "plain:latest.tar", "host:5000/team/app:1.tar"] {
@@ -260,7 +263,7 @@ mod tests {
         assert_eq!(found("oci/tool:2"), good("oci/tool", "2"));
         assert!(found("alpine").unwrap_err().contains("alpine.tar"));
         for name in ["", "../alpine:3.20", "/etc", "a/../../b"] {
-            assert!(found(name).unwrap_err().contains("usable"), "{name}");
+            assert!(found(name).unwrap_err().contains("invalid image name"), "{name}");
         }
     }
 }

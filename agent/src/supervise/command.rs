@@ -1,4 +1,4 @@
-//! The step from a supervising process to the program of a task. Owns what happens to a child before it is that program.
+//! Spawns a task's command from the shim, including the setup between fork and exec.
 
 use std::ffi::{CStr, CString};
 use std::fs::File;
@@ -17,12 +17,12 @@ use super::streams::Ends;
 use super::vfork;
 use super::view::{self, Joined, Voice};
 
-/// How the command comes to see what it is to see.
+/// Which namespaces the command runs in.
 enum Way {
-    /// As this process does.
+    /// Those of the shim.
     None,
     New(view::Ready),
-    /// As the container around it.
+    /// Those of the parent container.
     Joined(Joined),
 }
 
@@ -34,13 +34,13 @@ impl Way {
             (Some(view), Some(_)) if view.around.is_some() => view.ready().map(Self::New),
             (Some(view), Some(outer)) => {
                 let started = records::read_started(Path::new(outer))?;
-                let gone = || io::Error::other("the container around it does not run");
+                let gone = || io::Error::other("the parent container is not running");
                 view.join(started.ok_or_else(gone)?.pid).map(Self::Joined)
             }
         }
     }
 
-    /// Prepares what happens to the next child; what is returned undoes that.
+    /// Selects the PID namespace of the next child. Returns the previous namespace, for restoring it.
     fn set_out(&self) -> io::Result<Option<File>> {
         match self {
             Self::None => Ok(None),
@@ -49,7 +49,7 @@ impl Way {
         }
     }
 
-    /// Between fork and exec.
+    /// Enters the namespaces. Runs between fork and exec.
     fn go(&self, folder: &CStr) -> io::Result<()> {
         match self {
             Self::None => Ok(()),
@@ -59,12 +59,14 @@ impl Way {
     }
 }
 
-/// Starts the command of a container. If it has processes of its own, another one will tell how it ended.
+/// Starts the command of a container. If it gets new namespaces, also returns the status pipe, on which the init
+/// process of its PID namespace (if it has one) reports the wait status.
 ///
 /// # Errors
-/// There is no command.
+/// The command was not started.
 pub(super) fn start(spec: &Spec, ends: Ends) -> io::Result<(Pid, Option<Voice>)> {
-    let at_start = |error: &io::Error| format!("start {} in {}: {error}", spec.program, spec.sandbox);
+    let at_start =
+        |error: &io::Error| format!("failed to start {} in {}: {error}", spec.program, spec.sandbox);
     if vfork::suits(spec) {
         let pid =
             vfork::start(spec, &ends).map_err(|error| io::Error::new(error.kind(), at_start(&error)))?;
@@ -76,11 +78,11 @@ pub(super) fn start(spec: &Spec, ends: Ends) -> io::Result<(Pid, Option<Voice>)>
     let mut command = command(spec, ends, way)?;
     let started = command.spawn();
     view::back(aside)?;
-    // Nobody but the child has the other end of the voice from here on.
+    // From here on, only the child holds the write end of the status pipe.
     drop(command);
     let child = started.map_err(|error| {
         let reason = match voice.as_mut().and_then(Voice::failure) {
-            Some(step) => format!("{step}: {error}"),
+            Some(step) => format!("failed to {step}: {error}"),
             None => at_start(&error),
         };
         io::Error::new(error.kind(), reason)
@@ -100,7 +102,7 @@ fn command(spec: &Spec, ends: Ends, way: Way) -> io::Result<Command> {
         .stdout(ends.output)
         .stderr(ends.errors);
     if ends.terminal.is_none() {
-        // The leader of a session has a group of its own anyway.
+        // Not with a terminal: a session leader gets its own process group anyway.
         command.process_group(0);
     }
     let folder = CString::new(spec.view.as_ref().map_or("", |view| &view.folder))?;
@@ -108,11 +110,12 @@ fn command(spec: &Spec, ends: Ends, way: Way) -> io::Result<Command> {
     Ok(command)
 }
 
-/// For a child, which inherits which signals are blocked or ignored: without this a SIGTERM would wait for ever. Only system calls.
-#[expect(unsafe_code, reason = "what signals do belongs to the whole process")]
+/// Resets the signal mask and SIGPIPE in a child. It inherits blocked and ignored signals, so SIGTERM would otherwise
+/// stay pending forever. Makes only system calls.
+#[expect(unsafe_code, reason = "signal dispositions are process-wide")]
 pub(super) fn reset_signals() -> io::Result<()> {
     sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::empty()), None)?;
-    // SAFETY: no handler is set that could run.
+    // SAFETY: no handler function is installed.
     unsafe { signal(Signal::SIGPIPE, SigHandler::SigDfl) }?;
     Ok(())
 }
@@ -128,23 +131,24 @@ fn confine(command: &mut Command, confinement: Ready, terminal: Option<File>, wa
         way.go(&folder)?;
         confinement.take_on()
     };
-    // SAFETY: between fork and exec the child makes system calls with what was prepared before, and turns error numbers into values; it
-    // allocates nothing and takes no lock of its own. The C library's calls that change the user synchronise with other threads, of
-    // which the child has none.
+    // SAFETY: between fork and exec the child only makes system calls with prepared data and converts error numbers. It
+    // does not allocate or take locks. The libc calls that change the user synchronize with other threads, but the
+    // child has none.
     unsafe { command.pre_exec(take_on) };
 }
 
-/// Lets signals do to this process what they usually do, and so to the commands that it and its children start: an agent that was started by
-/// `nohup` would have tasks that nobody can hang up.
+/// Restores the default signal dispositions of this process, and so of the commands that it and its children start.
+/// Otherwise the tasks of an agent started with `nohup` would ignore SIGHUP.
 ///
 /// # Errors
-/// Whatever the operating system refuses.
-#[expect(unsafe_code, reason = "what signals do belongs to the whole process")]
+/// A system call fails.
+#[expect(unsafe_code, reason = "signal dispositions are process-wide")]
 pub(super) fn heed_signals() -> io::Result<()> {
     for number in Signal::iterator() {
-        // These two cannot be ignored, and not be set either. The third would end this process as soon as it speaks and its agent is gone.
+        // SIGKILL and SIGSTOP cannot be changed. SIGPIPE would kill this process on its first write after the agent has
+        // exited.
         if !matches!(number, Signal::SIGKILL | Signal::SIGSTOP | Signal::SIGPIPE) {
-            // SAFETY: no handler is set that could run.
+            // SAFETY: no handler function is installed.
             unsafe { signal(number, SigHandler::SigDfl) }?;
         }
     }

@@ -1,5 +1,5 @@
-//! What a process takes on just before it becomes the program of a task: its groups, limits, capabilities and user. Owns their order: what
-//! needs the rights of the agent comes first, and after the last step there is no way back.
+//! Confinement that a process applies to itself just before it execs a task's program: cgroups, rlimits, capabilities
+//! and user. The steps that need the agent's privileges come first, and the last step is irreversible.
 
 use std::ffi::CString;
 use std::fs::{self, File};
@@ -17,34 +17,34 @@ use serde::{Deserialize, Serialize};
 use super::records::Groups;
 use super::view;
 
-/// As it stands in a specification.
+/// Confinement settings, as stored in a container's spec.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Confinement {
     #[serde(default)]
     pub(crate) groups: Groups,
-    /// `None`: that of the agent.
+    /// `None` keeps the agent's user.
     #[serde(default)]
     pub(crate) user: Option<User>,
     #[serde(default)]
     pub(crate) rlimits: Vec<Rlimit>,
-    /// Capabilities that no program of the container can ever get, a bit for each number.
+    /// Capabilities to drop from the bounding set, as a bit mask.
     #[serde(default)]
     pub(crate) without: u64,
-    /// Folders that it sees like the container around it, by these paths, and may not write to.
+    /// Directories to make read-only, as paths seen by the parent container.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) read_only: Vec<String>,
 }
 
-/// Somebody that a command runs as.
+/// The user that a command runs as.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct User {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
-    /// Supplementary ones.
+    /// Supplementary groups.
     pub(crate) groups: Vec<u32>,
 }
 
-/// Numbers of kinds are those of Mesos' protocol.
+/// A resource limit. `kind` is the enum number in the Mesos protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Rlimit {
     pub(crate) kind: i32,
@@ -52,9 +52,9 @@ pub(crate) struct Rlimit {
     pub(crate) hard: u64,
 }
 
-/// A confinement with everything at hand, so that taking it on needs no memory.
+/// A confinement with everything opened and resolved, so that applying it does not allocate.
 pub(super) struct Ready {
-    /// Whoever writes 0 there enters the group.
+    /// Open control files. Writing `0` to one moves the writer into that cgroup.
     groups: Vec<File>,
     rlimits: Vec<(Resource, u64, u64)>,
     without: u64,
@@ -63,20 +63,22 @@ pub(super) struct Ready {
 }
 
 impl Confinement {
-    /// Opens and looks up what the steps need.
+    /// Opens and resolves everything that applying the confinement needs.
     ///
     /// # Errors
-    /// A group is gone, or a limit has an unknown kind.
+    /// A cgroup no longer exists, or an rlimit has an unknown type.
     pub(super) fn ready(&self) -> io::Result<Ready> {
         let open = |folder: &String| {
             let open = |file| File::options().write(true).open(Path::new(folder).join(file));
-            // Only version 1 has the first. Who moves its only thread that way waits for nobody; by the second, every process of the host that
-            // begins or ends waits until it has moved.
+            // `tasks` exists only in cgroup v1. Moving a process' only thread through it blocks no other process,
+            // whereas a write to `cgroup.procs` blocks every fork and exit on the host.
             let opened = open("tasks").or_else(|_| open("cgroup.procs"));
-            opened.map_err(|error| io::Error::new(error.kind(), format!("enter {folder}: {error}")))
+            opened.map_err(|error| {
+                io::Error::new(error.kind(), format!("failed to open cgroup {folder}: {error}"))
+            })
         };
         let rlimit = |limit: &Rlimit| {
-            let unknown = || io::Error::other(format!("no limit of a process has the number {}", limit.kind));
+            let unknown = || io::Error::other(format!("unknown rlimit type {}", limit.kind));
             Ok((resource(limit.kind).ok_or_else(unknown)?, limit.soft, limit.hard))
         };
         Ok(Ready {
@@ -95,11 +97,11 @@ impl Confinement {
         })
     }
 
-    /// Does something as the user of the command and with no more rights, which is how files in its sandbox are opened: names there are
-    /// the task's to choose, and may be links. For processes of one thread.
+    /// Runs `work` with only the privileges of the command's user. Files in the sandbox are opened this way, because
+    /// the task controls the paths there and they may be symlinks. Only for single-threaded processes.
     ///
     /// # Errors
-    /// Those of the work; or this process cannot take on its own user again, and must not go on.
+    /// `work` fails, or this process cannot restore its own user and must not continue.
     pub(super) fn as_user<T>(&self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         let Some(user) = &self.user else { return work() };
         let own = (geteuid(), getegid(), getgroups()?);
@@ -114,7 +116,7 @@ impl Confinement {
         done
     }
 
-    /// Gives a file that the agent made to whom the command runs as.
+    /// Changes the owner of a file that the agent created to the command's user.
     pub(crate) fn give(&self, path: &Path) -> io::Result<()> {
         match &self.user {
             Some(user) => std::os::unix::fs::lchown(path, Some(user.uid), Some(user.gid)),
@@ -124,7 +126,8 @@ impl Confinement {
 }
 
 impl Ready {
-    /// Takes it on. Only system calls: this may run between fork and exec. For processes of one thread.
+    /// Applies the confinement. Makes only system calls, so it can run between fork and exec. Only for single-threaded
+    /// processes.
     pub(super) fn take_on(&self) -> io::Result<()> {
         for group in &self.groups {
             write(group.as_fd(), b"0")?;
@@ -170,14 +173,14 @@ fn resource(kind: i32) -> Option<Resource> {
     })
 }
 
-/// Returns what an operator may name as a capability, `NET_RAW` or `CAP_NET_RAW`, as its bit.
+/// Returns the bit of a capability given as `NET_RAW` or `CAP_NET_RAW`.
 pub(crate) fn capability(name: &str) -> Option<u64> {
     let upper = name.trim().to_ascii_uppercase();
     let flag = CapabilitySet::from_name(upper.strip_prefix("CAP_").unwrap_or(&upper))?;
     Some(flag.bits())
 }
 
-/// Returns all capabilities that this kernel knows.
+/// Returns the mask of all capabilities that this kernel supports.
 pub(crate) fn known_capabilities() -> u64 {
     let last = fs::read_to_string("/proc/sys/kernel/cap_last_cap")
         .ok()
@@ -199,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_of_limit_has_its_number() {
+    fn every_rlimit_type_maps_to_a_resource() {
         assert!((1..=16).all(|kind| resource(kind).is_some()));
         assert_eq!((resource(0), resource(17)), (None, None));
         assert_eq!(resource(10), Some(Resource::RLIMIT_NOFILE));

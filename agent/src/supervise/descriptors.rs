@@ -1,5 +1,5 @@
-//! Open files that this process was started with. Owns that none of them reaches the command: it gets its three streams, and what else
-//! the agent's caller had left open is not its business.
+//! Marks inherited file descriptors close-on-exec, so that a command gets only stdin, stdout and stderr, and nothing
+//! that the agent's parent left open.
 
 use std::fs;
 use std::io;
@@ -7,13 +7,13 @@ use std::os::fd::BorrowedFd;
 
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 
-/// The last of the three streams.
+/// The highest standard file descriptor.
 const STDERR: i32 = 2;
 
-/// Closes everything above the three streams for whatever this process executes. Call it before there are other threads.
+/// Sets close-on-exec on all file descriptors above stderr. Must be called before other threads exist.
 ///
 /// # Errors
-/// The open files cannot be listed, or one of them not be marked.
+/// The file descriptors cannot be listed, or the flag cannot be set on one.
 pub(super) fn keep_from_children() -> io::Result<()> {
     for entry in fs::read_dir("/proc/self/fd")? {
         let name = entry?.file_name();
@@ -25,10 +25,10 @@ pub(super) fn keep_from_children() -> io::Result<()> {
     Ok(())
 }
 
-#[expect(unsafe_code, reason = "files that this process inherited have no owner in it to be borrowed from")]
+#[expect(unsafe_code, reason = "inherited file descriptors have no owner to borrow them from")]
 fn mark(number: i32) -> io::Result<()> {
-    // SAFETY: the number was just read from the list of open files, which is still being read and so is open itself; only this
-    // thread runs, so nobody closes the file during the one call for which it is borrowed.
+    // SAFETY: the number was just read from `/proc/self/fd`, whose own descriptor is still open because it is being
+    // read. This is the only thread, so the descriptor cannot be closed during the single call that borrows it.
     let file = unsafe { BorrowedFd::borrow_raw(number) };
     fcntl(file, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC))?;
     Ok(())

@@ -1,5 +1,5 @@
-//! A process that joins a container that runs, for one command: a check of its task. Owns that it has the confinement, the environment and
-//! the folder of the container's own command.
+//! The `enter` helper: joins a running container to run one command, such as a task's check, with the confinement,
+//! environment and working directory of the container's own command.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -12,23 +12,23 @@ use serde::{Deserialize, Serialize};
 use super::records;
 use super::view::View;
 
-/// As with other programs that run a program: it was not that one that failed.
+/// Exit code for a failure of the helper rather than of the command, as in other wrapper programs.
 const FAILED: i32 = 125;
 
-/// What to run; comes as the input of this process.
+/// The command to run, read from stdin.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Entering {
     pub(crate) program: String,
     pub(crate) name: Option<String>,
     pub(crate) arguments: Vec<String>,
-    /// Added to that of the container's command.
+    /// Added to the environment of the container's command.
     pub(crate) environment: Vec<(String, String)>,
 }
 
-/// Becomes the command, or returns why not.
+/// Execs the command. Returns an exit code only if that fails.
 pub(super) fn run(folder: &Path) -> i32 {
     let Err(error) = enter(folder);
-    let _not_heard = writeln!(io::stderr(), "enter the container: {error}");
+    let _not_heard = writeln!(io::stderr(), "failed to enter the container: {error}");
     FAILED
 }
 
@@ -37,13 +37,13 @@ fn enter(folder: &Path) -> io::Result<std::convert::Infallible> {
     let mut text = Vec::new();
     io::stdin().lock().read_to_end(&mut text)?;
     let entering: Entering = serde_json::from_slice(&text)?;
-    // What it opens the container may not see.
+    // Do this first: the files that it opens may not be visible in the container.
     let confinement = spec.confinement.ready()?;
     let joined = match &spec.view {
         Some(view) => Some(join(folder, view)?),
         None => None,
     };
-    // The agent may go where the task's user may not.
+    // Do this before dropping privileges: the task's user may not be allowed to traverse the path.
     std::env::set_current_dir(spec.view.as_ref().map_or(&spec.sandbox, |view| &view.folder))?;
     confinement.take_on()?;
     let mut command = Command::new(&entering.program);
@@ -54,17 +54,17 @@ fn enter(folder: &Path) -> io::Result<std::convert::Infallible> {
     command.args(&entering.arguments).envs(variables.map(|(name, value)| (name, value)));
     command.stdin(Stdio::null());
     if joined.is_some_and(|own| own.is_some()) {
-        // Only a child is among the processes of the container.
+        // Joining a PID namespace only affects children, so fork instead of exec.
         let status = command.status()?;
         std::process::exit(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default()));
     }
     Err(command.exec())
 }
 
-/// Sees from now on what the container sees; its children are among the container's processes if something is returned.
+/// Enters the container's namespaces. Returns `Some` if children will be in the container's PID namespace.
 fn join(folder: &Path, view: &View) -> io::Result<Option<File>> {
     let started =
-        records::read_started(folder)?.ok_or_else(|| io::Error::other("the container does not run"))?;
+        records::read_started(folder)?.ok_or_else(|| io::Error::other("the container is not running"))?;
     let joined = view.join(started.pid)?;
     let own = joined.join_processes()?;
     joined.enter()?;

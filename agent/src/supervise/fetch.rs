@@ -1,7 +1,8 @@
-//! The process that fetches the files of one command, confined like it. Owns the steps: fetch, compare, make executable or unpack.
+//! The `fetch` helper: downloads the files of one command under that command's confinement, verifies their checksums,
+//! and makes them executable or extracts them.
 //!
-//! It reads what to do from its input, which the agent keeps open, says nothing if all went well and why if not, and ends at once when the
-//! agent does.
+//! It reads its job from stdin, prints nothing on success and the reason on failure. The agent keeps stdin open, and
+//! the helper exits as soon as it closes.
 
 use std::fs::{self, OpenOptions, Permissions};
 use std::io::{self, Read, Write};
@@ -17,42 +18,43 @@ use sha2::{Digest, Sha256};
 use super::confinement::Confinement;
 use super::unpack::{Packing, unpack};
 
-/// Longer descriptions are nobody's.
+/// Maximum size of an encoded job.
 const JOB_BYTES: u32 = 64 << 20;
 const EXECUTABLE: u32 = 0o755;
 const PIECE_BYTES: usize = 64 << 10;
 
-/// Ends the reason where a file is longer than [`Job::bytes_max`].
+/// Suffix of the error message when a file exceeds [`Job::bytes_max`]. The agent matches this text, and the helper may
+/// be of another version, so it must not change.
 pub(crate) const TOO_LARGE: &str = "it is larger than the task's disk";
 
-/// All files of one command.
+/// All files to fetch for one command.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Job {
     pub(crate) confinement: Confinement,
     pub(crate) sandbox: String,
     pub(crate) items: Vec<Item>,
-    /// How long a source may say nothing.
+    /// A download is aborted if it receives no data for this long.
     pub(crate) stall_ms: u64,
-    /// Longer files are not fetched: the sandbox may not take more.
+    /// Maximum size of a file, so that it fits into the sandbox.
     pub(crate) bytes_max: Option<u64>,
 }
 
-/// One of them.
+/// One file to fetch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Item {
-    /// As the framework named it.
+    /// The URI as the framework gave it.
     pub(crate) asked: String,
-    /// An address of HTTP, or a path.
+    /// An HTTP(S) URL or a path.
     pub(crate) source: String,
-    /// The name that tells how it is packed.
+    /// The file name whose extension determines the archive format.
     pub(crate) packed_as: String,
-    /// Where it goes; relative to the sandbox.
+    /// Destination, relative to the sandbox.
     pub(crate) target: String,
-    /// In lower-case hexadecimal digits.
+    /// Expected checksum, in lowercase hexadecimal.
     pub(crate) sha256: Option<String>,
     pub(crate) executable: bool,
     pub(crate) extract: bool,
-    /// The source is a copy that others use as well: what is packed in it is taken out where it lies.
+    /// The source is a shared cache entry. An archive is extracted directly from it, without a copy.
     pub(crate) cached: bool,
 }
 
@@ -67,19 +69,21 @@ pub(super) fn run() -> i32 {
 }
 
 fn work() -> Result<(), String> {
-    let job = read_job().map_err(|error| format!("read what to fetch: {error}"))?;
-    // The agent may go where the task's user may not.
-    std::env::set_current_dir(&job.sandbox).map_err(|error| format!("enter {}: {error}", job.sandbox))?;
+    let job = read_job().map_err(|error| format!("failed to read the fetch job: {error}"))?;
+    // Do this before dropping privileges: the task's user may not be allowed to traverse the path.
+    std::env::set_current_dir(&job.sandbox)
+        .map_err(|error| format!("failed to enter {}: {error}", job.sandbox))?;
     let confined = job.confinement.ready().and_then(|ready| ready.take_on());
-    confined.map_err(|error| format!("confine the fetcher: {error}"))?;
-    // Whatever comes next is the end of the input, and so of the agent.
+    confined.map_err(|error| format!("failed to confine the fetcher: {error}"))?;
+    // Nothing more is sent on stdin, so EOF means that the agent has exited.
     std::thread::spawn(|| {
         let _closed = io::copy(&mut io::stdin().lock(), &mut io::sink());
         std::process::exit(1);
     });
     let stall = Duration::from_millis(job.stall_ms);
     job.items.iter().try_for_each(|item| {
-        fetch(item, stall, job.bytes_max).map_err(|reason| format!("fetch {}: {reason}", item.asked))
+        fetch(item, stall, job.bytes_max)
+            .map_err(|reason| format!("failed to fetch {}: {reason}", item.asked))
     })
 }
 
@@ -98,47 +102,52 @@ fn fetch(item: &Item, stall: Duration, bytes_max: Option<u64>) -> Result<(), Str
     let packing = Packing::of(&item.packed_as).filter(|_| item.extract && !item.executable);
     let here = Path::new(".");
     if let Some(packing) = packing.as_ref().filter(|_| item.cached) {
-        return unpack(Path::new(&item.source), packing, here).map_err(|error| format!("unpack it: {error}"));
+        return unpack(Path::new(&item.source), packing, here)
+            .map_err(|error| format!("failed to unpack it: {error}"));
     }
     if let Some(folder) = target.parent().filter(|folder| !folder.as_os_str().is_empty()) {
-        fs::create_dir_all(folder).map_err(|error| format!("make {}: {error}", folder.display()))?;
+        fs::create_dir_all(folder)
+            .map_err(|error| format!("failed to create {}: {error}", folder.display()))?;
     }
     let digest = copy(&item.source, &target, stall, bytes_max)?;
-    // A cached copy was compared when it was fetched.
+    // A cached copy was verified when it was downloaded.
     if let Some(wanted) = item.sha256.as_ref().filter(|wanted| !item.cached && **wanted != digest) {
-        return Err(format!("its SHA-256 is {digest}, not {wanted}"));
+        return Err(format!("its SHA-256 is {digest}, expected {wanted}"));
     }
     if item.executable {
         fs::set_permissions(&target, Permissions::from_mode(EXECUTABLE))
             .map_err(|error| error.to_string())?;
     }
     match packing {
-        Some(packing) => unpack(&target, &packing, here).map_err(|error| format!("unpack it: {error}")),
+        Some(packing) => {
+            unpack(&target, &packing, here).map_err(|error| format!("failed to unpack it: {error}"))
+        }
         None => Ok(()),
     }
 }
 
-/// Copies a file to where it goes; returns its SHA-256.
+/// Copies or downloads `source` to `target` and returns its SHA-256.
 fn copy(source: &str, target: &Path, stall: Duration, bytes_max: Option<u64>) -> Result<String, String> {
     let mut file = OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(true)
         .open(target)
-        .map_err(|error| format!("write {}: {error}", target.display()))?;
+        .map_err(|error| format!("failed to write {}: {error}", target.display()))?;
     let mut digest = Sha256::new();
     let mut room = bytes_max.unwrap_or(u64::MAX);
     let mut put = |piece: &[u8]| {
         room = room.checked_sub(piece.len() as u64).ok_or(TOO_LARGE)?;
         digest.update(piece);
-        file.write_all(piece).map_err(|error| format!("write {}: {error}", target.display()))
+        file.write_all(piece).map_err(|error| format!("failed to write {}: {error}", target.display()))
     };
     if source.starts_with('/') {
-        // Without waiting: a pipe might never say anything, and a device never end.
+        // Open without blocking and accept only regular files: a FIFO may never deliver data, and a device may never
+        // end.
         let opened = OpenOptions::new().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(source);
         let mut from = opened.map_err(|error| error.to_string())?;
         if !from.metadata().is_ok_and(|metadata| metadata.is_file()) {
-            return Err("it is a folder, or something else that is no file".to_owned());
+            return Err("not a regular file".to_owned());
         }
         let mut piece = vec![0; PIECE_BYTES];
         loop {
@@ -158,7 +167,7 @@ fn download(
     stall: Duration,
     mut put: impl FnMut(&[u8]) -> Result<(), String>,
 ) -> Result<(), String> {
-    // Fails only if there is one already.
+    // Fails only if a provider is already installed.
     drop(rustls::crypto::ring::default_provider().install_default());
     let explain = |error: reqwest::Error| {
         let mut text = error.to_string();
@@ -172,11 +181,11 @@ fn download(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(|error| error.to_string())?.block_on(async {
         let builder = || reqwest::Client::builder().connect_timeout(stall).read_timeout(stall);
-        // A host without certificates trusts nobody, and can still speak plain HTTP.
+        // A host without CA certificates trusts no server but can still use plain HTTP.
         let client = builder().build().or_else(|_| builder().tls_certs_only([]).build()).map_err(explain)?;
         let response = client.get(address).send().await.map_err(explain)?;
         if !response.status().is_success() {
-            return Err(format!("the server answered {}", response.status()));
+            return Err(format!("the server responded with {}", response.status()));
         }
         let mut pieces = response.bytes_stream();
         while let Some(piece) = pieces.next().await {

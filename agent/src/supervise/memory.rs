@@ -1,5 +1,5 @@
-//! Memory that a container used beyond its limit. Owns how that is noticed: the kernel ends one process, and whoever supervises it ends
-//! the others, since what is left of a program that lost a part is seldom of use.
+//! OOM detection for a container's memory cgroup. The kernel kills one process, and the shim then kills the rest,
+//! because a program that has lost a process is rarely still useful.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -12,16 +12,17 @@ use rustix::event::{EventfdFlags, eventfd};
 use super::records::{Excess, MemoryGroup};
 use crate::containerizer::{read_number, read_short};
 
-/// Most commands that end soon have ended by then: to have the kernel tell takes longer than to look once.
+/// Delay before the first check. Most short commands have exited by then, and checking once is cheaper than registering
+/// for OOM notifications.
 const FIRST_LOOK: Duration = Duration::from_millis(50);
-/// How often, and how long, to look for what the kernel is about to do.
+/// How many times, and at what interval, to poll for the kill that follows an OOM notification.
 const LOOKS: u32 = 200;
 const LOOK_PAUSE: Duration = Duration::from_millis(5);
-/// Between two looks where the kernel does not tell, or has not told everything.
+/// Poll interval when notifications are unavailable or one may have been missed.
 const UNTOLD_PAUSE: Duration = Duration::from_secs(1);
 
-/// Notices when the kernel has ended something in a group. In version 2 it ends all of the group by itself, so that the end of the command
-/// tells.
+/// Detects OOM kills in a v1 cgroup. It is not needed in v2, where the kernel kills the whole cgroup, so the command
+/// exits.
 pub(super) struct Watch<'a> {
     group: &'a MemoryGroup,
     alarm: Option<Alarm>,
@@ -29,7 +30,7 @@ pub(super) struct Watch<'a> {
     looks_left: u32,
 }
 
-/// The kernel tells here that a group has no memory left.
+/// An eventfd that the kernel signals when a cgroup is out of memory.
 struct Alarm {
     event: File,
     _control: File,
@@ -46,26 +47,26 @@ impl Alarm {
 }
 
 impl<'a> Watch<'a> {
-    /// Returns nothing if there is nothing to be watched.
+    /// Returns `None` for a v2 cgroup, which needs no watching.
     pub(super) fn new(group: &'a MemoryGroup, now: Instant) -> Option<Self> {
         let look_at = Some(now + FIRST_LOOK);
         (!group.unified).then_some(Self { group, alarm: None, look_at, looks_left: 0 })
     }
 
-    /// Can be read when there is something to look for.
+    /// Returns a file descriptor that becomes readable on an OOM notification.
     pub(super) fn alarm(&self) -> Option<BorrowedFd<'_>> {
         self.alarm.as_ref().map(|alarm| alarm.event.as_fd())
     }
 
-    /// When to look even without an alarm.
+    /// Returns when to check even without a notification.
     pub(super) fn due(&self) -> Option<Instant> {
         self.look_at
     }
 
-    /// Looks if there is a reason to. Returns whether the kernel has ended something.
+    /// Checks the cgroup if a check is due. Returns whether the kernel has OOM-killed a process.
     pub(super) fn look(&mut self, now: Instant) -> bool {
         if self.alarm.as_mut().is_some_and(|alarm| alarm.event.read_exact(&mut [0; 8]).is_ok()) {
-            // The kernel tells that there is no memory left before it has ended, and counted, anybody.
+            // The notification arrives before the kernel has killed a process and counted the kill.
             (self.look_at, self.looks_left) = (Some(now + LOOK_PAUSE), LOOKS);
         }
         if self.look_at.is_none_or(|at| now < at) {
@@ -73,21 +74,21 @@ impl<'a> Watch<'a> {
         }
         let is_first = self.alarm.is_none();
         if is_first {
-            // Before the look: what happens after that is told.
+            // Register before checking, so that no later OOM is missed.
             self.alarm = Alarm::set(Path::new(&self.group.folder)).ok();
         }
         let ended = excess(self.group).is_some();
         self.looks_left = if ended { 0 } else { self.looks_left.saturating_sub(1) };
         self.look_at = match self.alarm {
             Some(_) if ended || !is_first => (self.looks_left > 0).then(|| now + LOOK_PAUSE),
-            // What was told just before there was an alarm may be counted only now.
+            // An OOM just before the registration may not have been counted yet.
             Some(_) | None => Some(now + UNTOLD_PAUSE),
         };
         ended
     }
 }
 
-/// Returns what was used and allowed, if the kernel ended something for it.
+/// Returns the peak usage and the limit if the kernel has OOM-killed a process in the cgroup.
 pub(super) fn excess(group: &MemoryGroup) -> Option<Excess> {
     let folder = Path::new(&group.folder);
     let (counts, peak, limit) = if group.unified {
@@ -100,13 +101,13 @@ pub(super) fn excess(group: &MemoryGroup) -> Option<Excess> {
     if ended == 0 {
         return None;
     }
-    // A command beside whose group there are others in its container has no limit but that of all of them.
+    // A command whose cgroup has siblings in its container is only limited by their common parent.
     let limited = folder
         .parent()
         .filter(|all| read_number(folder, limit).is_none() && read_number(all, limit).is_some());
     let limited = limited.unwrap_or(folder);
     let allowed_bytes = read_number(limited, limit).unwrap_or(u64::MAX);
-    // Older kernels do not keep the peak of version 2.
+    // Older kernels do not track the peak in cgroup v2.
     let used_bytes = read_number(limited, peak).unwrap_or(allowed_bytes);
     Some(Excess { port: None, disk: false, used_bytes, allowed_bytes })
 }
@@ -116,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_the_kernel_ended_counts() {
+    fn only_oom_kills_count_as_exceeding_the_limit() {
         let folder = tempfile::tempdir().unwrap();
         let put = |file: &str, text: &str| fs::write(folder.path().join(file), text).unwrap();
         let group = |unified| MemoryGroup { folder: folder.path().display().to_string(), unified };
@@ -129,7 +130,7 @@ mod tests {
             excess(&group(true)),
             Some(Excess { port: None, disk: false, used_bytes: 100, allowed_bytes: 100 })
         );
-        // The same with others beside it: what it may use is written above it.
+        // The same with sibling cgroups: the limit is set on the parent.
         let own = folder.path().join("own");
         fs::create_dir(&own).unwrap();
         fs::write(own.join("memory.events"), "oom_kill 1\n").unwrap();
@@ -146,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_look_is_due_after_a_while_and_after_an_alarm() {
+    fn a_check_is_due_after_a_delay_and_after_a_notification() {
         let folder = tempfile::tempdir().unwrap();
         let count = |ended| {
             fs::write(folder.path().join("memory.oom_control"), format!("under_oom 0\noom_kill {ended}\n"))
@@ -161,15 +162,15 @@ mod tests {
         assert!(watch.look(now + FIRST_LOOK) && watch.alarm().is_some());
         assert_eq!(watch.due(), None);
         count(0);
-        // What the kernel would write.
+        // Simulate the kernel's notification.
         let event = watch.alarm().unwrap().try_clone_to_owned().unwrap();
         rustix::io::write(&event, &1_u64.to_ne_bytes()).unwrap();
-        assert!(!watch.look(now), "nobody was ended yet");
+        assert!(!watch.look(now), "no process was killed yet");
         assert!(!watch.look(now + LOOK_PAUSE) && watch.due().is_some());
         count(2);
         assert!(watch.look(now + 2 * LOOK_PAUSE));
         assert_eq!(watch.due(), None);
-        // The kernel told before there was an alarm, and counts after the first look.
+        // The OOM happens before the registration and is counted after the first check.
         count(0);
         let mut watch = Watch::new(&group, now).unwrap();
         assert!(!watch.look(now + FIRST_LOOK) && watch.alarm().is_some());

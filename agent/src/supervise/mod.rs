@@ -1,13 +1,14 @@
-//! The small process that stands between the agent and one command, and outlives the agent unless it is told not to.
+//! The shim: a small per-container process between the agent and a command. It outlives the agent unless its spec says
+//! otherwise.
 //!
 //! ```text
-//! nursery ──fork──► supervise <folder> ──lock, started──► command (process group of its own, in the sandbox)
-//!         SIGTERM, or the end of an agent that it must not outlive ─► TERM to the group, after the grace KILL ─┘
-//!                                      └── exit (whole at any moment) when nothing of the command is left
+//! zygote ──fork──► supervise <dir> ──lock, started──► command (in its own process group, in the sandbox)
+//!         SIGTERM, or exit of an agent it must not outlive ─► TERM to the group, KILL after the grace period ─┘
+//!                                      └── exit record (atomic) once all processes of the command are gone
 //! ```
-//! Owns the wait for the command and the end of everything that it started. Synchronous, no network. It refuses
-//! to start a command twice: the lock and the records in its folder are the proof. It has one command at a time; if that was short and
-//! left nothing, it may wait a moment for another one (`next.rs`).
+//! The shim waits for the command and kills everything that the command started. It is synchronous and uses no network.
+//! The lock and the records in its runtime directory guarantee that a command never starts twice. It runs one command
+//! at a time; after a short one that left no processes, it may briefly wait for another (`next.rs`).
 
 mod command;
 pub(crate) mod confinement;
@@ -31,8 +32,8 @@ use std::path::PathBuf;
 
 pub(crate) use run::kill_group;
 
-/// Supervises the command that is described in the folder named by the only argument, or does one of the smaller things that need a
-/// process of their own: `fetch`, `nursery` and `enter <folder>`. Returns the exit code for the process.
+/// Runs the shim for the container whose runtime directory is the only argument, or one of the helper processes:
+/// `fetch`, `nursery` (the zygote) and `enter <dir>`. Returns the process' exit code.
 ///
 /// The binary calls this, and nothing else, for its hidden subcommand `supervise`.
 pub fn supervise_main(arguments: impl IntoIterator<Item = OsString>) -> i32 {

@@ -1,5 +1,5 @@
-//! How a supervising process whose command has ended is given the next one. Owns the named pipe in the folder of its container: it can only
-//! be opened for writing while somebody listens, so a word never reaches a stranger, as a signal might.
+//! Shim reuse: hands the next command to an idle shim through a FIFO in its runtime directory. The FIFO can only be
+//! opened for writing while the shim has it open, so unlike a signal the message never reaches an unrelated process.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -16,27 +16,30 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::OFlags;
 
 const PIPE: &str = "next";
-/// What a pipe takes in one piece; no path is longer.
+/// The maximum atomic pipe write (`PIPE_BUF`); no path is longer.
 const PATH_BYTES: usize = 4096;
 
-/// How long a supervising process waits for another command.
+/// How long an idle shim waits for another command.
 pub(crate) const WAIT: Duration = Duration::from_secs(2);
 
-/// The listening end. It stays the same when its folder gets the name of another container.
+/// The read end of the FIFO. It stays valid when the runtime directory is renamed for another container.
 pub(super) struct Next(File);
 
 impl Next {
+    /// Creates and opens the FIFO.
+    ///
     /// # Errors
-    /// Whatever the operating system refuses.
+    /// Any I/O error.
     pub(super) fn listen(folder: &Path) -> io::Result<Self> {
-        // At one that is there, a process may still listen of which the agent has lost track.
+        // Replace an existing FIFO: a shim that the agent has lost track of may still be reading it.
         let _none = fs::remove_file(folder.join(PIPE));
         mkfifo(&folder.join(PIPE), Mode::S_IRUSR | Mode::S_IWUSR)?;
-        // For writing as well, or it would seem closed ever after the first word.
+        // Open for writing too, or it would report EOF after the first message.
         open(folder, OFlags::RDWR).map(Self)
     }
 
-    /// Returns the folder of the next container; nothing if none comes in time, the agent is gone, or this process is asked to end.
+    /// Returns the runtime directory of the next container. Returns `None` on timeout, if the agent has exited, or on a
+    /// termination signal.
     pub(super) fn wait(&mut self, signals: &SignalFd) -> Option<PathBuf> {
         let (input, deadline) = (io::stdin(), Instant::now() + WAIT);
         loop {
@@ -49,7 +52,7 @@ impl Next {
             poll(&mut ready, Some(&left)).ok()?;
             match ready.map(|one| !one.revents().is_empty()) {
                 [true, _, _] => return None,
-                // Before the word: what was meant for the last command must not end the next.
+                // Handle signals first: one that was meant for the last command must not kill the next.
                 [_, true, _] => {
                     if signals.read_signal().ok()??.ssi_signo != Signal::SIGCHLD as u32 {
                         return None;
@@ -67,10 +70,11 @@ impl Next {
     }
 }
 
-/// Tells the process that waits at a folder to supervise the container that is there now. It may be just about to leave.
+/// Tells the idle shim of a runtime directory to run the container that is now there. The shim may be about to exit, so
+/// success is no guarantee.
 ///
 /// # Errors
-/// Nobody waits there.
+/// No shim is waiting there.
 pub(crate) fn tell(folder: &Path) -> io::Result<()> {
     open(folder, OFlags::WRONLY)?.write_all(folder.as_os_str().as_bytes())
 }
@@ -85,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_last_who_listens_is_told() {
+    fn only_the_latest_listener_receives_the_message() {
         let folder = tempfile::tempdir().unwrap();
         assert!(tell(folder.path()).is_err());
         let mut lost = Next::listen(folder.path()).unwrap();

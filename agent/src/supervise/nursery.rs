@@ -1,12 +1,16 @@
-//! A small process that forks supervising processes for its agent, so that each of them costs a fork and not the start of a program. Owns
-//! its children's first and last word; between those they are on their own, and outlive it as they outlive the agent.
+//! The zygote: a small process that forks shims for its agent, so that each shim costs a fork rather than an exec. It
+//! reports the fork and the exit of each shim. Otherwise shims are independent, and they outlive both the zygote and
+//! the agent.
 //!
 //! ```text
-//! agent ── {"id":7,"folder":"…"} ─► nursery ──fork──► supervising process ──► command
+//! agent ── {"id":7,"folder":"…"} ─► zygote ──fork──► shim ──► command
 //!       ◄── 7 forked 4711 ── 7 started 4712 99 (or: 7 failed …) ── 7 ended ───┘
 //! ```
-//! One that stays for another command says `7 waits <wait status>` itself, and `7 started …` again if it gets one. The second number is the command's, the third tells since when the supervising process is there. One thread, and nothing open that a
-//! command would get but its three streams: what it forks begins as a new process would.
+//! In `started`, the numbers after the keyword are the command's PID and the shim's start time. A shim that stays for
+//! another command writes `7 waits <wait status>` itself, and `7 started …` again if it gets one.
+//!
+//! The zygote has one thread, and a command would inherit only its three standard streams, so a forked shim starts in
+//! the same state as a new process.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -23,21 +27,21 @@ use serde::{Deserialize, Serialize};
 
 use super::{command, descriptors, run};
 
-/// A wish to have a container supervised.
+/// A request to fork a shim for a container.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Request {
     pub(crate) id: u64,
     pub(crate) folder: PathBuf,
 }
 
-/// What it is called among the processes of a host.
+/// The zygote's subcommand and process name.
 pub(crate) const NAME: &str = "nursery";
 
-/// The line by which its agent asks whether it still works, and the answer.
+/// The agent's ping; `PRESENT` is the response.
 pub(crate) const ROLL_CALL: &[u8] = b"\n";
 pub(crate) const PRESENT: &str = "present";
 
-/// Forks until the agent is gone. Returns the exit code of whichever process comes back.
+/// Forks shims until the agent exits. Returns the zygote's exit code; a forked shim exits without returning.
 pub(super) fn run() -> i32 {
     match serve() {
         Ok(Some(Request { id, folder })) => leave(run::run(&folder, Some(id))),
@@ -49,14 +53,14 @@ pub(super) fn run() -> i32 {
     }
 }
 
-/// Returns a request in the process that is to fulfil it, and nothing in this one once the agent is gone.
+/// Returns a request in the forked child that must handle it, and `None` in the zygote once the agent has exited.
 fn serve() -> io::Result<Option<Request>> {
-    // A signal to the agent's group is not for those who outlive it.
+    // Signals to the agent's process group must not reach the shims, which outlive it.
     let _already_apart = setsid();
-    // Once for all that it forks.
+    // Done once here for all shims.
     descriptors::keep_from_children()?;
     command::heed_signals()?;
-    // The first checksum of a process asks the processor what it can do, which a virtual machine takes long to answer.
+    // The first checksum in a process detects CPU features, which is slow in a virtual machine.
     std::hint::black_box(crc32c::crc32c(NAME.as_bytes()));
     let name = std::ffi::CString::new(NAME)?;
     prctl::set_name(&name)?;
@@ -82,7 +86,7 @@ fn serve() -> io::Result<Option<Request>> {
             continue;
         }
         let mut piece = [0; 4096];
-        // Without a lock that buffers: a child must not find half a request of somebody else.
+        // Read unbuffered: a child must not inherit part of another request in the stdin buffer.
         let count = rustix::io::read(&input, &mut piece)?;
         if count == 0 {
             return Ok(None);
@@ -102,17 +106,17 @@ fn serve() -> io::Result<Option<Request>> {
                     children.insert(pid, id);
                     say(&format!("{id} forked {pid}"))?;
                 }
-                // The host may have no room for another process now, and a moment later it may.
-                Err(error) => say(&format!("{id} failed fork a supervising process: {error}\n{id} ended"))?,
+                // Forking can fail temporarily, so only this request fails.
+                Err(error) => say(&format!("{id} failed cannot fork a shim: {error}\n{id} ended"))?,
             }
         }
     }
 }
 
-/// Returns the child's id, and nothing in the child.
-#[expect(unsafe_code, reason = "a process that is to go on as another one has to fork")]
+/// Forks. Returns the child's PID in the parent and `None` in the child.
+#[expect(unsafe_code, reason = "continuing in a child process without exec requires fork")]
 fn begin() -> io::Result<Option<i32>> {
-    // SAFETY: this process has one thread, so no lock is held by another one that the child would miss.
+    // SAFETY: this process is single-threaded, so the child cannot inherit a lock held by another thread.
     match unsafe { fork() }? {
         ForkResult::Parent { child } => Ok(Some(child.as_raw())),
         ForkResult::Child => {
@@ -122,10 +126,10 @@ fn begin() -> io::Result<Option<i32>> {
     }
 }
 
-/// Ends a process that was forked, without what a program does at its end: that belongs to the one it was copied from.
-#[expect(unsafe_code, reason = "there is no safe call that leaves out the end of a program")]
+/// Exits a forked process without running the exit handlers, which belong to the parent.
+#[expect(unsafe_code, reason = "no safe function exits without running exit handlers")]
 fn leave(code: i32) -> ! {
-    // SAFETY: nothing waits to be written, since every word is written at once.
+    // SAFETY: no output is buffered, since every line is flushed immediately.
     unsafe { libc::_exit(code) }
 }
 
@@ -138,7 +142,7 @@ fn reap(children: &mut BTreeMap<i32, u64>) -> io::Result<()> {
     Ok(())
 }
 
-/// One write, so that words of several processes do not mix.
+/// Writes a line with a single `write`, so that the lines of several processes do not interleave.
 fn say(line: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(format!("{line}\n").as_bytes())?;

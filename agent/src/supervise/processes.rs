@@ -1,4 +1,5 @@
-//! Looks at processes through /proc and signals them. Owns what tells one process from a later one with the same id.
+//! Process inspection through `/proc`, and signalling. A process is identified by its PID and start time, to guard
+//! against PID reuse.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,15 +14,17 @@ use nix::unistd::Pid;
 use super::records::{Earlier, Started};
 use crate::containerizer::read_short;
 
-/// Variable by which all processes of a container can be found, whatever they did to their group and session.
+/// Environment variable that marks all processes of a container, even those that changed their process group or
+/// session.
 pub(crate) const CONTAINER_VARIABLE: &str = "TEPUI_CONTAINER_ID";
 
-/// How long a supervising process may need beyond the grace of a kill: it may wait for a process that no signal reaches, or for a busy disk.
+/// Time that a shim may need beyond the kill grace period: it may be waiting for an uninterruptible process or a busy
+/// disk.
 pub(crate) const OVERDUE: Duration = Duration::from_secs(60);
-/// And one that does nothing at all, because somebody stopped it.
+/// The same allowance for a shim that is stopped (SIGSTOP) and so makes no progress.
 pub(crate) const STOPPED_OVERDUE: Duration = Duration::from_secs(10);
 
-/// What /proc says about a process.
+/// Fields of `/proc/<pid>/stat`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stat {
     pub(crate) pid: i32,
@@ -29,22 +32,22 @@ pub(crate) struct Stat {
     pub(crate) session: i32,
     /// In clock ticks since boot.
     pub(crate) start_time: u64,
-    /// It has ended and waits for its parent.
+    /// It has exited and has not been reaped.
     pub(crate) zombie: bool,
-    /// Somebody has stopped it; it does nothing until it is told to go on.
+    /// It is stopped and does nothing until it is resumed.
     pub(crate) stopped: bool,
-    /// Time on a processor, its own and that of ended children it has waited for, in clock ticks.
+    /// CPU time in clock ticks, including that of reaped children.
     pub(crate) user_ticks: u64,
     pub(crate) system_ticks: u64,
     pub(crate) threads: u32,
-    /// Memory in use, in pages.
+    /// Resident set size, in pages.
     pub(crate) rss_pages: u64,
 }
 
-/// Returns what is known of a process, or `None` if there is none.
+/// Returns the status of a process, or `None` if it does not exist.
 pub(crate) fn stat(pid: i32) -> Option<Stat> {
     let text = read_short(Path::new(&format!("/proc/{pid}/stat"))).ok()?;
-    // The name stands in parentheses and may contain anything, parentheses too.
+    // The name is in parentheses and may contain any character, including parentheses.
     let fields: Vec<&str> = text.get(text.rfind(')')? + 1..)?.split_whitespace().collect();
     let number = |place: usize| fields.get(place).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
     Some(Stat {
@@ -61,7 +64,7 @@ pub(crate) fn stat(pid: i32) -> Option<Stat> {
     })
 }
 
-/// Returns all processes of the host that this one may see.
+/// Returns all processes that are visible to this one.
 pub(crate) fn all() -> Vec<Stat> {
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
     entries
@@ -71,12 +74,12 @@ pub(crate) fn all() -> Vec<Stat> {
         .collect()
 }
 
-/// Returns all processes below this one, ended ones excepted.
+/// Returns all descendants of `root`, except zombies.
 pub(crate) fn descendants(root: i32) -> Vec<i32> {
     Family::look().descendants(root)
 }
 
-/// The processes of a host by their parents, at one look.
+/// A snapshot of the process tree, indexed by parent.
 pub(crate) struct Family(BTreeMap<i32, Vec<Stat>>);
 
 impl Family {
@@ -88,12 +91,12 @@ impl Family {
         Self(children)
     }
 
-    /// Returns all processes below this one, ended ones excepted.
+    /// Returns all descendants of `root`, except zombies.
     pub(crate) fn descendants(&self, root: i32) -> Vec<i32> {
         let mut found = Vec::new();
         let mut open = vec![root];
         while let Some(parent) = open.pop() {
-            // With numbers that were used again during the look, the root may seem to be below itself.
+            // If PIDs were reused during the scan, the root may appear to be its own descendant.
             for child in self.0.get(&parent).into_iter().flatten().filter(|child| child.pid != root) {
                 open.push(child.pid);
                 if !child.zombie {
@@ -105,8 +108,7 @@ impl Family {
     }
 }
 
-/// Returns the processes that a supervising process left behind: those of its session, and those that carry the mark of its
-/// container.
+/// Returns the processes that a shim left behind: those in its session and those with its container's marker variable.
 pub(crate) fn leftovers(container_id: &str, started: Option<Started>) -> Vec<i32> {
     let mark = format!("{CONTAINER_VARIABLE}={container_id}");
     let own = std::process::id().cast_signed();
@@ -128,24 +130,24 @@ fn has_variable(pid: i32, mark: &str) -> bool {
     environment.split(|byte| *byte == 0).any(|variable| variable == mark.as_bytes())
 }
 
-/// Returns whether this very process still runs.
+/// Returns whether this exact process is still running.
 pub(crate) fn is_alive(started: Started) -> bool {
     stat(started.pid).is_some_and(|found| found.start_time == started.start_time && !found.zombie)
 }
 
-/// Returns how long ago it took on its command, in milliseconds.
+/// Returns the time since the shim took on its current command, in milliseconds.
 pub(crate) fn age_ms(started: Started) -> u64 {
     let began_ms = started.start_time.saturating_mul(1000) / rustix::param::clock_ticks_per_second().max(1);
     since_boot_ms().saturating_sub(started.earlier.map_or(began_ms, |earlier| earlier.until_ms))
 }
 
-/// Returns how long the host has been up, in milliseconds.
+/// Returns the host's uptime in milliseconds.
 pub(crate) fn since_boot_ms() -> u64 {
     let now = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME);
     now.map_or(0, |now| u64::try_from(Duration::from(now).as_millis()).unwrap_or(0))
 }
 
-/// Returns the life of this process and of the children that it has collected, until now.
+/// Returns the current time since boot and the CPU time used so far by this process and its reaped children.
 pub(super) fn so_far() -> Earlier {
     let mut all = Earlier { until_ms: since_boot_ms(), ..Earlier::default() };
     for usage in [UsageWho::RUSAGE_SELF, UsageWho::RUSAGE_CHILDREN].into_iter().flat_map(getrusage) {
@@ -155,9 +157,9 @@ pub(super) fn so_far() -> Earlier {
     all
 }
 
-/// Sends a signal; a process that is gone already is as good as signalled.
+/// Sends a signal. It is not an error if the process has already exited.
 pub(crate) fn signal(pid: i32, signal: Signal) {
-    // Ids below 2 mean everybody, one's own group, or the first process: never a task.
+    // PIDs below 2 address all processes, a process group, or init; never a task.
     if pid > 1 {
         let _gone = kill(Pid::from_raw(pid), signal);
     }
@@ -174,7 +176,7 @@ mod tests {
         let started = Started { pid: own, start_time: me.start_time, earlier: None };
         assert!(is_alive(started) && !is_alive(Started { start_time: me.start_time + 1, ..started }));
         assert!(age_ms(started) < 3_600_000);
-        // However old the process is.
+        // The age of a reused shim counts from its current command.
         let earlier = so_far();
         let age_ms = age_ms(Started { start_time: 0, earlier: Some(earlier), ..started });
         assert!(age_ms <= since_boot_ms() - earlier.until_ms);

@@ -1,5 +1,5 @@
-//! The files in a container's folder: what the agent and a supervising process tell each other. Owns their format; an unknown
-//! one is refused with its number.
+//! Record files in a container's runtime directory, through which the agent and the shim communicate. Defines their
+//! format. A record of an unknown format version is rejected with an error that names the version.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -23,121 +23,122 @@ const STARTED_DRAFT: &str = "started.new";
 const KILL: &str = "kill";
 const EXIT: &str = "exit";
 const EXIT_DRAFT: &str = "exit.new";
-/// Longer than exit records are, but for the longest reasons.
+/// Space reserved for an exit record; enough for all but the longest messages.
 const EXIT_BYTES: usize = 2048;
 
-/// What to run. Written by the agent before it starts the supervising process.
+/// Specification of the command to run. The agent writes it before starting the shim.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Spec {
     pub(crate) container_id: String,
-    /// The working directory; `stdout` and `stderr` are appended to there.
+    /// The working directory. Output is appended to `stdout` and `stderr` in it.
     pub(crate) sandbox: String,
     pub(crate) program: String,
-    /// What the program sees as its own name, where it is not the program's path.
+    /// `argv[0]`, if it differs from `program`.
     pub(crate) name: Option<String>,
     pub(crate) arguments: Vec<String>,
-    /// Added to what the supervising process itself has.
+    /// Added to the shim's own environment.
     pub(crate) environment: Vec<(String, String)>,
     pub(crate) grace_ms: u64,
-    /// It is to end when the agent ends: the supervising process finds that out by the end of its standard input.
+    /// The command must terminate when the agent does, which the shim detects by its stdin closing.
     #[serde(default)]
     pub(crate) ends_with_agent: bool,
     #[serde(default)]
     pub(crate) confinement: Confinement,
-    /// What the sandbox may take, if its agent minds.
+    /// Disk quota of the sandbox, if the agent enforces quotas.
     #[serde(default)]
     pub(crate) disk_bytes: Option<u64>,
-    /// What the command sees of its host, if that is not all.
+    /// Namespaces and mounts of the command; `None` uses the host's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) view: Option<View>,
-    /// Where it reads and writes, if that is not nothing and two files.
+    /// Standard streams of the command; `None` uses `/dev/null` and the two files in the sandbox.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) streams: Option<Streams>,
-    /// Folder of the container that this one is in, and ends with.
+    /// Runtime directory of the parent container. This container terminates with it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) outer: Option<String>,
-    /// The agent may have another command for the supervising process afterwards.
+    /// The agent may have another command for the shim afterwards.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) stays: bool,
 }
 
 impl Spec {
-    /// Whether its supervising process needs no threads and no namespaces for it, and so is afterwards what it was before.
+    /// Returns whether the shim needs no threads or namespaces for this command, so that its state is unchanged
+    /// afterwards.
     pub(crate) fn is_plain(&self) -> bool {
         self.view.is_none() && self.streams.is_none() && self.outer.is_none()
     }
 }
 
-/// The control groups of a container; paths.
+/// The cgroup paths of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Groups {
-    /// Those that its command enters.
+    /// The cgroups that the command joins.
     #[serde(default)]
     pub(crate) enter: Vec<String>,
     #[serde(default)]
     pub(crate) memory: Option<MemoryGroup>,
-    /// Of version 2, with or without controllers: all of it can be killed at once.
+    /// The v2 cgroup, with or without controllers. All its processes can be killed at once.
     #[serde(default)]
     pub(crate) unified: Option<String>,
-    /// Counts processes, and can keep more from beginning.
+    /// The `pids` cgroup, which counts processes and can prevent forks.
     #[serde(default)]
     pub(crate) pids: Option<String>,
 }
 
-/// The group that limits memory.
+/// The memory cgroup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MemoryGroup {
     pub(crate) folder: String,
-    /// It is of version 2.
+    /// Whether it is a v2 cgroup.
     pub(crate) unified: bool,
 }
 
-/// What a container used too much of.
+/// A resource limit that a container exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Excess {
-    /// A port that it listened on and did not have; else what it used is disk or memory.
+    /// An unallocated port that it listened on. If `None`, it exceeded its disk or memory limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) port: Option<u16>,
-    /// Disk, or else memory.
+    /// `true` for disk, `false` for memory.
     pub(crate) disk: bool,
     pub(crate) used_bytes: u64,
     pub(crate) allowed_bytes: u64,
 }
 
-/// The supervising process. Written by it before it starts the command.
+/// Identity of the shim, which writes this record before starting the command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Started {
     pub(crate) pid: i32,
-    /// In clock ticks since boot: tells it from a later process with the same id.
+    /// In clock ticks since boot. Distinguishes the shim from a later process with the same PID.
     pub(crate) start_time: u64,
-    /// If it has supervised other commands before this one.
+    /// Set if the shim has run other commands before this one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) earlier: Option<Earlier>,
 }
 
-/// What of the life of a supervising process belongs to other commands.
+/// The part of a shim's lifetime and CPU time that belongs to earlier commands.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Earlier {
-    /// Since boot.
+    /// When the current command took over, in milliseconds since boot.
     pub(crate) until_ms: u64,
-    /// On a processor: its own time and theirs.
+    /// CPU time of the shim and its earlier commands.
     pub(crate) user_ms: u64,
     pub(crate) system_ms: u64,
 }
 
-/// A wish to end the command. Written by the agent before it sends SIGTERM.
+/// A request to kill the command. The agent writes it before sending SIGTERM to the shim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Kill {
     pub(crate) grace_ms: u64,
-    /// Why the agent ends it by itself.
+    /// The exceeded limit, if that is why the agent kills the container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) excess: Option<Excess>,
 }
 
-/// The end. Nothing is started in a folder that has this.
+/// How a container terminated. No command is started in a directory that has this record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ExitRecord {
-    /// Raw wait status.
+    /// The command exited; `status` is its raw wait status.
     Ended {
         status: i32,
         kill_asked: bool,
@@ -146,28 +147,29 @@ pub(crate) enum ExitRecord {
     },
     NotStarted {
         message: String,
-        /// An agent wrote it that found nobody here: the command may still be started, elsewhere.
+        /// Written by a recovering agent that found no shim here, so the command may still be started in another
+        /// container.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         left: bool,
     },
-    /// Nobody saw the end; nothing of the command is left.
+    /// The exit was not observed. No process of the command is left.
     Unseen { message: String },
 }
 
 #[derive(Serialize, Deserialize)]
 struct Sealed<'a> {
     format: u32,
-    /// Of the body as it is written. Earlier builds write none and pass over it.
+    /// Checksum of the body as written. Older versions neither write nor check it.
     crc32c: Option<u32>,
-    /// Name of the folder that it was written in. A folder that was passed on may have the records of its last container again after a loss of
-    /// power.
+    /// Name of the directory that the record was written in. After a power loss, a reused directory may again contain
+    /// the records of its previous container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     of: Option<String>,
     #[serde(borrow)]
     body: &'a RawValue,
 }
 
-/// Read before the rest, which may be anything in another format.
+/// Reads only the format version, since the other fields may differ in another version.
 #[derive(Deserialize)]
 struct FormatOnly {
     format: u32,
@@ -189,7 +191,7 @@ fn checksum(body: &RawValue) -> u32 {
 
 fn write<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
     let bytes = encode(path.parent(), value)?;
-    // Over what is there: a file that is emptied first gives its room back and asks for it again, which may wait for the disk.
+    // Overwrite in place: truncating first would free and reallocate blocks, which may wait for the disk.
     let file = File::options().create(true).truncate(false).write(true).open(path)?;
     replace(&file, &bytes)
 }
@@ -225,7 +227,7 @@ fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
         return Ok(None);
     }
     if sealed.crc32c.is_some_and(|written| written != checksum(sealed.body)) {
-        return Err(invalid(format!("{} is damaged: its checksum is wrong", path.display())));
+        return Err(invalid(format!("{} is corrupt: checksum mismatch", path.display())));
     }
     serde_json::from_str(sealed.body.get()).map(Some).map_err(|error| invalid(error.to_string()))
 }
@@ -235,10 +237,11 @@ pub(crate) fn write_spec(folder: &Path, spec: &Spec) -> io::Result<()> {
 }
 
 pub(crate) fn read_spec(folder: &Path) -> io::Result<Spec> {
-    read(&folder.join(SPEC))?.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "no specification"))
+    read(&folder.join(SPEC))?
+        .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the container has no spec file"))
 }
 
-/// Whole at any moment, but a loss of power may lose it: then the process is gone as well.
+/// Writes the record atomically but not durably. If a power loss drops it, the process is gone too.
 pub(crate) fn write_started(folder: &Path, started: Started) -> io::Result<()> {
     let draft = folder.join(STARTED_DRAFT);
     write(&draft, &started)?;
@@ -259,24 +262,26 @@ pub(crate) fn read_kill(folder: &Path) -> io::Result<Option<Kill>> {
     read(&folder.join(KILL))
 }
 
-/// Makes sure that whoever holds this lock has room for an exit record, even if the command fills the disk.
+/// Reserves space for the exit record in the lock file, so that it can be written even if the command fills the disk.
 pub(crate) fn reserve_exit(lock: &File) -> io::Result<()> {
     lock.write_all_at(&[b' '; EXIT_BYTES], 0)
 }
 
-/// Whole at any moment, but a loss of power may take it back or leave half of it: to wait for the disk would cost more than the command does.
+/// Writes the exit record atomically but not durably: a power loss may drop or tear it. An fsync would cost more than a
+/// short command does.
 pub(crate) fn write_exit(folder: &Path, exit: &ExitRecord) -> io::Result<()> {
     write_reserved_exit(folder, &open_lock(folder)?, exit)
 }
 
-/// Likewise for whoever has the lock open: the record goes into that file, where there is room for it, and only then it gets its second name.
+/// Like `write_exit`, for a caller that has the lock file open. Writes the record into the space reserved there, then
+/// hard-links the file as `exit`.
 pub(crate) fn write_reserved_exit(folder: &Path, lock: &File, exit: &ExitRecord) -> io::Result<()> {
     let mut bytes = encode(Some(folder), exit)?;
-    // Over whatever somebody wrote there who did not come to the name. Spaces behind a record say nothing.
+    // Overwrite anything left by a writer that died before linking. Trailing spaces are ignored by the parser.
     bytes.resize(bytes.len().max(EXIT_BYTES), b' ');
     replace(lock, &bytes)?;
     fs::hard_link(folder.join(LOCK), folder.join(EXIT)).or_else(|_| {
-        // Half a record has the name since a loss of power, or this file system knows no second names.
+        // A torn record from a power loss has that name, or the file system does not support hard links.
         let draft = folder.join(EXIT_DRAFT);
         write(&draft, exit)?;
         fs::rename(draft, folder.join(EXIT))
@@ -287,29 +292,30 @@ pub(crate) fn read_exit(folder: &Path) -> io::Result<Option<ExitRecord>> {
     read(&folder.join(EXIT))
 }
 
-/// Makes the folder of a container that has ended that of one which has not begun. No file is made or freed: that is what takes long.
+/// Turns the runtime directory of a terminated container into that of a new one. It avoids creating or freeing inodes,
+/// which is the slow part.
 ///
 /// # Errors
-/// Whatever the operating system refuses. The folder has its old name then.
+/// Any I/O error. The directory then keeps its old name.
 pub(crate) fn pass_on(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from.join(STARTED), from.join(STARTED_DRAFT))?;
     fs::remove_file(from.join(EXIT))?;
     fs::rename(from, to)
 }
 
-/// Removes the folder of a container.
+/// Removes the runtime directory of a container.
 ///
 /// # Errors
-/// Whatever the operating system refuses; that there is no folder is none.
+/// Any I/O error, except that the directory does not exist.
 pub(crate) fn remove(folder: &Path) -> io::Result<()> {
     remove_spec(folder)?;
     unless_missing(fs::remove_dir_all(folder))
 }
 
-/// Removes the specification: a supervising process that comes late finds nothing to start.
+/// Removes the spec, so that a late shim finds nothing to start.
 ///
 /// # Errors
-/// Whatever the operating system refuses; that there is none is none.
+/// Any I/O error, except that the spec does not exist.
 pub(crate) fn remove_spec(folder: &Path) -> io::Result<()> {
     unless_missing(fs::remove_file(folder.join(SPEC)))
 }
@@ -318,19 +324,19 @@ fn unless_missing(removed: io::Result<()>) -> io::Result<()> {
     removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
-/// Waits until nobody supervises the container any more. Blocking, however long that takes.
+/// Waits until the container's shim has released its lock. Blocks without a timeout.
 ///
 /// # Errors
-/// Whatever the operating system refuses.
+/// Any I/O error.
 pub(crate) fn await_end(folder: &Path) -> io::Result<()> {
     File::open(folder.join(LOCK))?.lock_shared()
 }
 
-/// Takes the folder for this process, or returns `None` if a living supervising process holds it. The kernel gives it back
-/// when the process ends, however it ends.
+/// Locks the runtime directory, or returns `None` if a live shim holds the lock. The kernel releases the lock when the
+/// process exits for any reason.
 ///
 /// # Errors
-/// Whatever the operating system refuses.
+/// Any I/O error.
 pub(crate) fn try_lock(folder: &Path) -> io::Result<Option<File>> {
     let file = open_lock(folder)?;
     match file.try_lock() {
@@ -349,7 +355,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_survive_and_an_unknown_format_is_named() {
+    fn records_round_trip_and_an_unknown_format_is_reported() {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path();
         assert_eq!(read_exit(folder).unwrap(), None);
@@ -363,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_does_not_become_a_success_by_one_bit() {
+    fn a_flipped_bit_in_the_exit_status_is_detected() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join(EXIT);
         write_exit(folder.path(), &ExitRecord::Ended { status: 1, kill_asked: false, excess: None }).unwrap();
@@ -372,7 +378,7 @@ mod tests {
         assert!(read_exit(folder.path()).unwrap_err().to_string().contains("checksum"));
     }
 
-    /// As the first build wrote them. A supervising process outlives its agent and may be of an earlier build, or of a later one.
+    /// Records as the first version wrote them. A shim outlives its agent and may be of an older or a newer version.
     #[test]
     fn records_of_the_first_build_are_read() {
         let folder = tempfile::tempdir().unwrap();
@@ -409,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_of_a_newer_build_is_refused_by_file_and_number_and_stays() {
+    fn a_record_of_a_newer_format_is_rejected_and_left_unchanged() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join(EXIT);
         let newer = r#"{"format":2,"body":{"Vanished":{}}}"#;
@@ -420,26 +426,26 @@ mod tests {
     }
 
     #[test]
-    fn an_exit_record_is_whole_whatever_was_written_before() {
+    fn an_exit_record_overwrites_any_previous_content() {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path();
         let lock = try_lock(folder).unwrap().unwrap();
         reserve_exit(&lock).unwrap();
-        // Of one who was killed before the record had its name.
+        // Left by a shim that was killed before it linked the record.
         lock.write_all_at(&[b'x'; 2 * EXIT_BYTES], 0).unwrap();
         assert_eq!(read_exit(folder).unwrap(), None);
         let ended = ExitRecord::Ended { status: 0, kill_asked: false, excess: None };
         write_reserved_exit(folder, &lock, &ended).unwrap();
         assert_eq!(read_exit(folder).unwrap(), Some(ended));
-        assert!(try_lock(folder).unwrap().is_none(), "it is held still");
-        // Another one takes its place, as after half a record.
+        assert!(try_lock(folder).unwrap().is_none(), "the lock must still be held");
+        // A second record replaces the first, as it would a torn one.
         let long = ExitRecord::Unseen { message: "m".repeat(3 * EXIT_BYTES) };
         write_exit(folder, &long).unwrap();
         assert_eq!(read_exit(folder).unwrap(), Some(long));
     }
 
     #[test]
-    fn a_folder_has_one_holder() {
+    fn the_directory_lock_is_exclusive() {
         let folder = tempfile::tempdir().unwrap();
         let held = try_lock(folder.path()).unwrap();
         assert!(held.is_some());
@@ -449,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_is_passed_on_says_nothing_of_its_last_container_even_after_a_loss_of_power() {
+    fn a_reused_directory_shows_no_old_records_even_after_a_power_loss() {
         let all = tempfile::tempdir().unwrap();
         let [first, second, third] = ["1", "2", "3"].map(|name| all.path().join(name));
         let run = |folder: &Path, pid| {
@@ -464,7 +470,7 @@ mod tests {
         pass_on(&first, &second).unwrap();
         assert_eq!(said(&second), (None, None));
         run(&second, 2);
-        // Only the new name has reached the disk.
+        // Simulates a power loss in which only the rename reached the disk.
         fs::rename(&second, &third).unwrap();
         assert_eq!(said(&third), (None, None));
     }

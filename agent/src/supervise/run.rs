@@ -1,4 +1,5 @@
-//! The life of one supervising process, from the lock to the exit record, and perhaps again. Owns the order of those steps.
+//! Main loop of the shim: takes the lock, starts the command, waits for it and writes the exit record, then possibly
+//! repeats this for another command.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -24,29 +25,29 @@ use crate::containerizer::{has_inner, read_number};
 use crate::gc;
 use crate::layout::is_full;
 
-/// Exit codes of the supervising process itself; the agent reads the exit record, these are for people.
+/// Exit codes of the shim itself. They are only for debugging; the agent reads the exit record.
 const OK: i32 = 0;
 pub(super) const FAILED: i32 = 1;
 pub(super) const USAGE: i32 = 2;
 const NOT_MINE: i32 = 3;
 
-/// Characters of one message, each of up to four bytes: a pipe takes 4,096 bytes in one piece.
+/// Maximum characters per status line. Each takes up to four bytes, and a pipe write is atomic up to 4,096 bytes.
 const WORDS_MAX: usize = 1000;
 
-/// How long killed processes may take to disappear (one that waits for a disk may take for ever).
+/// How long killed processes may take to disappear. One that waits for a disk may never do so.
 const REAP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Between two attempts to write something on a full disk.
+/// Retry interval for writing to a full disk.
 const ROOM_PAUSE: Duration = Duration::from_secs(1);
 
-/// After a command that ran longer, a new container for the next one is not worth saving.
+/// The shim is reused only after commands shorter than this. For longer ones the saving is negligible.
 const SHORT: Duration = Duration::from_secs(1);
 
-/// Of the thread that waits for the end of the container around this one.
+/// Stack size of the thread that waits for the parent container to terminate.
 const TIE_STACK_BYTES: usize = 128 << 10;
 
-/// `folder` is a whole path: this process goes elsewhere. `id` is what whoever forked this process calls the container; without one, it has
-/// its agent's ear alone.
+/// Runs the shim and returns its exit code. `folder` must be absolute, because the working directory changes. `id` is
+/// the zygote's request ID; without one, the shim has its own pipe to the agent.
 pub(super) fn run(folder: &Path, id: Option<u64>) -> i32 {
     let (mut folder, mut own, mut next) = (folder.to_owned(), None, None);
     loop {
@@ -54,7 +55,7 @@ pub(super) fn run(folder: &Path, id: Option<u64>) -> i32 {
             Ok(status) => status,
             Err(code) => return code,
         };
-        // Containers inside this one are made sure of by the agent, when this process is gone.
+        // The agent finalizes nested containers only after this shim has exited.
         if has_inner(&folder) || std::env::set_current_dir("/").is_err() {
             return OK;
         }
@@ -67,7 +68,7 @@ pub(super) fn run(folder: &Path, id: Option<u64>) -> i32 {
     }
 }
 
-/// This process, once it is ready for commands.
+/// State of the shim process once it is ready to run commands.
 struct Own {
     started: Started,
     signals: SignalFd,
@@ -76,23 +77,25 @@ struct Own {
 impl Own {
     fn new(id: Option<u64>) -> io::Result<Self> {
         if id.is_none() {
-            // Whoever forks others has done so for all of them.
+            // The zygote has already done this for the shims that it forks.
             descriptors::keep_from_children()?;
             command::heed_signals()?;
         }
-        // Fails only for a leader of a process group, and then this process is apart from the agent already.
+        // Fails only for a process group leader, which is already separate from the agent.
         let _already_apart = setsid();
         prctl::set_child_subreaper(true)?;
         let pid = std::process::id().cast_signed();
         let start_time = processes::stat(pid).map(|stat| stat.start_time).unwrap_or_default();
-        // Whoever reads the record may send a signal at once: it must be waited for by then, and not end this process.
+        // Block signals before the `started` record is written: a reader may signal at once, and that must not kill the
+        // shim.
         Ok(Self { started: Started { pid, start_time, earlier: None }, signals: hold_signals()? })
     }
 }
 
-/// Sees one container through. Returns the wait status of its command if this process may stay for another one, else the code to end with.
+/// Runs one container to completion. Returns `Ok` with the command's wait status if the shim may be reused, or `Err`
+/// with the shim's exit code.
 fn attend(folder: &Path, id: Option<u64>, own: &mut Option<Own>) -> Result<i32, i32> {
-    // Held until the very end: whoever gets the lock knows that nobody supervises any more.
+    // Held until the very end: a process that gets the lock knows that no shim is in charge any more.
     let lock = records::try_lock(folder).map_err(|_| FAILED)?.ok_or(NOT_MINE)?;
     let has_begun = records::read_started(folder).map_err(|_| FAILED)?.is_some();
     if has_begun || records::read_exit(folder).map_err(|_| FAILED)?.is_some() {
@@ -109,15 +112,15 @@ fn attend(folder: &Path, id: Option<u64>, own: &mut Option<Own>) -> Result<i32, 
                 return Ok(*status);
             }
             (Ok(()), _) => return Err(OK),
-            // Nobody else knows how it ended; that it has not begun was said.
+            // Retry, because only this shim knows the exit status. A failure to start was already reported on stdout.
             (Err(error), ExitRecord::Ended { .. }) if is_full(&error) => thread::sleep(ROOM_PAUSE),
             (Err(_), _) => return Err(FAILED),
         }
     }
 }
 
-/// Starts the command and waits for its end; says as well whether it was short and left nothing, if the agent wants to know. An error means
-/// that it was not started.
+/// Starts the command and waits for it to exit. Also returns whether the shim can be reused: the agent asked for that,
+/// and the command was short and left no processes. An error means that the command was not started.
 fn supervise(
     folder: &Path,
     lock: &File,
@@ -131,7 +134,7 @@ fn supervise(
         None => own.insert(Own::new(id)?),
     };
     records::write_started(folder, *started)?;
-    // Before there are other threads.
+    // Must happen before other threads exist.
     let mut ends = streams::open(folder, &spec)?;
     let silence = ends.held.take().map(Held::serve).transpose()?;
     if let Some(outer) = &spec.outer {
@@ -143,11 +146,11 @@ fn supervise(
     let mut ending = Ending { folder, spec: &spec, pid, force_at: None, forced: false };
     let (status, childless) = ending.wait(signals);
     let (kill_asked, excess) = (ending.force_at.is_some(), ending.excess());
-    // Looking through all processes of the host is only worth it if something was left behind.
+    // Scanning all processes of the host is only worthwhile if some were left behind.
     if !childless {
         end_stragglers(&spec, pid);
     }
-    // Checks run commands in there that are not below this process.
+    // Check commands run in the cgroup but are not descendants of the shim.
     let groups = &spec.confinement.groups;
     let is_empty =
         groups.pids.as_ref().is_some_and(|pids| read_number(Path::new(pids), "pids.current") == Some(0));
@@ -158,15 +161,17 @@ fn supervise(
     if let Some(silence) = silence {
         silence.wait();
     }
-    // With processes of its own, the first of them waited for the command.
+    // With a PID namespace, its init process reaped the command.
     let status = voice.as_mut().and_then(Voice::status).unwrap_or(status);
-    // Before the exit record: with that the agent may forget the task, and what it does not know it may sweep. This process is in the sandbox.
+    // Do this before writing the exit record, after which the agent may forget the task and garbage-collect its
+    // sandbox. The working directory is the sandbox.
     gc::restart_age(Path::new("."));
     let stays = spec.stays && is_clean && began.elapsed() < SHORT;
     Ok((ExitRecord::Ended { status, kill_asked, excess }, stays))
 }
 
-/// Keeps signals from this process and its threads until they are asked for. The last two are for nobody, and must not end it either.
+/// Blocks the signals for this process and its threads, and returns a signalfd for them. SIGUSR1 and SIGUSR2 are unused
+/// but must not kill the shim.
 fn hold_signals() -> io::Result<SignalFd> {
     let mut signals = SigSet::empty();
     for signal in [Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGUSR1, Signal::SIGUSR2] {
@@ -176,12 +181,12 @@ fn hold_signals() -> io::Result<SignalFd> {
     Ok(SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?)
 }
 
-/// Asks this process to end its command as soon as the container around it has ended; nothing of this one is left a moment later. Signals must
-/// be held already.
+/// Starts a thread that makes this shim kill its command, without a grace period, when the parent container terminates.
+/// Signals must already be blocked.
 fn end_with_outer(own: i32, folder: &Path, outer: &str) -> io::Result<()> {
     let (folder, outer) = (folder.to_owned(), PathBuf::from(outer));
     let watch = move || {
-        // Without a lock there is no container.
+        // An error means that the lock file, and so the parent, is gone.
         let _ended = records::await_end(&outer);
         let _without_grace = records::write_kill(&folder, Kill { grace_ms: 0, excess: None });
         processes::signal(own, Signal::SIGTERM);
@@ -189,19 +194,19 @@ fn end_with_outer(own: i32, folder: &Path, outer: &str) -> io::Result<()> {
     thread::Builder::new().stack_size(TIE_STACK_BYTES).spawn(watch).map(drop)
 }
 
-/// How the command is brought to its end.
+/// State of waiting for the command and killing it.
 struct Ending<'a> {
     folder: &'a Path,
     spec: &'a Spec,
     pid: Pid,
-    /// Set as soon as somebody asks for the end.
+    /// Deadline for SIGKILL; set when a kill is requested.
     force_at: Option<Instant>,
     forced: bool,
 }
 
 impl Ending<'_> {
-    /// Waits until the command has ended, and sees to it when somebody asks for that, or the kernel has ended a part of it. Returns its raw
-    /// wait status, and whether it left nothing behind. One thread is enough for all of this, and the end of a thread is not cheap.
+    /// Waits for the command to exit, and kills it on request or after an OOM kill. Returns its raw wait status and
+    /// whether it left no processes. Everything runs on one thread, because ending a thread is not cheap.
     fn wait(&mut self, signals: &SignalFd) -> (i32, bool) {
         let spec = self.spec;
         let input = io::stdin();
@@ -213,7 +218,7 @@ impl Ending<'_> {
             let alarm = memory.as_ref().and_then(Watch::alarm);
             ready.extend(alarm.map(|alarm| PollFd::from_borrowed_fd(alarm, PollFlags::IN)));
             if is_tied {
-                // What comes there is for somebody else, if for anybody: only that the other end is closed matters here.
+                // Any data on stdin is meant for another process; only the hangup matters here.
                 ready.push(PollFd::new(&input, PollFlags::empty()));
             }
             let due = memory.as_ref().and_then(Watch::due).into_iter().chain(self.due()).min();
@@ -221,7 +226,7 @@ impl Ending<'_> {
             let pause = pause.and_then(|pause| Timespec::try_from(pause).ok());
             match poll(&mut ready, pause.as_ref()) {
                 Ok(_) | Err(Errno::INTR) => {}
-                // It cannot fail; if it does, a pause keeps this loop from spinning.
+                // `poll` should not fail. If it does, the pause keeps this loop from spinning.
                 Err(_) => thread::sleep(Duration::from_millis(10)),
             }
             if is_tied && ready.last().is_some_and(|input| !input.revents().is_empty()) {
@@ -229,7 +234,7 @@ impl Ending<'_> {
                 self.ask();
             }
             drop(ready);
-            // The lowest number comes first: who was asked to end, and has, ended by that.
+            // Signals are read lowest number first, so SIGTERM precedes SIGCHLD and such an exit counts as killed.
             let heard = signals.read_signal().ok().flatten();
             match heard.and_then(|heard| Signal::try_from(heard.ssi_signo.cast_signed()).ok()) {
                 Some(Signal::SIGCHLD) => {
@@ -251,14 +256,14 @@ impl Ending<'_> {
         }
     }
 
-    /// Asks the command to end, and arranges to force it; a nearer end wins over a later one.
+    /// Sends SIGTERM to the command and schedules SIGKILL. An earlier deadline overrides a later one.
     fn ask(&mut self) {
         let grace_ms = match records::read_kill(self.folder) {
             Ok(Some(kill)) => kill.grace_ms,
             Ok(None) | Err(_) => self.spec.grace_ms,
         };
         let grace = Duration::from_millis(grace_ms);
-        // Beyond what the clock can express it would never be forced.
+        // A deadline that overflows the clock would never be reached.
         let Some(force_at) = Instant::now().checked_add(grace) else { return };
         if self.force_at.is_some_and(|known| known <= force_at) {
             return;
@@ -268,14 +273,14 @@ impl Ending<'_> {
         }
     }
 
-    /// When the command is to be forced, if that is still to come.
+    /// Returns the deadline for SIGKILL, if it is still pending.
     fn due(&self) -> Option<Instant> {
         self.force_at.filter(|_| !self.forced)
     }
 
-    /// What the command used too much of, as the agent or the kernel found.
+    /// Returns the limit that the command exceeded, as detected by the agent or the kernel.
     fn excess(&self) -> Option<Excess> {
-        // The agent writes it down before it asks for the end.
+        // The agent writes it into the kill record before sending SIGTERM.
         let told = self.force_at.and_then(|_| records::read_kill(self.folder).ok()??.excess);
         told.or_else(|| self.spec.confinement.groups.memory.as_ref().and_then(memory::excess))
     }
@@ -285,7 +290,7 @@ impl Ending<'_> {
             return;
         }
         let _gone = killpg(self.pid, signal);
-        // Whoever left the group is still below this process.
+        // Processes that left the process group are still descendants of the shim.
         for pid in processes::descendants(std::process::id().cast_signed()) {
             if getpgid(Some(Pid::from_raw(pid))) != Ok(self.pid) {
                 processes::signal(pid, signal);
@@ -294,11 +299,10 @@ impl Ending<'_> {
     }
 }
 
-/// Collects every child that has ended; returns the wait status of the command if it is among them, and whether no child is
-/// left.
+/// Reaps all exited children. Returns the command's wait status if it is among them, and whether no child is left.
 ///
-/// The status is taken as it is: nix collects a child that died of a real-time signal and then fails, as it has no name for
-/// the signal, so that the end would be lost.
+/// Uses the raw status: nix reaps a child that died of a real-time signal and then fails because it has no name for the
+/// signal, which would lose the exit.
 fn reap(command: Pid) -> (Option<i32>, bool) {
     let mut status = None;
     loop {
@@ -311,8 +315,8 @@ fn reap(command: Pid) -> (Option<i32>, bool) {
     }
 }
 
-/// Kills all of a container in one step, if it has a group that can do that and the kernel knows how (5.14 and later). Else it kills what a group
-/// finds that counts processes, and returns `false`: there may be others.
+/// Kills all processes of a container at once through `cgroup.kill` (cgroup v2, Linux 5.14 and later). If that is
+/// unavailable, kills the processes listed in the `pids` cgroup and returns `false`, because there may be others.
 pub(crate) fn kill_group(spec: &Spec) -> bool {
     let groups = &spec.confinement.groups;
     let write = |folder: &String, file, text| std::fs::write(Path::new(folder).join(file), text).is_ok();
@@ -322,9 +326,9 @@ pub(crate) fn kill_group(spec: &Spec) -> bool {
     let counts =
         groups.pids.as_ref().filter(|folder| read_number(Path::new(folder), "pids.current") != Some(0));
     if let Some(folder) = counts {
-        // Nothing more begins there while what runs is looked for.
+        // Prevent forks while the processes are being listed.
         write(folder, "pids.max", "0");
-        // Whoever was just beginning is there the second time.
+        // The second pass catches processes that were being forked during the first.
         for _ in 0..2 {
             let all = std::fs::read_to_string(Path::new(folder).join("cgroup.procs")).unwrap_or_default();
             for pid in all.lines().filter_map(|line| line.parse().ok()) {
@@ -335,16 +339,16 @@ pub(crate) fn kill_group(spec: &Spec) -> bool {
     false
 }
 
-/// Kills whatever the command left behind, and waits until it is gone. All of it is below this process, wherever it was
-/// started from, because orphans come to their nearest reaper.
+/// Kills all processes that the command left behind and waits until they are gone. They are all descendants of the
+/// shim, because orphans are reparented to the nearest subreaper.
 fn end_stragglers(spec: &Spec, group: Pid) {
     let own = std::process::id().cast_signed();
     let deadline = Instant::now() + REAP_TIMEOUT;
     loop {
         kill_group(spec);
         let left = processes::descendants(own);
-        // The whole group at once stops one that forks faster than it is found. The command itself is reaped, so its id
-        // names the group only as long as the group has a member.
+        // Killing the whole process group stops a process that forks faster than it can be found. The command is
+        // already reaped, so its PID identifies the group only while the group has a member.
         if left.iter().any(|pid| getpgid(Some(Pid::from_raw(*pid))) == Ok(group)) {
             let _gone = killpg(group, Signal::SIGKILL);
         }
@@ -359,8 +363,8 @@ fn end_stragglers(spec: &Spec, group: Pid) {
     }
 }
 
-/// Tells the agent, if it still listens. One write, since others may say something at the same time, and shorter than what is written in
-/// one piece. Returns whether it does.
+/// Sends a status line to the agent and returns whether the agent is still reading. Uses a single write below the
+/// atomic pipe size, since other shims may write concurrently.
 fn say(id: Option<u64>, line: &str) -> bool {
     let whole = id.map_or_else(|| line.to_owned(), |id| format!("{id} {line}"));
     let whole: String = whole.chars().take(WORDS_MAX).chain(['\n']).collect();
@@ -373,7 +377,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_started_where_somebody_has_begun_and_died() {
+    fn a_command_is_not_started_again_after_its_shim_died() {
         let folder = tempfile::tempdir().unwrap();
         records::write_started(folder.path(), Started { pid: 7, start_time: 1, earlier: None }).unwrap();
         assert_eq!(run(folder.path(), None), NOT_MINE);

@@ -1,4 +1,5 @@
-//! Where a command reads and writes: nothing and files of its sandbox, a terminal, or, in a session, somebody. Owns how the ends are opened.
+//! Opens the standard streams of a command: `/dev/null` and files in the sandbox, a terminal, or the pipes of an
+//! interactive session.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -12,54 +13,55 @@ use tepui_proto::v1;
 use super::records::{self, Spec};
 use super::terminal::{Held, Size, command_end};
 
-/// Names of the pipes in the folder of a container.
+/// Names of the stdin, stdout and stderr FIFOs in a container's runtime directory.
 pub(crate) const PIPES: [&str; 3] = ["in", "out", "err"];
 
-/// Where a command reads and writes that does not read nothing and write files.
+/// Standard streams other than the default of `/dev/null` and output files.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Streams {
-    /// In a session: named pipes in the folder of the container, made by the agent.
+    /// Session: FIFOs that the agent created in the runtime directory.
     Pipes,
-    /// In a session: a terminal of the agent's, by its path.
+    /// Session: the path of a terminal that the agent holds.
     Terminal(String),
-    /// A terminal that the supervising process holds: that of a task.
+    /// Task: a terminal that the shim holds.
     Held(Size),
 }
 
 impl Streams {
-    /// Returns those of a container that is no session: a terminal, if it wants one.
+    /// Returns the streams of a container that is not a session: a terminal, if it requests one.
     pub(crate) fn wanted(container: Option<&v1::ContainerInfo>) -> Option<Self> {
         Some(Self::Held(Size::of(container?.tty_info.as_ref()?)))
     }
 
-    /// Whether the command ends with whoever talks to it.
+    /// Returns whether this is a session, which terminates when its client disconnects.
     pub(crate) fn is_session(&self) -> bool {
         !matches!(self, Self::Held(_))
     }
 }
 
-/// What a command gets.
+/// The open standard streams of a command.
 pub(super) struct Ends {
     pub(super) input: File,
     pub(super) output: File,
     pub(super) errors: File,
-    /// The terminal that is to be its own.
+    /// The command's controlling terminal.
     pub(super) terminal: Option<File>,
-    /// The other end of that, if this process has it.
+    /// The master end of that terminal, if the shim holds it.
     pub(super) held: Option<Held>,
 }
 
-/// Opens the ends of a command.
+/// Changes into the sandbox and opens the command's standard streams.
 ///
 /// # Errors
-/// The agent that wanted the session is gone, or the user of the container may not write into its sandbox.
+/// The agent that requested the session is gone, or the container's user cannot write to its sandbox.
 pub(super) fn open(folder: &Path, spec: &Spec) -> io::Result<Ends> {
-    // The command inherits it, and what a task does to names above it changes nothing any more.
+    // The command inherits the working directory, so later changes to the path by a task have no effect.
     std::env::set_current_dir(&spec.sandbox)?;
-    // Whoever is in an image may lay links in sandboxes there, and this process sees what he does not: none of them leads it out.
+    // A container with an image can create symlinks in its sandboxes, and the shim would resolve them on the host. None
+    // of them may lead outside.
     let in_image = spec.view.as_ref().is_some_and(|view| view.root.is_some());
     if in_image && spec.outer.is_some() && !std::env::current_dir()?.starts_with(outermost(spec)?) {
-        return Err(io::Error::other("its sandbox is not inside that of the container around it"));
+        return Err(io::Error::other("the sandbox is not inside the top-level container's sandbox"));
     }
     let flags = if in_image { OFlags::NOFOLLOW } else { OFlags::empty() };
     let flags = i32::try_from(flags.bits()).unwrap_or_default();
@@ -87,7 +89,7 @@ pub(super) fn open(folder: &Path, spec: &Spec) -> io::Result<Ends> {
         }
         Some(Streams::Terminal(path)) => at_terminal(spec, path),
         Some(Streams::Held(size)) => {
-            // A terminal has one output; the second file is there for whoever looks for it.
+            // A terminal has a single output. `stderr` is still created for clients that expect it.
             let [output, _errors] = files()?;
             let (held, path) = Held::new(folder, *size, output)?;
             Ok(Ends { held: Some(held), ..at_terminal(spec, &path)? })
@@ -95,7 +97,7 @@ pub(super) fn open(folder: &Path, spec: &Spec) -> io::Result<Ends> {
     }
 }
 
-/// Returns the sandbox of the outermost container around one.
+/// Returns the sandbox of the top-level container.
 fn outermost(spec: &Spec) -> io::Result<PathBuf> {
     match &spec.outer {
         Some(outer) => outermost(&records::read_spec(Path::new(outer))?),
@@ -104,7 +106,7 @@ fn outermost(spec: &Spec) -> io::Result<PathBuf> {
 }
 
 fn at_terminal(spec: &Spec, path: &str) -> io::Result<Ends> {
-    // Programs open it again by its name.
+    // Programs reopen the terminal by its path.
     spec.confinement.give(Path::new(path))?;
     let terminal = command_end(path)?;
     Ok(Ends {
@@ -116,11 +118,11 @@ fn at_terminal(spec: &Spec, path: &str) -> io::Result<Ends> {
     })
 }
 
-/// Opens a named pipe without waiting for the other end: an agent that is gone would never come.
+/// Opens a FIFO without waiting for the other end, which a dead agent would never open.
 fn pipe(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
     let flags = i32::try_from(OFlags::NONBLOCK.bits()).unwrap_or_default();
     let file = options.custom_flags(flags).open(path)?;
-    // Programs expect to wait.
+    // Programs expect blocking I/O.
     fcntl_setfl(&file, OFlags::empty())?;
     Ok(file)
 }

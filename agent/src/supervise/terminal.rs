@@ -1,10 +1,10 @@
-//! Terminals of commands. That of a task is held by its supervising process and so outlives the agent.
+//! Pseudoterminals of commands. A task's terminal is held by its shim, so it survives agent restarts.
 //!
 //! ```text
-//! agent ──frames──► pipe ──► supervising process ──► terminal ──► command
-//!                    stdout of the sandbox ◄── all that comes out ───┘
+//! agent ──frames──► FIFO ──► shim ──► terminal ──► command
+//!        stdout in the sandbox ◄── all output ───────┘
 //! ```
-//! Owns the frames in that pipe. Agents and supervising processes of different builds talk through it.
+//! Defines the frame format of that FIFO, which agents and shims of different versions share.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Write};
@@ -23,21 +23,21 @@ use rustix::termios::{Winsize, tcsetwinsize};
 use serde::{Deserialize, Serialize};
 use tepui_proto::v1;
 
-/// Name of the pipe in the folder of a container.
+/// Name of the input FIFO in a container's runtime directory.
 pub(crate) const PIPE: &str = "typed";
-/// Kind, and length of what follows.
+/// Frame header: one byte for the type and two for the payload length.
 const HEAD_BYTES: usize = 3;
-/// What may be typed in one frame: a pipe takes 4,096 bytes in one piece, so that an agent which is killed never leaves half a frame.
+/// Maximum input per frame. Pipe writes are atomic up to 4,096 bytes, so a killed agent never leaves a partial frame.
 pub(crate) const TYPED_BYTES_MAX: usize = 4096 - HEAD_BYTES;
 const TYPED: u8 = 0;
 const RESIZED: u8 = 1;
 
 const PIECE_BYTES: usize = 16 << 10;
 const STACK_BYTES: usize = 64 << 10;
-/// How long somebody else who has the terminal open, and no process of the container is, can delay the end of a task.
+/// How long a process outside the container that has the terminal open can delay the task's exit.
 const PARTING: Duration = Duration::from_secs(1);
 
-/// In characters; 0 if nobody has told.
+/// Window size in characters; 0 if unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Size {
     pub(crate) rows: u16,
@@ -54,20 +54,20 @@ impl Size {
         info.window_size.as_ref().map(Self::new).unwrap_or_default()
     }
 
-    /// Tells a terminal, and with it the programs there.
+    /// Sets the window size of a terminal, which notifies its programs.
     ///
     /// # Errors
-    /// Whatever the operating system refuses.
+    /// Any I/O error.
     pub(crate) fn give(self, terminal: impl AsFd) -> io::Result<()> {
         let size = Winsize { ws_row: self.rows, ws_col: self.columns, ws_xpixel: 0, ws_ypixel: 0 };
         Ok(tcsetwinsize(terminal, size)?)
     }
 }
 
-/// Opens a terminal. Returns the end of whoever talks to the command, and the path of the command's own.
+/// Opens a pseudoterminal. Returns its master end and the path of the command's end.
 ///
 /// # Errors
-/// Whatever the operating system refuses.
+/// Any I/O error.
 pub(crate) fn open(size: Size) -> io::Result<(OwnedFd, String)> {
     let terminal = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
     grantpt(&terminal)?;
@@ -77,19 +77,19 @@ pub(crate) fn open(size: Size) -> io::Result<(OwnedFd, String)> {
     Ok((terminal, path.into_string().map_err(io::Error::other)?))
 }
 
-/// Opens the command's end of a terminal, which does not become that of this process.
+/// Opens the command's end of a terminal without making it this process' controlling terminal.
 ///
 /// # Errors
-/// Whatever the operating system refuses.
+/// Any I/O error.
 pub(super) fn command_end(path: &str) -> io::Result<File> {
     let flags = i32::try_from(OFlags::NOCTTY.bits()).unwrap_or_default();
     OpenOptions::new().read(true).write(true).custom_flags(flags).open(path)
 }
 
-/// What an agent tells the supervising process of a task with a terminal.
+/// A frame from the agent to the shim of a task with a terminal.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Told<'a> {
-    /// At most [`TYPED_BYTES_MAX`].
+    /// Input, at most [`TYPED_BYTES_MAX`] bytes.
     Typed(&'a [u8]),
     Resized(Size),
 }
@@ -107,7 +107,8 @@ impl<'a> Told<'a> {
         frame
     }
 
-    /// Returns what the first frame says and how long it is, if it is whole. What only later builds say is nothing.
+    /// Decodes the first frame and returns it with its length, or `None` if it is incomplete. A frame type of a newer
+    /// version decodes to an inner `None`.
     fn first(heard: &'a [u8]) -> Option<(Option<Self>, usize)> {
         let (&[kind, low, high], rest) = heard.split_first_chunk::<HEAD_BYTES>()?;
         let length = usize::from(u16::from_le_bytes([low, high]));
@@ -123,42 +124,43 @@ impl<'a> Told<'a> {
     }
 }
 
-/// The end of a terminal that a supervising process holds.
+/// The master end of a terminal, held by the shim.
 pub(super) struct Held {
     terminal: File,
-    /// Kept open: a command may close its terminal and open it again, and is still to be heard then.
+    /// Kept open, so that output is still read if the command closes and reopens its terminal.
     command_end: File,
-    /// What agents tell.
+    /// Frames from the agent.
     pipe: File,
-    /// For all that the command writes.
+    /// Receives all output of the command.
     output: File,
 }
 
-/// Tells when a command has written its last.
+/// Signals that all output of the command has been copied.
 pub(super) struct Silence {
     over: mpsc::Receiver<()>,
     command_end: File,
 }
 
 impl Held {
-    /// Opens a terminal, and the way to it in the folder of its container. Returns the path of the command's end as well.
+    /// Opens a terminal and creates its input FIFO in the runtime directory. Also returns the path of the command's
+    /// end.
     ///
     /// # Errors
-    /// Whatever the operating system refuses.
+    /// Any I/O error.
     pub(super) fn new(folder: &Path, size: Size, output: File) -> io::Result<(Self, String)> {
         let (terminal, path) = open(size)?;
         let command_end = command_end(&path)?;
         let name = folder.join(PIPE);
         mkfifo(&name, Mode::S_IRUSR | Mode::S_IWUSR)?;
-        // For writing as well: agents come and go, and none of them is the last.
+        // Open for writing too, so that the shim sees no EOF when an agent closes its end.
         let pipe = OpenOptions::new().read(true).write(true).open(name)?;
         Ok((Self { terminal: terminal.into(), command_end, pipe, output }, path))
     }
 
-    /// Passes everything on from now on, in both directions.
+    /// Starts the threads that forward input and output.
     ///
     /// # Errors
-    /// There can be no more threads.
+    /// A thread cannot be spawned.
     pub(super) fn serve(self) -> io::Result<Silence> {
         let Self { terminal, command_end, pipe, output } = self;
         let typed = terminal.try_clone()?;
@@ -174,7 +176,7 @@ impl Held {
 }
 
 impl Silence {
-    /// Waits until all that the command wrote lies in its file. To be called once it has ended.
+    /// Waits until all output of the command is in its file. Call this after the command has exited.
     pub(super) fn wait(self) {
         drop(self.command_end);
         let _over = self.over.recv_timeout(PARTING);
@@ -185,12 +187,12 @@ fn write_down(mut terminal: File, mut output: File) {
     let mut piece = vec![0; PIECE_BYTES];
     loop {
         match terminal.read(&mut piece) {
-            // A task cannot be told that the disk is full, and is not held up by that either: what it says then is lost.
+            // If the disk is full, the output is dropped. The task cannot be notified and is not blocked.
             Ok(count @ 1..) => {
                 let _full = output.write_all(&piece[..count]);
             }
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            // Nobody has the other end any more.
+            // The other end is closed everywhere.
             Ok(0) | Err(_) => return,
         }
     }
@@ -223,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_are_told_apart_whole_and_those_of_later_builds_are_skipped() {
+    fn only_complete_frames_are_decoded_and_unknown_types_are_skipped() {
         let size = Size { rows: 50, columns: 300 };
         let mut heard = Told::Typed(b"ls\n").frame();
         heard.extend([9, 2, 0, 1, 1]);
@@ -241,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_typed_arrives_and_what_is_said_is_written_down() {
+    fn input_reaches_the_command_and_output_reaches_the_file() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("stdout");
         let (held, end) = Held::new(folder.path(), Size::default(), File::create(&path).unwrap()).unwrap();
@@ -259,7 +261,7 @@ mod tests {
         assert_eq!(silence.over.recv_timeout(Duration::from_millis(100)), still_listens);
         command_end(&end).unwrap().write_all(b" again").unwrap();
         silence.wait();
-        // A terminal shows what is typed, and goes back to the beginning of a line.
+        // A terminal echoes input and translates `\n` to `\r\n`.
         assert_eq!(std::fs::read_to_string(path).unwrap(), "word\r\nheard again");
     }
 }

@@ -1,15 +1,16 @@
-//! Archives that come with a task. Owns which names mean which packing; libraries do the rest, and keep what is inside from leaving the folder.
+//! Extracts a task's fetched archives. The file extension selects the format. Libraries do the extraction and keep
+//! entries from escaping the target directory.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
-/// How a file is packed.
+/// Archive format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Packing {
     Tar(Compression),
     Zip,
-    /// One file, which is to have this name.
+    /// A single compressed file, with the name to extract it to.
     Gzip(PathBuf),
 }
 
@@ -22,7 +23,7 @@ pub(super) enum Compression {
     Zstd,
 }
 
-/// As Mesos' fetcher knows them, and Zstandard.
+/// The tar extensions that Mesos' fetcher supports, plus Zstandard.
 const TARS: [(&str, Compression); 9] = [
     (".tar", Compression::None),
     (".tar.gz", Compression::Gzip),
@@ -36,7 +37,7 @@ const TARS: [(&str, Compression); 9] = [
 ];
 
 impl Packing {
-    /// Returns how a file of this name is packed; nothing if it is not.
+    /// Returns the format for a file name, or `None` if it is not an archive.
     pub(super) fn of(name: &str) -> Option<Self> {
         if let Some((_, compression)) = TARS.iter().find(|(ending, _)| name.ends_with(ending)) {
             return Some(Self::Tar(*compression));
@@ -48,10 +49,10 @@ impl Packing {
     }
 }
 
-/// Takes out what is packed in a file.
+/// Extracts an archive into a directory.
 ///
 /// # Errors
-/// It is damaged, or cannot be written.
+/// The archive is corrupt, or its contents cannot be written.
 pub(super) fn unpack(path: &Path, packing: &Packing, folder: &Path) -> io::Result<()> {
     let file = File::open(path)?;
     match packing {
@@ -87,14 +88,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_tell_the_packing() {
+    fn the_extension_selects_the_format() {
         assert_eq!(Packing::of("a.tar.gz"), Some(Packing::Tar(Compression::Gzip)));
         assert_eq!(Packing::of("a.txz"), Some(Packing::Tar(Compression::Xz)));
         assert_eq!(Packing::of("a/b.gz"), Some(Packing::Gzip("a/b".into())));
         assert_eq!((Packing::of("a.jar"), Packing::of(".gz")), (None, None));
     }
 
-    /// Whatever packers this host has: what they make can be read.
+    /// Archives created by the tools installed on this host can be extracted.
     #[test]
     fn archives_of_other_programs_are_unpacked() {
         let folder = tempfile::tempdir().unwrap();
@@ -132,14 +133,14 @@ mod tests {
     }
 
     #[test]
-    fn nothing_leaves_the_folder() {
+    fn entries_cannot_escape_the_target_directory() {
         let folder = tempfile::tempdir().unwrap();
         let inside = folder.path().join("inside");
         fs::create_dir(&inside).unwrap();
         let mut header = tar::Header::new_gnu();
         header.set_size(1);
         header.set_mode(0o644);
-        // The library refuses to write such a name, so it is put there by hand.
+        // The library rejects such a name, so write it into the header directly.
         header.as_gnu_mut().unwrap().name[..10].copy_from_slice(b"../outside");
         header.set_cksum();
         let mut builder = tar::Builder::new(Vec::new());

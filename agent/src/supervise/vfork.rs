@@ -1,5 +1,6 @@
-//! The start of a command that needs nothing but its files and its confinement. Owns a child that borrows the memory of this process until
-//! it is the program: to copy that memory and throw the copy away costs half as much as a command that does nothing.
+//! Fast, vfork-style spawn of a command that needs only its output files and confinement. The child shares the shim's
+//! memory until exec, because copying that memory with fork and discarding it costs half as much as running a no-op
+//! command.
 
 use std::collections::BTreeMap;
 use std::ffi::{CString, OsString, c_char};
@@ -18,10 +19,10 @@ use super::command::reset_signals;
 use super::records::Spec;
 use super::streams::Ends;
 
-/// Of the child, beside its arguments: the C library lists those anew for a script without `#!`.
+/// Stack size of the child, excluding its arguments, which libc copies onto the stack for a script without `#!`.
 const STACK_BYTES: usize = 32 << 10;
 
-/// The variables of this process, which never change: their names, and each as a program gets it.
+/// This process' environment, which never changes: each variable's name and its `NAME=value` string.
 static INHERITED: LazyLock<Vec<(OsString, CString)>> = LazyLock::new(|| {
     let whole = |(name, value): (OsString, OsString)| {
         variable(name.as_bytes(), value.as_bytes()).ok().map(|whole| (name, whole))
@@ -29,23 +30,23 @@ static INHERITED: LazyLock<Vec<(OsString, CString)>> = LazyLock::new(|| {
     std::env::vars_os().filter_map(whole).collect()
 });
 
-/// Whether a command can be started this way: this process has one thread, and the program is not to be looked for in a `PATH` that only
-/// the command has.
+/// Returns whether a command can be started this way: the shim must be single-threaded, and the program must not need a
+/// lookup in the command's own `PATH`.
 pub(super) fn suits(spec: &Spec) -> bool {
     spec.is_plain() && spec.program.contains('/')
 }
 
-/// Starts a command that [`suits`].
+/// Starts a command for which [`suits`] is true.
 ///
 /// # Errors
-/// There is no command.
-#[expect(unsafe_code, reason = "no safe call lets a child confine itself in borrowed memory")]
+/// The command was not started.
+#[expect(unsafe_code, reason = "no safe function runs a child in the parent's address space")]
 pub(super) fn start(spec: &Spec, ends: &Ends) -> io::Result<Pid> {
     let confinement = spec.confinement.ready()?;
     let program = CString::new(spec.program.as_str())?;
     let words = [spec.name.as_ref().unwrap_or(&spec.program)].into_iter().chain(&spec.arguments);
     let arguments = words.map(|word| CString::new(word.as_str())).collect::<Result<Vec<_>, _>>()?;
-    // Of two with one name the later one wins.
+    // A later variable overrides an earlier one of the same name.
     let wanted: BTreeMap<&[u8], &[u8]> =
         spec.environment.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())).collect();
     let own = wanted.iter().map(|(name, value)| variable(name, value)).collect::<io::Result<Vec<_>>>()?;
@@ -60,7 +61,8 @@ pub(super) fn start(spec: &Spec, ends: &Ends) -> io::Result<Pid> {
         setpgid(Pid::from_raw(0), Pid::from_raw(0))?;
         reset_signals()?;
         confinement.take_on()?;
-        // SAFETY: all strings end with a zero and both lists with a null pointer; they live until `clone` has returned.
+        // SAFETY: all strings are NUL-terminated and both arrays end with a null pointer. They live until `clone` has
+        // returned.
         unsafe { libc::execvpe(program.as_ptr(), arguments.as_ptr(), environment.as_ptr()) };
         Err(io::Error::last_os_error())
     };
@@ -71,9 +73,9 @@ pub(super) fn start(spec: &Spec, ends: &Ends) -> io::Result<Pid> {
     };
     let mut stack = vec![0; STACK_BYTES + size_of_val(arguments.as_slice())];
     let flags = CloneFlags::CLONE_VM | CloneFlags::CLONE_VFORK;
-    // SAFETY: this process has one thread, which stands still until the child is the program or gone, and no handlers of signals. The child has
-    // a stack of its own, makes system calls with what was prepared, allocates nothing and changes no memory but `failure` and `errno`. Once it
-    // changes its user, the kernel lets nobody but root look into that memory.
+    // SAFETY: this process has no signal handlers and one thread, which is suspended until the child execs or exits.
+    // The child has its own stack, only makes system calls with prepared data, does not allocate, and writes no memory
+    // but `failure` and `errno`. Once it changes its user, the kernel lets only root inspect that memory.
     let pid = unsafe { clone(Box::new(child), &mut stack, flags, Some(libc::SIGCHLD)) }?;
     match failure.load(Ordering::Relaxed) {
         0 => Ok(pid),
@@ -85,7 +87,7 @@ pub(super) fn start(spec: &Spec, ends: &Ends) -> io::Result<Pid> {
 }
 
 fn variable(name: &[u8], value: &[u8]) -> io::Result<CString> {
-    // With its zero, so that it need not grow for that.
+    // Include the NUL now to avoid a reallocation.
     CString::from_vec_with_nul([name, b"=", value, b"\0"].concat()).map_err(io::Error::other)
 }
 

@@ -1,9 +1,12 @@
-//! Groups inside that of an executor: those of its tasks that are limited by themselves. Owns their place, from which nobody gets more than the
-//! executor and all its tasks may use together, whatever limits are asked for.
+//! Child cgroups of an executor's cgroup, for tasks that have their own limits.
+//!
+//! Because they are nested, no task can get more than the executor and all its tasks may use together, whatever limits
+//! it requests.
 //!
 //! ```text
-//! <container>/in-<task>/     such a task
-//!             own/           the executor itself, in version 2: there no group has both processes and groups with limits
+//! <container>/in-<task>/     a task with its own limits
+//!             own/           the executor itself, in cgroup v2, where a cgroup cannot have both processes and
+//!                            limited children
 //! ```
 
 use std::fs;
@@ -17,14 +20,14 @@ use super::{Cgroups, REMOVAL_ATTEMPTS, REMOVAL_PAUSE, limits, read_number, relea
 use crate::supervise::records::Groups;
 
 const OWN: &str = "own";
-/// The kernel has files beside them, with names of their own.
+/// Name prefix of task cgroups. It avoids collisions with the kernel's control files in the same directory.
 const TASK: &str = "in-";
 
 impl Cgroups {
-    /// Lets the groups of a container, in which nothing runs yet, have others inside them.
+    /// Prepares the still empty cgroups of a container to have child cgroups.
     ///
     /// # Errors
-    /// The kernel refuses; then its tasks could not be limited.
+    /// The kernel rejects the change, so the container's tasks could not be limited.
     pub(crate) fn divide(&self, container_id: &str, groups: &mut Groups) -> io::Result<()> {
         let places = [("cpu", &self.cpu), ("memory", &self.memory), ("pids", &self.pids)];
         let places = places.into_iter().filter_map(|(controller, place)| Some((controller, place.as_ref()?)));
@@ -34,7 +37,7 @@ impl Cgroups {
             let own = whole.join(OWN);
             fs::create_dir_all(&own)?;
             let (whole, own) = (whole.display().to_string(), own.display().to_string());
-            // What the kernel ends in the groups of tasks is counted for the whole, too.
+            // OOM kills in the task cgroups are also counted in the parent, so only the leaf is watched.
             let memory = groups.memory.as_mut().map(|memory| &mut memory.folder);
             let used = groups.enter.iter_mut().chain(memory).chain(&mut groups.pids);
             used.filter(|folder| **folder == whole).for_each(|folder| folder.clone_from(&own));
@@ -42,10 +45,10 @@ impl Cgroups {
         Ok(())
     }
 
-    /// Makes the groups of a task inside those of its executor.
+    /// Creates the cgroups of a task inside those of its executor.
     ///
     /// # Errors
-    /// As of [`Cgroups::create`]; or these were not made to have others inside them.
+    /// Same as [`Cgroups::create`], or the executor's cgroups were not prepared for children.
     pub(crate) fn create_inside(
         &self,
         executor: &str,
@@ -55,17 +58,17 @@ impl Cgroups {
         for Place { version, folder } in [&self.cpu, &self.memory, &self.pids].into_iter().flatten() {
             let around = folder.join(executor);
             if *version == Version::Two && !around.join(OWN).exists() {
-                let reason = "the container around it was started for tasks that share its limits";
+                let reason = "the parent container was started only for tasks that share its limits";
                 return Err(io::Error::other(reason));
             }
-            // Older kernels count the memory of groups inside another for that one only if they are told to, before there are any.
+            // Older kernels charge a child's memory to the parent only if this is enabled before any child exists.
             if read_number(&around, "memory.use_hierarchy") == Some(0) {
                 limits::write(&around, "memory.use_hierarchy", "1")?;
             }
         }
         let name = format!("{executor}/{TASK}{task}");
         self.create(&name, allowance).inspect_err(|_| {
-            // Its executor may go on for long, and ask for others.
+            // Clean up now: the executor may run for a long time and request more cgroups.
             for parent in self.entered() {
                 let _not_made = fs::remove_dir(parent.join(&name));
             }
@@ -73,9 +76,9 @@ impl Cgroups {
     }
 }
 
-/// Removes the groups of a task that has some of its own, and has ended. Blocking.
+/// Removes the cgroups of a terminated task, if it has its own. Blocking.
 pub(crate) fn leave(groups: &Groups) {
-    // Who has none only enters those of its executor.
+    // A task without its own cgroups only joins those of its executor.
     if groups.memory.is_none() && groups.pids.is_none() && groups.unified.is_none() {
         return;
     }
@@ -87,14 +90,14 @@ pub(crate) fn leave(groups: &Groups) {
         for _ in 0..REMOVAL_ATTEMPTS {
             match fs::remove_dir(folder) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => std::thread::sleep(REMOVAL_PAUSE),
-                // What is left after all goes with the executor's.
+                // Anything still left is removed together with the executor's cgroup.
                 Ok(()) | Err(_) => break,
             }
         }
     }
 }
 
-/// Removes the groups inside another one, as far as nothing runs there. Blocking.
+/// Removes those child cgroups of `group` that have no processes. Blocking.
 pub(super) fn remove_all(group: &Path) {
     for entry in fs::read_dir(group).into_iter().flatten().filter_map(Result::ok) {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
@@ -109,7 +112,7 @@ mod tests {
     use super::*;
     use crate::containerizer::Bounds;
 
-    /// In a real tree its files keep no group from being removed.
+    /// Deletes all regular files. In a real cgroup file system, control files do not prevent `rmdir`.
     fn without_files(folder: &Path) {
         for entry in fs::read_dir(folder).unwrap().map(Result::unwrap) {
             match entry.file_type().unwrap().is_dir() {
@@ -123,7 +126,7 @@ mod tests {
         Allowance { mem_bytes: mib << 20, mem_limit_bytes: mib << 20, ..Default::default() }
     }
 
-    /// The same in trees of files for both versions: what the kernel would make of them is not seen, only what is asked of it.
+    /// Uses plain directories for both cgroup versions, so it checks what is written, not how the kernel reacts.
     #[test]
     fn tasks_have_limits_of_their_own_within_those_of_their_executor() {
         for (version, limit) in [(Version::One, "memory.limit_in_bytes"), (Version::Two, "memory.max")] {
@@ -156,7 +159,7 @@ mod tests {
 
             without_files(folder.path());
             leave(&Groups { enter: task.enter.clone(), ..Groups::default() });
-            assert!(limited.exists(), "the groups of others are only entered");
+            assert!(limited.exists(), "cgroups that were only joined must not be removed");
             leave(&task);
             assert!(!limited.exists() && around.exists());
             cgroups.remove("c");
@@ -165,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_stays_of_a_task_that_cannot_be_limited() {
+    fn cgroups_of_a_task_are_removed_if_its_limits_cannot_be_set() {
         let folder = tempfile::tempdir().unwrap();
         let place =
             |name: &str| (name.to_owned(), Place { version: Version::One, folder: folder.path().join(name) });
@@ -173,7 +176,7 @@ mod tests {
         let bounds = Bounds { hard_cpus: false, pids_max: 0 };
         let (cgroups, _) = Cgroups::open_at(places, Path::new("/work"), bounds);
         let executor = cgroups.create("c", &sized(64)).unwrap();
-        // Nobody can write there.
+        // A directory in place of the control file makes the write fail.
         fs::create_dir_all(Path::new(&executor.enter[0]).join("in-t/cpu.shares")).unwrap();
         assert!(cgroups.create_inside("c", "t", &sized(48)).is_err());
         let memory = Path::new(&executor.memory.unwrap().folder).join("in-t");

@@ -1,4 +1,5 @@
-//! What is written into the files of a group. Owns the numbers: units, least values, and what means "no limit" in each version.
+//! Writes CPU, memory and PID limits to cgroup control files. Defines the units, the minimum values, and how each
+//! cgroup version expresses "no limit".
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -8,29 +9,30 @@ use tepui_agent_core::{Allowance, BOUNDLESS};
 
 use super::places::Version;
 
-/// As Mesos' agents have it: a program does not even start in less.
+/// Minimum memory limit, as in Mesos. A program does not even start with less.
 const MEMORY_MIN: u64 = 32 << 20;
-/// Longer than what the kernel says in one of its short files.
+/// Buffer size that is larger than any of the kernel's short control files.
 const SHORT_BYTES: usize = 2048;
-/// Of one processor, and the fewest that the kernel knows.
+/// CPU shares per CPU.
 const SHARES: u64 = 1024;
-/// Of one that is lent; as Mesos' agents have it.
+/// CPU shares per revocable CPU, as in Mesos.
 const SHARES_LENT: u64 = 10;
 const SHARES_MIN: u64 = 2;
 const SHARES_MAX: u64 = 262_144;
 const PERIOD_US: u64 = 100_000;
 const QUOTA_MIN_US: u64 = 1_000;
 
-/// What an operator decides for all containers of an agent.
+/// Limits that the operator sets for all containers of an agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    /// A container never gets more processor time than it asked for, even if nobody else wants it.
+    /// Enforces a CFS quota: a container never gets more CPU time than it requested, even on an idle host.
     pub hard_cpus: bool,
-    /// Processes and threads of one container; 0: as many as it likes.
+    /// Maximum number of processes and threads per container; 0 means unlimited.
     pub pids_max: u64,
 }
 
-/// Sets the part of processors, and the limit if there is one: a new group has none, and to tell the kernel so holds up the whole host.
+/// Sets the CPU weight, and the quota if there is one. A new cgroup has no quota, and writing that explicitly would
+/// stall the whole host.
 pub(super) fn cpu(
     version: Version,
     group: &Path,
@@ -47,7 +49,7 @@ pub(super) fn cpu(
     match version {
         Version::One => {
             write(group, "cpu.shares", &shares.to_string())?;
-            // Not every kernel has it; without a limit nobody misses it.
+            // Not every kernel has this file; it is not needed without a quota.
             if quota.is_some() || (runs && group.join("cpu.cfs_quota_us").exists()) {
                 write(group, "cpu.cfs_period_us", &PERIOD_US.to_string())?;
                 write(group, "cpu.cfs_quota_us", &quota.map_or("-1".to_owned(), |quota| quota.to_string()))?;
@@ -66,7 +68,8 @@ pub(super) fn cpu(
     Ok(())
 }
 
-/// Sets the limits of memory. That of a container that runs is never lowered: what it has it would have to lose at once.
+/// Sets the memory limits. The hard limit of a running container is never lowered, because the container would have to
+/// give up the memory immediately.
 pub(super) fn memory(version: Version, group: &Path, allowance: &Allowance, runs: bool) -> io::Result<()> {
     let (soft, hard) = (allowance.mem_bytes.max(MEMORY_MIN), allowance.mem_limit_bytes.max(MEMORY_MIN));
     let (soft_file, hard_file, none) = match version {
@@ -78,7 +81,7 @@ pub(super) fn memory(version: Version, group: &Path, allowance: &Allowance, runs
     }
     write(group, soft_file, &soft.to_string())?;
     if version == Version::Two && !runs {
-        // Whoever passes the limit ends as a whole, as with version 1, where its supervising process sees to that.
+        // An OOM kills the whole container. In cgroup v1 the shim does this.
         write(group, "memory.oom.group", "1")?;
     }
     Ok(())
@@ -92,23 +95,25 @@ pub(super) fn pids(group: &Path, bounds: Bounds) -> io::Result<()> {
     )
 }
 
-/// Returns a number, or nothing if the file is missing or says `max`.
+/// Reads a number from a control file. Returns `None` if the file is missing or contains `max`.
 pub(crate) fn read_number(group: &Path, file: &str) -> Option<u64> {
     read_short(&group.join(file)).ok()?.trim().parse().ok()
 }
 
-/// Reads a file that the kernel makes up, and that is short, in one piece: to ask for its length, and for its end, would take longer than that.
+/// Reads a short kernel-generated file with a single `read`. Querying its size and reading to EOF would take longer
+/// than the read itself.
 pub(crate) fn read_short(path: &Path) -> io::Result<String> {
     let mut text = [0; SHORT_BYTES];
     let length = File::open(path)?.read(&mut text)?;
-    // Processes choose their names.
+    // Process names are chosen by the process and need not be UTF-8.
     Ok(String::from_utf8_lossy(&text[..length]).into_owned())
 }
 
 pub(super) fn write(group: &Path, file: &str, text: &str) -> io::Result<()> {
     let path = group.join(file);
-    fs::write(&path, text)
-        .map_err(|error| io::Error::new(error.kind(), format!("write {text} to {}: {error}", path.display())))
+    fs::write(&path, text).map_err(|error| {
+        io::Error::new(error.kind(), format!("failed to write {text} to {}: {error}", path.display()))
+    })
 }
 
 #[cfg(test)]
@@ -127,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn processors_are_a_part_and_a_limit_only_if_somebody_wants_that() {
+    fn cpus_set_a_weight_and_a_quota_only_on_request() {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path();
         let half = allowance(500, 0);
@@ -142,7 +147,7 @@ mod tests {
         assert_eq!(read(folder, "cpu.cfs_quota_us"), "50000");
         let boundless = Allowance { cpus_limit_milli: Some(BOUNDLESS), ..half };
         cpu(Version::One, folder, &boundless, BOUNDS, true).unwrap();
-        assert_eq!(read(folder, "cpu.cfs_quota_us"), "-1", "one that runs may have had a limit");
+        assert_eq!(read(folder, "cpu.cfs_quota_us"), "-1", "a running container may have had a quota");
         cpu(Version::Two, folder, &half, BOUNDS, false).unwrap();
         assert_eq!((read(folder, "cpu.weight"), read(folder, "cpu.max")), ("20".into(), String::new()));
         cpu(Version::Two, folder, &half, BOUNDS, true).unwrap();
@@ -153,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_of_what_runs_only_grows() {
+    fn the_memory_limit_of_a_running_container_only_grows() {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path();
         for (version, hard) in [(Version::One, "memory.limit_in_bytes"), (Version::Two, "memory.max")] {

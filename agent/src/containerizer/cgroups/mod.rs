@@ -1,13 +1,14 @@
-//! Control groups: what the kernel lets a container have. Owns the groups of this agent's containers, in version 1, version 2, or both.
+//! Cgroup management: creates, resizes and removes the cgroups of this agent's containers, on cgroup v1, v2 or a hybrid
+//! of both.
 //!
 //! ```text
-//! <where the agent's own group is, or beside it>/tepui/<agent>/<container>/     per controller
+//! <the agent's own cgroup, or its parent>/tepui/<agent>/<container>/     per controller
 //! ```
-//! A task of a group can have one of its own inside that of its executor (`inside.rs`).
+//! A task of a task group can have its own cgroup inside that of its executor (`inside.rs`).
 //!
-//! The command enters its groups itself, just before it becomes the task's program (`supervise/confinement.rs`): its supervising process
-//! stays outside, so that it outlives whatever the kernel ends. Written by hand: the crates for this bring 70 others and do not use the
-//! unified tree beside version 1.
+//! The command joins its cgroups itself, just before exec (`supervise/confinement.rs`). Its shim stays outside, so that
+//! it survives an OOM kill. No cgroup crate is used: they pull in 70 others and do not use the unified hierarchy
+//! alongside v1.
 
 mod inside;
 mod limits;
@@ -29,17 +30,17 @@ use places::{Place, Places, Version};
 
 use crate::supervise::records::{Groups, MemoryGroup};
 
-/// All groups that agents make are below one of this name.
+/// Name of the parent of all cgroups that agents create.
 const ROOT: &str = "tepui";
-/// A group can be removed a moment after its last process is gone.
+/// A cgroup becomes removable only shortly after its last process has exited.
 const REMOVAL_ATTEMPTS: u32 = 20;
 const REMOVAL_PAUSE: Duration = Duration::from_millis(5);
-/// A group with more memory than this is left to the kernel as it is.
+/// Memory is not force-reclaimed from a cgroup that is charged more than this.
 const EMPTIED_BYTES_MAX: u64 = 64 << 20;
-/// Of memory that a group may have on its account when it goes to another command. The kernel books 256 KiB ahead for each processor.
+/// Maximum memory charge of a cgroup that is reused for another command. The kernel pre-charges 256 KiB per CPU.
 const PASSED_BYTES_MAX: u64 = 1 << 20;
 
-/// The groups of one agent.
+/// The cgroups of one agent.
 #[derive(Clone, Debug)]
 pub(crate) struct Cgroups {
     cpu: Option<Place>,
@@ -50,7 +51,8 @@ pub(crate) struct Cgroups {
 }
 
 impl Cgroups {
-    /// Finds out what this host lets this agent do, and makes the folders for its containers. What is missing is returned, with the reason.
+    /// Detects the controllers that this agent can use and creates the parent cgroups for its containers. Also returns
+    /// the unavailable controllers, each with the reason.
     pub(crate) fn open(work_dir: &Path, bounds: Bounds) -> (Self, Vec<String>) {
         let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
         let places = Places::read(&read("/proc/self/mountinfo"), &read("/proc/self/cgroup"), |folder| {
@@ -65,7 +67,9 @@ impl Cgroups {
         let mut missing = Vec::new();
         let mut take = |name: &str| {
             let Some(place) = places.controllers.remove(name) else {
-                missing.push(format!("{name}: this host has no such controller, or not for this agent"));
+                missing.push(format!(
+                    "{name}: controller is missing on this host or not available to this agent"
+                ));
                 return None;
             };
             match make_parents(&place, name, &key) {
@@ -82,13 +86,13 @@ impl Cgroups {
         (Self { cpu, memory, pids, unified, bounds }, missing)
     }
 
-    /// Returns the names of what can be limited.
+    /// Returns the names of the available controllers.
     pub(crate) fn controllers(&self) -> Vec<&'static str> {
         let all = [("cpu", &self.cpu), ("mem", &self.memory), ("pids", &self.pids)];
         all.into_iter().filter(|(_, place)| place.is_some()).map(|(name, _)| name).collect()
     }
 
-    /// Returns below which folder the groups of one controller are, for people.
+    /// Returns the version and parent directory of a controller's cgroups, for display.
     pub(crate) fn place_of(&self, controller: &str) -> String {
         let place = match controller {
             "cpu" => &self.cpu,
@@ -101,31 +105,31 @@ impl Cgroups {
         })
     }
 
-    /// Removes the folders of this agent, unless there are containers.
+    /// Removes this agent's parent cgroups, unless they still contain containers.
     pub(crate) fn leave(self) {
         for folder in self.parents() {
             let _still_used = fs::remove_dir(folder);
-            // Another agent may have its own there.
+            // Fails if another agent has its cgroups there.
             let _shared = folder.parent().map(fs::remove_dir);
         }
     }
 
-    /// Makes the groups of a container with their limits; returns what its supervising process has to know.
+    /// Creates the cgroups of a container and sets their limits. Returns the paths that the shim needs.
     ///
     /// # Errors
-    /// A limit cannot be set: the command must not start without it.
+    /// A limit cannot be set. The command must not start without it.
     pub(crate) fn create(&self, container_id: &str, allowance: &Allowance) -> io::Result<Groups> {
         for parent in self.entered() {
             let folder = parent.join(container_id);
             fs::create_dir_all(&folder).map_err(|error| {
-                io::Error::new(error.kind(), format!("make {}: {error}", folder.display()))
+                io::Error::new(error.kind(), format!("failed to create {}: {error}", folder.display()))
             })?;
         }
         self.limit(container_id, allowance, false)?;
         Ok(self.of(container_id))
     }
 
-    /// Returns where the groups of a container are.
+    /// Returns the cgroup paths of a container.
     pub(crate) fn of(&self, container_id: &str) -> Groups {
         let parents = self.entered();
         let own = |parent: &PathBuf| parent.join(container_id).display().to_string();
@@ -140,8 +144,9 @@ impl Cgroups {
         }
     }
 
-    /// Gives the groups of a container in which nothing runs to another one, with their limits. Returns `false` if they are removed instead:
-    /// version 2 cannot rename groups, and memory that cannot be given back is not put on the account of the next command. Blocking.
+    /// Renames the empty cgroups of one container for reuse by another, keeping their limits. Returns `false` if they
+    /// were removed instead: cgroup v2 cannot rename, and unreclaimable memory must not be charged to the next command.
+    /// Blocking.
     pub(crate) fn pass_on(&self, from: &str, to: &str) -> bool {
         let places = || [&self.cpu, &self.memory, &self.pids].into_iter().flatten();
         let is_light = |place: &Place| {
@@ -158,28 +163,28 @@ impl Cgroups {
             && self.memory.as_ref().is_none_or(is_light)
             && self.entered().iter().all(|parent| fs::rename(parent.join(from), parent.join(to)).is_ok());
         if !passed {
-            // Those that have the new name already are as good as new.
+            // Cgroups that were already renamed are as good as new ones.
             self.remove(from);
         }
         passed
     }
 
-    /// Changes the limits of a container that runs.
+    /// Changes the limits of a running container.
     ///
     /// # Errors
-    /// It keeps those that it had.
+    /// A limit cannot be written; the container keeps its previous value.
     pub(crate) fn resize(&self, container_id: &str, allowance: &Allowance) -> io::Result<()> {
         self.limit(container_id, allowance, true)
     }
 
-    /// Removes the groups of a container in which nothing runs. Blocking.
+    /// Removes the cgroups of a container that has no processes left. Blocking.
     pub(crate) fn remove(&self, container_id: &str) {
         for parent in self.parents() {
             self.remove_group(parent, container_id);
         }
     }
 
-    /// Removes the groups of all containers but these: their agent did not come to that. Blocking.
+    /// Removes the cgroups of all containers not in `known`, which an earlier agent run left behind. Blocking.
     pub(crate) fn sweep(&self, known: &BTreeSet<String>) {
         for parent in self.parents() {
             for entry in fs::read_dir(parent).into_iter().flatten().filter_map(Result::ok) {
@@ -206,13 +211,15 @@ impl Cgroups {
         Ok(())
     }
 
-    /// Where there may be groups of containers. Each folder once: in version 2 all controllers share one.
+    /// Returns every directory that may contain container cgroups, without duplicates (in v2 all controllers share
+    /// one).
     fn parents(&self) -> BTreeSet<&PathBuf> {
         self.entered().into_iter().chain(&self.unified).collect()
     }
 
-    /// Where a new container has its groups. One of version 2 without a controller is only good for killing, for which a group will do that
-    /// counts processes; containers of earlier builds have one all the same.
+    /// Returns the directories in which a new container gets cgroups. A v2 cgroup without controllers is only useful
+    /// for killing, so it is omitted if a `pids` cgroup can do that. Containers started by older versions have one
+    /// anyway.
     fn entered(&self) -> BTreeSet<&PathBuf> {
         let places = [&self.cpu, &self.memory, &self.pids].into_iter().flatten().map(|place| &place.folder);
         places.chain(self.unified.iter().filter(|_| self.pids.is_none())).collect()
@@ -228,7 +235,7 @@ impl Cgroups {
                 Ok(()) => return,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return,
                 Err(error) if attempt + 1 == REMOVAL_ATTEMPTS => {
-                    tracing::debug!(folder = %folder.display(), %error, "a group stays until the agent starts again");
+                    tracing::debug!(folder = %folder.display(), %error, "cgroup not removed until the agent restarts");
                 }
                 Err(_) => {
                     inside::remove_all(&folder);
@@ -239,8 +246,8 @@ impl Cgroups {
     }
 }
 
-/// Removes the control groups of an agent that is gone for good with all its tasks. One that starts again in its folder sees to them itself.
-/// Blocking.
+/// Removes the cgroups of an agent that is permanently gone, along with all its tasks. An agent that restarts in the
+/// same work directory cleans up its cgroups itself. Blocking.
 pub fn remove_control_groups(work_dir: &Path) {
     let Ok(work_dir) = fs::canonicalize(work_dir) else { return };
     let (cgroups, _missing) = Cgroups::open(&work_dir, Bounds { hard_cpus: false, pids_max: 0 });
@@ -248,23 +255,27 @@ pub fn remove_control_groups(work_dir: &Path) {
     cgroups.leave();
 }
 
-/// Tells the agents of one host apart, as their work folders do.
+/// Derives a cgroup name from the work directory, to distinguish the agents of one host.
 fn key_of(work_dir: &Path) -> String {
     let digest = Sha256::digest(work_dir.as_os_str().as_encoded_bytes());
     digest.iter().take(6).map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Makes the folder of one agent. The last other one that leaves removes the one above, perhaps just now.
+/// Creates the parent cgroup of one agent. Retries once, because another agent that is exiting may remove the shared
+/// parent concurrently.
 fn make_own(folder: &Path) -> io::Result<()> {
     fs::create_dir_all(folder).or_else(|_| fs::create_dir_all(folder))
 }
 
-/// Makes the folder for containers and lets the groups in it have this controller.
+/// Creates the parent cgroup of the containers and enables `controller` for its children.
 fn make_parents(place: &Place, controller: &str, key: &str) -> io::Result<PathBuf> {
     let root = place.folder.join(ROOT);
     let own = root.join(key);
     let explain = |error: io::Error| {
-        io::Error::new(error.kind(), format!("make groups below {}: {error}", place.folder.display()))
+        io::Error::new(
+            error.kind(),
+            format!("failed to create cgroups under {}: {error}", place.folder.display()),
+        )
     };
     make_own(&own).map_err(explain)?;
     if place.version == Version::Two {
@@ -278,9 +289,11 @@ fn make_parents(place: &Place, controller: &str, key: &str) -> io::Result<PathBu
     Ok(own)
 }
 
-/// Files that its processes used stay in memory on the account of a group, and so would what the kernel keeps of the group, for as long as nobody
-/// needs that memory: after many thousand tasks that is a lot. Where it is much, it takes long, the next task may want those files, and there
-/// cannot be thousands.
+/// Reclaims the page cache charged to a cgroup before its removal or reuse.
+///
+/// Otherwise the cached files, and with them the kernel's data for the cgroup, stay in memory until there is memory
+/// pressure, which adds up over many thousands of tasks. Large cgroups are skipped: reclaiming is slow, the next task
+/// may need the files, and there cannot be thousands of them.
 fn release(version: Version, group: &Path) {
     let (usage, release) = match version {
         Version::One => ("memory.usage_in_bytes", "memory.force_empty"),
@@ -295,9 +308,10 @@ fn release(version: Version, group: &Path) {
 mod tests {
     use super::*;
 
-    /// The tree of a service of systemd, as files: what the kernel would make of them is not seen, only what is asked of it.
+    /// Models the cgroup tree of a systemd service with plain files, so it checks what is written, not how the kernel
+    /// reacts.
     #[test]
-    fn groups_of_version_2_share_a_folder_and_get_their_controllers() {
+    fn v2_cgroups_share_a_directory_and_have_their_controllers_enabled() {
         let folder = tempfile::tempdir().unwrap();
         let service = folder.path().join("system.slice/tepui-agent.service");
         fs::create_dir_all(service.join("agent")).unwrap();
@@ -322,7 +336,7 @@ mod tests {
         let group = Path::new(&groups.enter[0]);
         assert!(
             group.starts_with(service.join(ROOT)),
-            "beside the agent's own group, where systemd changes nothing: {group:?}"
+            "expected a sibling of the agent's cgroup, which systemd leaves alone: {group:?}"
         );
         assert_eq!(groups.unified.as_deref(), group.to_str());
         assert_eq!(read_number(group, "pids.max"), Some(7));
@@ -339,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn beside_version_1_a_group_is_killed_by_what_counts_its_processes() {
+    fn hybrid_hosts_use_the_unified_hierarchy_only_without_a_pids_controller() {
         let folder = tempfile::tempdir().unwrap();
         let mount = |name: &str| folder.path().join(name);
         let place = |name: &str| Place { version: Version::One, folder: mount(name) };
@@ -355,13 +369,13 @@ mod tests {
         assert_eq!((groups.enter.len(), &groups.pids), (1, &None));
         let unified = groups.unified.unwrap();
         assert!(Path::new(&unified).starts_with(mount("unified")));
-        // What an earlier build made goes as well.
+        // A cgroup that an older version created is removed too.
         open(&["cpu", "pids"]).remove("d");
         assert!(!Path::new(&unified).exists());
     }
 
     #[test]
-    fn what_a_host_does_not_have_is_named() {
+    fn missing_controllers_are_reported() {
         let (cgroups, missing) =
             Cgroups::open_at(Places::default(), Path::new("/work"), Bounds { hard_cpus: false, pids_max: 0 });
         assert_eq!((cgroups.controllers(), missing.len()), (Vec::new(), 3));
@@ -370,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_go_to_the_next_command_only_in_version_1_and_with_little_on_their_account() {
+    fn cgroups_are_reused_only_in_v1_and_with_little_memory_charged() {
         for (version, used, expected) in [
             (Version::One, PASSED_BYTES_MAX, true),
             (Version::One, PASSED_BYTES_MAX + 1, false),

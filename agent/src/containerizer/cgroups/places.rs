@@ -1,35 +1,35 @@
-//! Where this host keeps its groups of processes. Owns the reading of /proc; both versions may be there at once, each controller in one
-//! of them.
+//! Discovery of the host's cgroup mounts from `/proc`. Both cgroup versions may be mounted at once, with each
+//! controller in one of them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// The folder below which groups of one controller can be made.
+/// The directory under which cgroups of one controller can be created.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
     pub(crate) version: Version,
     pub(crate) folder: PathBuf,
 }
 
-/// A controller's files are named differently in each.
+/// Cgroup version. The names of the control files differ between the two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Version {
     One,
     Two,
 }
 
-/// What was found.
+/// The discovered cgroup hierarchies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Places {
     pub(crate) controllers: BTreeMap<String, Place>,
-    /// The tree of version 2, whatever its controllers: it can kill a whole group at once.
+    /// The v2 hierarchy, even if it has no controllers: it can kill a whole cgroup at once.
     pub(crate) unified: Option<PathBuf>,
 }
 
 impl Places {
-    /// Reads `/proc/self/mountinfo` and `/proc/self/cgroup`. `controllers` tells those that a folder of version 2 has.
+    /// Parses `/proc/self/mountinfo` and `/proc/self/cgroup`. `controllers` lists the controllers of a v2 cgroup.
     pub(crate) fn read(mounts: &str, own: &str, controllers: impl Fn(&Path) -> Vec<String>) -> Self {
-        // `5:memory:/a/b`; version 2 is `0::/a`.
+        // Lines look like `5:memory:/a/b`, or `0::/a` for v2.
         let own: BTreeMap<&str, &str> = own
             .lines()
             .filter_map(|line| line.split_once(':')?.1.split_once(':'))
@@ -49,7 +49,8 @@ impl Places {
                 }
                 "cgroup2" => {
                     let Some(folder) = own.get("").and_then(|path| mount.folder(path)) else { continue };
-                    // A group with processes has no groups with limits below it, except the first of all: so beside ours.
+                    // Except for the root, a cgroup with processes cannot have limited children, so use the parent of
+                    // the agent's cgroup.
                     let folder = match folder.parent() {
                         Some(parent) if folder != Path::new(&mount.point) => parent.to_owned(),
                         _ => folder,
@@ -68,7 +69,7 @@ impl Places {
 }
 
 struct Mount<'a> {
-    /// What of the file system is mounted.
+    /// The directory of the file system that is mounted.
     root: &'a str,
     point: &'a str,
     kind: &'a str,
@@ -86,7 +87,7 @@ impl<'a> Mount<'a> {
         Some(Self { root, point, kind, options })
     }
 
-    /// Returns where a group is seen through this mount.
+    /// Returns the path of a cgroup under this mount.
     fn folder(&self, group: &str) -> Option<PathBuf> {
         let below = Path::new(group).strip_prefix(self.root).ok()?;
         Some(if below.as_os_str().is_empty() { self.point.into() } else { Path::new(self.point).join(below) })
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_with_both_versions() {
+    fn both_versions_are_found_on_a_hybrid_host() {
         let mounts = "25 1 0:22 / /proc rw - proc proc rw\n\
             30 1 0:25 / /sys/fs/cgroup/memory rw,relatime shared:9 - cgroup cgroup rw,memory\n\
             31 1 0:26 / /sys/fs/cgroup/cpu rw,relatime - cgroup cgroup rw,cpu,cpuacct\n\
@@ -120,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_of_systemd_makes_groups_beside_its_own() {
+    fn a_systemd_service_creates_cgroups_next_to_its_own() {
         let mounts = "30 1 0:25 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw,nsdelegate";
         let controllers = |folder: &Path| {
             assert_eq!(folder, Path::new("/sys/fs/cgroup/system.slice"));
@@ -133,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_sees_only_its_part() {
+    fn paths_are_relative_to_the_mounted_subtree() {
         let mounts = "30 1 0:25 /docker/x /sys/fs/cgroup/memory ro - cgroup cgroup rw,memory";
         let places = Places::read(mounts, "4:memory:/docker/x/y", |_| Vec::new());
         assert_eq!(places.controllers["memory"], one("/sys/fs/cgroup/memory/y"));

@@ -1,4 +1,4 @@
-//! Limits of processor, memory and processes by control groups.
+//! Cgroups isolator: limits CPU, memory and the number of processes.
 
 use std::io;
 

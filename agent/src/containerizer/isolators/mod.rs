@@ -1,5 +1,5 @@
-//! What confines a container. Each isolator prepares before the command starts and cleans up after it ended; the order here
-//! is the order of preparation.
+//! Isolators, which confine a container. Each one prepares before the command starts and cleans up after it has
+//! terminated. This module defines the order of preparation.
 
 mod groups;
 mod posix;
@@ -23,35 +23,35 @@ use crate::supervise::view;
 
 /// One kind of confinement.
 pub(crate) trait Isolator: Send + Sync {
-    /// Gets ready for a command, and may change how it is run.
+    /// Prepares the isolation of a command. May modify its spec.
     ///
     /// # Errors
     /// The command cannot be confined and must not start.
     fn prepare(&self, layout: &Layout, start: &Start, spec: &mut Spec) -> io::Result<()>;
 
-    /// Changes what a container that runs may use.
+    /// Changes the limits of a running container.
     ///
     /// # Errors
-    /// It keeps what it had.
+    /// The change failed; the container keeps its previous limits.
     fn resize(&self, _container_id: &str, _allowance: &Allowance) -> io::Result<()> {
         Ok(())
     }
 
-    /// Gives what was prepared for a container that has ended to another one of the same framework and size, or takes it back. Returns whether
-    /// the next preparation can count on whatever it would inherit.
+    /// Transfers what was prepared for a terminated container to another one of the same framework and size, or cleans
+    /// it up. Returns whether the next `prepare` can rely on the state that it would inherit.
     fn pass_on(&self, layout: &Layout, from: &str, _to: &str) -> bool {
         self.clean_up(layout, from);
         true
     }
 
-    /// Takes back what preparation did; nothing of the command runs any more.
+    /// Undoes the preparation. No process of the command is running any more.
     fn clean_up(&self, _layout: &Layout, _container_id: &str) {}
 }
 
-/// Returns all isolators in their order.
+/// Returns all isolators in order of preparation.
 ///
 /// # Errors
-/// An operator wants something that does not exist.
+/// The settings name an unknown capability.
 pub(crate) fn all(isolation: &Isolation, cgroups: Option<Cgroups>) -> Result<Vec<Box<dyn Isolator>>, Error> {
     let rights = rights::Rights {
         switch_user: isolation.switch_user,

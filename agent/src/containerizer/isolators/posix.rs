@@ -1,4 +1,4 @@
-//! A sandbox folder and nothing else: works for any user on any host, and keeps no command from using more than its share.
+//! POSIX isolator: only creates the sandbox directory. It works for any user on any host and enforces no limits.
 
 use std::fs;
 use std::io;
@@ -16,9 +16,9 @@ impl Isolator for Posix {
     fn prepare(&self, layout: &Layout, start: &Start, spec: &mut Spec) -> io::Result<()> {
         let runs = layout.runs(&start.agent_id, &start.framework_id, &start.executor_id);
         let sandbox = runs.join(&start.container_id);
-        // The sweep must not take a folder on the way away before there is something in it, nor the link that is new.
+        // Keep the garbage collector from removing a still empty parent directory or the new symlink.
         let _kept = (layout.keep_parents(), layout.hold_runs(&runs));
-        // From above, as most commands need them: from below each is asked for twice.
+        // Create top-down: most commands need all three, and bottom-up would try each `mkdir` twice.
         let mut own = [runs.parent().unwrap_or(&runs), &runs, &sandbox].into_iter();
         own.try_for_each(fs::create_dir_all)?;
         point_latest(&runs, &start.container_id)?;
@@ -27,9 +27,9 @@ impl Isolator for Posix {
     }
 }
 
-/// Replaces the link to the newest sandbox; there is one at any moment once there was one.
+/// Points the `latest` symlink to the newest sandbox. An existing link is replaced atomically.
 fn point_latest(runs: &Path, container_id: &str) -> io::Result<()> {
-    // Most commands have one sandbox only.
+    // Most commands have only one sandbox.
     match symlink(container_id, runs.join("latest")) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
         made => return made,
@@ -51,7 +51,7 @@ mod tests {
     use crate::gc;
 
     #[test]
-    fn a_sandbox_is_laid_out_whatever_the_sweep_removes_above_it() {
+    fn sandbox_creation_survives_concurrent_garbage_collection() {
         let folder = tempfile::tempdir().unwrap();
         let (layout, _lock) = Layout::open(folder.path()).unwrap();
         let runs = layout.runs("a", "f", "t");
@@ -96,7 +96,7 @@ mod tests {
                     Ok(_) => None,
                     Err(error) => Some((number, error)),
                 };
-                // Whatever is left is the sweep's to remove.
+                // Leave the parent directories to the garbage collector.
                 let _gone = fs::remove_dir(&spec.sandbox);
                 failed
             });

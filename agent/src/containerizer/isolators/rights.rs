@@ -1,4 +1,4 @@
-//! Who a command runs as, with which limits of a process and which capabilities. Owns whose the sandbox is.
+//! Privileges isolator: sets a command's user, rlimits and capabilities, and the owner of its sandbox.
 
 use std::ffi::CString;
 use std::io;
@@ -34,38 +34,40 @@ impl Isolator for Rights {
     }
 }
 
-/// Returns the limits of processes that a container wants.
+/// Returns the rlimits that a container requests.
 pub(crate) fn rlimits(container: Option<&v1::ContainerInfo>) -> Vec<Rlimit> {
     let limits = container.and_then(|container| container.rlimit_info.as_ref()).into_iter();
     limits
         .flat_map(|info| &info.rlimits)
         .map(|limit| Rlimit {
             kind: limit.r#type.unwrap_or_default(),
-            // Both or none, as the master has checked.
+            // The master has validated that both or neither are set.
             soft: limit.soft.unwrap_or(u64::MAX),
             hard: limit.hard.unwrap_or(u64::MAX),
         })
         .collect()
 }
 
-/// The name of whoever this process runs as, if that has one. Most commands run as that, and each look into the host's lists takes a while.
+/// Name of this process' user, if it has one. Cached because most commands run as this user and user lookups are slow.
 static OWN_NAME: LazyLock<Option<String>> = LazyLock::new(|| {
     let own = nix::unistd::User::from_uid(Uid::effective());
     own.ok().flatten().map(|user| user.name)
 });
 
-/// Looks up whom to run a command as; nothing for one that this process runs as anyway, and if it cannot become anybody else.
+/// Looks up the user to run a command as. Returns `None` if this process already runs as that user or cannot switch
+/// users.
 ///
 /// # Errors
-/// There is no such user.
+/// The user does not exist.
 pub(crate) fn user(name: &str) -> io::Result<Option<User>> {
     if name.is_empty() || !Uid::effective().is_root() || OWN_NAME.as_deref() == Some(name) {
         return Ok(None);
     }
     let explain =
-        |error: &dyn std::fmt::Display| io::Error::other(format!("look up the user '{name}': {error}"));
+        |error: &dyn std::fmt::Display| io::Error::other(format!("failed to look up user '{name}': {error}"));
     let found = nix::unistd::User::from_name(name).map_err(|error| explain(&error))?;
-    let found = found.ok_or_else(|| io::Error::other(format!("this host has no user '{name}'")))?;
+    let found =
+        found.ok_or_else(|| io::Error::other(format!("user '{name}' does not exist on this host")))?;
     if found.uid == Uid::effective() {
         return Ok(None);
     }

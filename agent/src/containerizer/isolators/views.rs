@@ -1,5 +1,6 @@
-//! What a container sees of its host's files and processes: a root of its own from an image, volumes, a `/tmp` that is not everybody's.
-//! A container that wants nothing of that, on an agent that demands nothing of that, sees its host as it is.
+//! Namespace isolator: configures a container's root file system (from an image), volume mounts, private `/tmp` and PID
+//! namespace. If neither the container nor the agent's settings require any of these, the container runs in the host's
+//! namespaces.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -18,14 +19,15 @@ use crate::layout::Layout;
 use crate::supervise::records::Spec;
 use crate::supervise::view::{Mount, Root, SANDBOX, View};
 
-/// In the folder of a container, what it changes in its image; nobody needs that after its end.
+/// Subdirectory of a container's runtime directory that holds its changes to its image. Not needed after the container
+/// has terminated.
 pub(in crate::containerizer) const ROOT: &str = "root";
 
 pub(super) struct Views {
-    /// Each container has a `/tmp` of its own, in its sandbox.
+    /// Each container gets a private `/tmp`, stored in its sandbox.
     pub(super) own_tmp: bool,
     pub(super) own_processes: bool,
-    /// This agent may make mounts.
+    /// Whether this agent is allowed to mount.
     pub(super) are_possible: bool,
 }
 
@@ -51,7 +53,8 @@ impl Isolator for Views {
             fs::set_permissions(&own, Permissions::from_mode(0o1777))?;
             view.mounts.push(Mount { from: own, below: None, at: "/tmp".to_owned(), read_only: false });
         }
-        // Links in the sandbox lead to them. An executor's next task may have the right to write to what this one may only read.
+        // The sandbox has symlinks to the persistent volumes. Read-only mode is not enforced for executors, because a
+        // later task of the executor may be allowed to write.
         for (volume, read_only) in persistent(&start.resources) {
             let read_only = read_only && self.are_possible && matches!(start.owner, Owner::Task(_));
             if read_only || start.image.is_some() {
@@ -65,7 +68,7 @@ impl Isolator for Views {
     }
 }
 
-/// Returns the persistent volumes among resources, and whether each may only be read.
+/// Returns the persistent volumes among `resources`, each with whether it is read-only.
 fn persistent(resources: &[v1::Resource]) -> BTreeMap<VolumeName, bool> {
     let mut all = BTreeMap::new();
     for (name, resource) in resources.iter().filter_map(|one| Some((volume_of(one)?, one))) {
@@ -76,14 +79,14 @@ fn persistent(resources: &[v1::Resource]) -> BTreeMap<VolumeName, bool> {
     all
 }
 
-/// Returns the root that a container has of an image, and the folder in which its command begins.
+/// Returns a container's root file system for an image, and the working directory of its command.
 ///
 /// # Errors
-/// Its folder has a name that cannot be told to the kernel.
+/// The path of the runtime directory cannot be used in overlayfs mount options.
 pub(in crate::containerizer) fn root_of(image: &Image, container: &Path) -> io::Result<(Root, String)> {
     let own = container.join(ROOT).display().to_string();
     if own.contains([':', ',']) {
-        let reason = format!("images need a work folder without ':' and ',', which {own} has");
+        let reason = format!("images require a work directory without ':' and ',', but the path is {own}");
         return Err(io::Error::other(reason));
     }
     let wanted = image.runtime.working_dir.clone().filter(|folder| !folder.is_empty());
@@ -91,12 +94,12 @@ pub(in crate::containerizer) fn root_of(image: &Image, container: &Path) -> io::
     Ok((root, wanted.unwrap_or_else(|| SANDBOX.to_owned())))
 }
 
-/// Where the files of a volume are.
+/// Source of a volume.
 pub(in crate::containerizer) enum Source {
     Host(String),
-    /// In the sandbox of the container itself.
+    /// A path in the container's own sandbox.
     Own(String),
-    /// In the sandbox of the container around it.
+    /// A path in the parent container's sandbox.
     Around(String),
 }
 
@@ -104,10 +107,10 @@ pub(in crate::containerizer) fn refuse<T>(volume: &v1::Volume, reason: &str) -> 
     Err(io::Error::other(format!("volume at '{}': {reason}", volume.container_path())))
 }
 
-/// Returns where a volume comes from.
+/// Validates a volume and returns its source.
 ///
 /// # Errors
-/// Such a volume cannot be, or not at this place; the message says why.
+/// The source or the container path is invalid; the message says why.
 pub(in crate::containerizer) fn source(volume: &v1::Volume) -> io::Result<Source> {
     let at = volume.container_path();
     if at.is_empty() || Path::new(at).components().any(|part| part == Component::ParentDir) {
@@ -140,7 +143,7 @@ pub(in crate::containerizer) fn source(volume: &v1::Volume) -> io::Result<Source
             Some(format!("'{path}' does not exist on this host"))
         }
         Source::Host(path) if !at.starts_with('/') && !Path::new(path).is_dir() => {
-            Some("in the sandbox only folders can be shown".to_owned())
+            Some("only directories can be mounted inside the sandbox".to_owned())
         }
         Source::Own(path) | Source::Around(path) if !is_inside(path) => {
             Some(format!("'{path}' is not inside the sandbox"))
@@ -153,7 +156,7 @@ pub(in crate::containerizer) fn source(volume: &v1::Volume) -> io::Result<Source
     }
 }
 
-/// Returns what a volume of a container asks for; its place in the sandbox is made.
+/// Returns the mount for a volume. Creates its mount point if that is in the sandbox.
 fn mount(volume: &v1::Volume, spec: &Spec, has_root: bool) -> io::Result<Mount> {
     let at = volume.container_path();
     let from = match source(volume)? {
@@ -164,7 +167,7 @@ fn mount(volume: &v1::Volume, spec: &Spec, has_root: bool) -> io::Result<Mount> 
             own
         }
         Source::Around(_) => {
-            return refuse(volume, "only a container in another has a sandbox around its own");
+            return refuse(volume, "only a nested container has a parent sandbox");
         }
     };
     if !at.starts_with('/') {
@@ -172,14 +175,14 @@ fn mount(volume: &v1::Volume, spec: &Spec, has_root: bool) -> io::Result<Mount> 
     } else if !has_root && !Path::new(at).exists() {
         return refuse(
             volume,
-            "does not exist on this host, and there is no image in which it could be made",
+            "the mount point does not exist on this host and cannot be created without an image",
         );
     }
     let read_only = volume.mode() == v1::volume::Mode::Ro;
     Ok(Mount { from, below: None, at: at.to_owned(), read_only })
 }
 
-/// Makes a folder in a sandbox that nobody but the agent has written to yet.
+/// Creates a directory in a sandbox that only the agent has written to so far.
 fn make(spec: &Spec, folder: &str) -> io::Result<()> {
     fs::create_dir_all(folder)?;
     spec.confinement.give(Path::new(folder))

@@ -1,5 +1,5 @@
-//! Persistent volumes appear in the sandbox: as a link, which any user can make on any host. That a command may only read one takes
-//! a mount: see `views.rs`.
+//! Persistent volume isolator: exposes volumes in the sandbox as symlinks, which any user can create on any host. A
+//! read-only volume also needs a mount; see `views.rs`.
 
 use std::io;
 use std::path::Path;

@@ -1,5 +1,6 @@
-//! What the view of a container inside another has of the sandbox around its own. Owns that no name which somebody in there chose leads this
-//! process, and its rights, to anywhere else; that its own sandbox is in there was found out when it was entered.
+//! Bind mounts from the parent's sandbox into a nested container. Paths are resolved without following symlinks, so
+//! that a task cannot redirect the privileged shim elsewhere. That the container's own sandbox is inside the parent's
+//! was checked when the shim entered it.
 
 use std::ffi::CStr;
 use std::fs;
@@ -12,7 +13,8 @@ use nix::unistd::fchdir;
 use super::{Mount, Ready, Step, View, bind, text};
 
 impl View {
-    /// Returns the mounts, each from a folder whose name nobody else can change; the steps that lead there come first.
+    /// Returns the mounts with sources whose paths no task can change. Adds the steps that set up these sources to
+    /// `ready` first.
     pub(super) fn look_up(&self, ready: &mut Ready) -> io::Result<Vec<Mount>> {
         let mut mounts = self.mounts.clone();
         let (Some(_), Some(root)) = (&self.around, &self.root) else { return Ok(mounts) };
@@ -28,7 +30,8 @@ impl View {
     }
 }
 
-/// Only system calls: between fork and exec.
+/// Bind-mounts `below`, resolved under `from` without symlinks, at `at`. Runs between fork and exec, so it makes only
+/// system calls.
 pub(super) fn bind_from(from: &CStr, below: &CStr, at: &CStr) -> nix::Result<()> {
     let folder = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     let how =

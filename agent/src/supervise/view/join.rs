@@ -1,4 +1,4 @@
-//! Joining the view of a container that runs: for a check of its task, and for a container inside it.
+//! Joins the namespaces of a running container, for a check of its task or for a nested container.
 
 use std::fs::{self, File};
 use std::io;
@@ -7,7 +7,7 @@ use nix::sched::{CloneFlags, setns};
 
 use super::View;
 
-/// The name spaces of a running container.
+/// The open namespaces of a running container.
 pub(crate) struct Joined {
     mounts: File,
     names: File,
@@ -15,13 +15,13 @@ pub(crate) struct Joined {
 }
 
 impl View {
-    /// Opens the view that somebody below this supervising process has.
+    /// Opens the namespaces of this shim's child.
     ///
     /// # Errors
-    /// Nothing of the container runs.
+    /// The container has no running process.
     pub(crate) fn join(&self, supervisor: i32) -> io::Result<Joined> {
         let children = fs::read_to_string(format!("/proc/{supervisor}/task/{supervisor}/children"))?;
-        let gone = || io::Error::other("the container has ended");
+        let gone = || io::Error::other("the container has terminated");
         let inside = children.split_whitespace().next().ok_or_else(gone)?;
         let open = |name: &str| File::open(format!("/proc/{inside}/ns/{name}"));
         let processes = if self.own_processes { Some(open("pid_for_children")?) } else { None };
@@ -30,10 +30,10 @@ impl View {
 }
 
 impl Joined {
-    /// Lets the next child be among the processes of the container, and returns what undoes that for those after it.
+    /// Makes the next child start in the container's PID namespace. Returns the previous namespace, for restoring it.
     ///
     /// # Errors
-    /// This process lacks the rights.
+    /// This process lacks the privileges.
     pub(crate) fn join_processes(&self) -> io::Result<Option<File>> {
         let Some(processes) = &self.processes else { return Ok(None) };
         let own = File::open("/proc/self/ns/pid")?;
@@ -41,10 +41,10 @@ impl Joined {
         Ok(Some(own))
     }
 
-    /// Sees its files from now on. Only system calls; for processes of one thread.
+    /// Enters the UTS and mount namespaces. Makes only system calls. Only for single-threaded processes.
     ///
     /// # Errors
-    /// This process lacks the rights.
+    /// This process lacks the privileges.
     pub(crate) fn enter(&self) -> io::Result<()> {
         setns(&self.names, CloneFlags::CLONE_NEWUTS)?;
         Ok(setns(&self.mounts, CloneFlags::CLONE_NEWNS)?)

@@ -1,10 +1,11 @@
-//! What a command sees of the files and processes of its host: a name space of its own for mounts, and if wanted for processes.
+//! Namespaces of a container (a `View`): a mount namespace and, optionally, a PID namespace.
 //!
 //! ```text
-//!   supervise ──fork──► first process of the view ──fork──► command          without processes of its own: no first process,
-//!                        makes the mounts, then reaps                        the command makes the mounts itself
+//!   shim ──fork──► init process ──fork──► command      without a PID namespace there is no init process,
+//!                  mounts, then reaps                  and the command does the mounts itself
 //! ```
-//! Owns how a view is made and how somebody joins it. All of it goes with the last process in it: nothing is left on the host.
+//! This module creates and joins the namespaces. They disappear with their last process, so nothing is left on the
+//! host.
 
 mod around;
 mod first;
@@ -29,61 +30,62 @@ pub(crate) use join::Joined;
 pub(super) use read_only::protect;
 use read_only::remount_read_only;
 
-/// Where the sandbox is in a root of its own; as in Mesos.
+/// Mount point of the sandbox in a container with an image, as in Mesos.
 pub(crate) const SANDBOX: &str = "/mnt/mesos/sandbox";
 
-/// As it stands in a specification.
+/// Namespace and mount settings, as stored in a container's spec.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct View {
-    /// The root folder, if it is not the host's.
+    /// The root file system; `None` uses the host's.
     #[serde(default)]
     pub(crate) root: Option<Root>,
     #[serde(default)]
     pub(crate) mounts: Vec<Mount>,
-    /// It sees its own processes only, and nothing of it outlives the command.
+    /// Whether it has a PID namespace: it sees only its own processes, and none of them outlives the command.
     #[serde(default)]
     pub(crate) own_processes: bool,
     #[serde(default)]
     pub(crate) hostname: Option<String>,
-    /// The sandbox of the container for which it is made, on the host.
+    /// Host path of the sandbox of the container that the namespaces are created for.
     pub(crate) sandbox: String,
-    /// Where the command begins, as it sees it.
+    /// Working directory of the command, as the command sees it.
     pub(crate) folder: String,
-    /// The sandbox of the outermost container, if this view is made for one inside that, which else joins that of the one around it.
+    /// The top-level container's sandbox, if these are new namespaces for a nested container. Without it, a nested
+    /// container joins its parent's namespaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) around: Option<String>,
 }
 
-/// An image with what the container changes in it.
+/// An overlay root file system: an image and the container's changes to it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Root {
-    /// Never written to.
+    /// The read-only lower directory.
     pub(crate) image: String,
-    /// For changes, and for the root that comes of both.
+    /// Directory that holds the changes and the merged root.
     pub(crate) own: String,
 }
 
 impl Root {
-    /// Where everything is that the container wrote outside its sandbox.
+    /// Returns the upper directory, with everything that the container wrote outside its sandbox.
     pub(crate) fn changes(&self) -> PathBuf {
         Path::new(&self.own).join("changes")
     }
 }
 
-/// Something of the host at another place.
+/// A bind mount of a host path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Mount {
     pub(crate) from: String,
-    /// The way from there, if containers choose its names: it leads through no link. Only with a root of its own.
+    /// A path under `from` that containers control; it is resolved without following symlinks. Only used with an image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) below: Option<String>,
-    /// As the command sees it, or relative to its sandbox.
+    /// Mount point, either absolute as the command sees it or relative to the sandbox.
     pub(crate) at: String,
     #[serde(default)]
     pub(crate) read_only: bool,
 }
 
-/// One system call or two, with everything at hand, so that carrying it out needs no memory.
+/// One setup step of a few system calls, fully prepared so that executing it does not allocate.
 enum Step {
     Mount {
         from: CString,
@@ -97,19 +99,19 @@ enum Step {
         at: CString,
         read_only: bool,
     },
-    /// At a place in the current folder that must not be a link.
+    /// Bind mount at a path under the working directory, which must not contain symlinks.
     BindBelow {
         from: CString,
         at: CString,
         read_only: bool,
     },
-    /// What is below a folder, by a way without links.
+    /// Bind mount of a path under a directory, resolved without following symlinks.
     BindFrom {
         from: CString,
         below: CString,
         at: CString,
     },
-    /// This folder is the root from now on.
+    /// Makes this directory the root (`pivot_root`).
     Enter {
         root: CString,
     },
@@ -118,10 +120,10 @@ enum Step {
     },
 }
 
-/// A view that can be made.
+/// A prepared namespace setup.
 pub(super) struct Ready {
     steps: Vec<Step>,
-    /// Each in words, for whoever has to find out why one fails.
+    /// A description of each step, for error messages.
     words: Vec<String>,
     hostname: Option<String>,
     own_processes: bool,
@@ -129,7 +131,7 @@ pub(super) struct Ready {
     says: OwnedFd,
 }
 
-/// What comes back from a view: how its command ended, or which step failed.
+/// Status pipe from the new namespaces. It carries the command's wait status or the index of the step that failed.
 pub(super) struct Voice {
     said: File,
     words: Vec<String>,
@@ -137,7 +139,7 @@ pub(super) struct Voice {
 }
 
 impl View {
-    /// Returns a path of the host as the command sees it: what is in the sandbox has another name in a root of its own.
+    /// Translates a host path to the path that the command sees. With an image, the sandbox is mounted elsewhere.
     pub(crate) fn seen(&self, path: &str) -> String {
         match path.strip_prefix(&self.sandbox) {
             Some(rest) if self.root.is_some() => format!("{SANDBOX}{rest}"),
@@ -145,10 +147,10 @@ impl View {
         }
     }
 
-    /// Looks up and makes what the steps need.
+    /// Prepares the steps and creates the mount points that they need.
     ///
     /// # Errors
-    /// The image is gone, or a place cannot be made in it.
+    /// The image is gone, or a mount point cannot be created in it.
     pub(super) fn ready(&self) -> io::Result<Ready> {
         let (said, says) = pipe2(OFlag::O_CLOEXEC)?;
         let mut ready = Ready {
@@ -160,11 +162,11 @@ impl View {
             says,
         };
         let mounts = self.look_up(&mut ready)?;
-        // Into the sandbox first: it is shown with all that is mounted in it.
+        // Mounts inside the sandbox come first, because the sandbox is then bind-mounted recursively.
         for one in mounts.iter().filter(|one| !one.at.starts_with('/')) {
             let (from, at) = (text(&one.from)?, text(&one.at)?);
             ready.add(
-                format!("show {} at {} of the sandbox", one.from, one.at),
+                format!("bind-mount {} at {} in the sandbox", one.from, one.at),
                 Step::BindBelow { from, at, read_only: one.read_only },
             );
         }
@@ -180,13 +182,14 @@ impl View {
                 }
             }
         }
-        ready.add(format!("begin in {}", self.folder), Step::Begin { folder: text(&self.folder)? });
+        ready
+            .add(format!("change directory to {}", self.folder), Step::Begin { folder: text(&self.folder)? });
         Ok(ready)
     }
 }
 
 fn text(path: &str) -> io::Result<CString> {
-    CString::new(path).map_err(|_| io::Error::other(format!("{path:?} cannot be a path")))
+    CString::new(path).map_err(|_| io::Error::other(format!("path {path:?} contains a NUL byte")))
 }
 
 impl Ready {
@@ -197,7 +200,7 @@ impl Ready {
 
     fn bind(&mut self, from: &str, at: &str, read_only: bool) -> io::Result<()> {
         let step = Step::Bind { from: text(from)?, at: text(at)?, read_only };
-        self.add(format!("show {from} at {at}"), step);
+        self.add(format!("bind-mount {from} at {at}"), step);
         Ok(())
     }
 
@@ -208,10 +211,11 @@ impl Ready {
         Ok(())
     }
 
-    /// Lets the next child be the first process of the view, and returns what undoes that for those after it.
+    /// Makes the next child PID 1 of a new PID namespace, if one is requested. Returns the previous namespace, for
+    /// restoring it.
     ///
     /// # Errors
-    /// This process lacks the rights.
+    /// This process lacks the privileges.
     pub(super) fn unshare_processes(&self) -> io::Result<Option<File>> {
         if !self.own_processes {
             return Ok(None);
@@ -221,13 +225,14 @@ impl Ready {
         Ok(Some(own))
     }
 
-    /// Returns the other end, for after the start of the command.
+    /// Returns the read end of the status pipe, for use after the command is spawned.
     pub(super) fn voice(&self) -> io::Result<Voice> {
         let said = File::from(self.said.try_clone()?);
         Ok(Voice { said, words: self.words.clone(), own_processes: self.own_processes })
     }
 
-    /// Makes the view and continues in it as the process that becomes the command. Only system calls: this runs between fork and exec.
+    /// Creates the namespaces and returns in the process that will exec the command. Runs between fork and exec, so it
+    /// makes only system calls.
     pub(super) fn enter(&self) -> io::Result<()> {
         let names = if self.hostname.is_some() { CloneFlags::CLONE_NEWUTS } else { CloneFlags::empty() };
         unshare(CloneFlags::CLONE_NEWNS | names)?;
@@ -238,7 +243,7 @@ impl Ready {
         for (place, step) in self.steps.iter().enumerate() {
             if let Err(error) = step.carry_out() {
                 let place = i32::try_from(place).unwrap_or(i32::MAX - 1);
-                // Negative numbers are no wait statuses.
+                // Step indexes are sent as negative numbers, which are never wait statuses.
                 let _best = write(&self.says, &(-1 - place).to_ne_bytes());
                 return Err(error.into());
             }
@@ -265,7 +270,7 @@ impl Step {
                 let place = openat2(AT_FDCWD, at.as_c_str(), how)?;
                 fchdir(&place)?;
                 let bound = bind(from, c".", false).and_then(|()| {
-                    // The mount is on top of this folder, which one has to enter again to see.
+                    // The mount covers the open directory, so the path must be resolved again to reach it.
                     fchdir(&here)?;
                     let place = openat2(AT_FDCWD, at.as_c_str(), how)?;
                     fchdir(&place)?;
@@ -286,7 +291,7 @@ impl Step {
     }
 }
 
-/// What is mounted from now on does not appear on the host.
+/// Stops later mounts from propagating to the host.
 fn keep_mounts_here() -> nix::Result<()> {
     mount(None::<&str>, c"/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)
 }
@@ -297,13 +302,13 @@ fn bind(from: &std::ffi::CStr, at: &std::ffi::CStr, read_only: bool) -> nix::Res
 }
 
 impl Voice {
-    /// Returns what went wrong on the way into the view, if that is why there is no command.
+    /// Returns the description of the setup step that failed, if that is why the command did not start.
     pub(super) fn failure(&mut self) -> Option<&str> {
         let place = usize::try_from(-1 - self.word()?).ok()?;
         self.words.get(place).map(String::as_str)
     }
 
-    /// Returns the raw wait status of the command, if somebody else than this process has waited for it.
+    /// Returns the command's raw wait status, if the init process reaped it.
     pub(super) fn status(&mut self) -> Option<i32> {
         if self.own_processes { self.word().filter(|status| *status >= 0) } else { None }
     }
@@ -315,12 +320,12 @@ impl Voice {
     }
 }
 
-/// Goes back to a name space of processes that was left for a child.
+/// Restores the PID namespace for children after it was switched for one child.
 pub(super) fn back(own: Option<File>) -> io::Result<()> {
     own.map_or(Ok(()), |own| Ok(setns(own, CloneFlags::CLONE_NEWPID)?))
 }
 
-/// Whether this process may make views.
+/// Returns whether this process is allowed to create namespaces.
 pub(crate) fn is_possible() -> bool {
     let tried = std::thread::spawn(|| unshare(CloneFlags::CLONE_NEWNS));
     Path::new("/proc/self/ns/pid").exists() && matches!(tried.join(), Ok(Ok(())))

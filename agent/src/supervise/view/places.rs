@@ -1,5 +1,5 @@
-//! What stands in a root of its own besides its image: devices, processes, the sandbox, names of hosts. Owns the folders and files on which
-//! that is mounted, which are made among the container's own changes: the image is never touched.
+//! Standard mounts of a container with an image: devices, `/proc`, `/sys`, the sandbox and the name resolution files.
+//! Their mount points are created in the overlay's upper directory, so the image is never modified.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -12,9 +12,9 @@ use super::{Mount, Ready, Root, SANDBOX, Step, text};
 
 pub(super) const PROC: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV).union(MsFlags::MS_NOEXEC);
 const DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
-/// As the kernel has it.
+/// Maximum number of symlinks in a path, as in the kernel.
 const LINKS_MAX: usize = 40;
-/// So that a container finds other hosts as its own host does.
+/// Host files that let a container resolve names as its host does.
 const NAMES: [&str; 2] = ["/etc/resolv.conf", "/etc/hosts"];
 const LINKS: [(&str, &str); 5] = [
     ("dev/ptmx", "pts/ptmx"),
@@ -24,14 +24,14 @@ const LINKS: [(&str, &str); 5] = [
     ("dev/stderr", "/proc/self/fd/2"),
 ];
 
-/// The folders of one container.
+/// The overlay directories of one container.
 struct Places {
     image: PathBuf,
     changes: PathBuf,
     root: PathBuf,
 }
 
-/// Adds the steps that lead into an image.
+/// Adds the steps that mount an image and make it the root.
 pub(super) fn with_root<'a>(
     ready: &mut Ready,
     root: &Root,
@@ -45,10 +45,10 @@ pub(super) fn with_root<'a>(
     }
     fs::set_permissions(&places.changes, fs::metadata(&places.image)?.permissions())?;
     let whole = path(&places.root)?;
-    // Commas and colons have a meaning there: the folders are ours and have none, as the agent has checked.
+    // Commas and colons are separators in these options. The agent has checked that the paths contain none.
     let data =
         format!("lowerdir={},upperdir={},workdir={}/work", root.image, path(&places.changes)?, root.own);
-    // A program of an image must not make anybody root who is not.
+    // A setuid program in the image must not grant root.
     let plain = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     ready.mount("overlay", &whole, plain, Some(&data))?;
     ready.mount("proc", &places.folder("/proc")?, PROC, None)?;
@@ -84,18 +84,18 @@ pub(super) fn with_root<'a>(
         places.folder("/tmp")?;
         fs::set_permissions(places.changes.join("tmp"), Permissions::from_mode(0o1777))?;
     }
-    // The sandbox, which this process is in: its name may lead elsewhere by now.
+    // Mount the sandbox through the working directory, since its path may point elsewhere by now.
     ready.bind(".", &places.folder(SANDBOX)?, false)?;
     for one in mounts {
         let at =
             if fs::metadata(&one.from)?.is_dir() { places.folder(&one.at)? } else { places.file(&one.at)? };
         ready.bind(&one.from, &at, one.read_only)?;
     }
-    ready.add(format!("enter {whole}"), Step::Enter { root: text(&whole)? });
+    ready.add(format!("change the root to {whole}"), Step::Enter { root: text(&whole)? });
     Ok(())
 }
 
-/// Returns the names in a path, the last one first.
+/// Returns the components of a path in reverse order.
 fn parts(path: &Path) -> Vec<PathBuf> {
     let names =
         path.components().rev().filter(|part| matches!(part, Component::Normal(_) | Component::ParentDir));
@@ -103,12 +103,14 @@ fn parts(path: &Path) -> Vec<PathBuf> {
 }
 
 fn path(path: &Path) -> io::Result<String> {
-    let text = path.to_str().ok_or_else(|| io::Error::other(format!("{} is not text", path.display())))?;
+    let text = path
+        .to_str()
+        .ok_or_else(|| io::Error::other(format!("path {} is not valid UTF-8", path.display())))?;
     Ok(text.to_owned())
 }
 
 impl Places {
-    /// Makes a folder for something to be mounted on, and returns where it will be in the whole root.
+    /// Creates a directory as a mount point and returns its path in the merged root.
     fn folder(&self, at: &str) -> io::Result<String> {
         let whole = self.resolve(at)?;
         let mut below = PathBuf::new();
@@ -131,8 +133,8 @@ impl Places {
         path(&self.root.join(below))
     }
 
-    /// Returns where a path leads in the container, without links and relative to its root: a folder in the place of a link would hide
-    /// everything behind it.
+    /// Resolves the symlinks of a path inside the container and returns it relative to the root. Creating a directory
+    /// in place of a symlink would hide everything behind the link.
     fn resolve(&self, at: &str) -> io::Result<PathBuf> {
         let mut open: Vec<PathBuf> = parts(Path::new(at));
         let (mut found, mut links) = (PathBuf::new(), 0);
@@ -150,7 +152,7 @@ impl Places {
             };
             links += 1;
             if links > LINKS_MAX {
-                return Err(io::Error::other(format!("'{at}' leads through too many links of the image")));
+                return Err(io::Error::other(format!("too many levels of symlinks in the image at '{at}'")));
             }
             if target.is_absolute() {
                 found = PathBuf::new();
@@ -160,7 +162,7 @@ impl Places {
         Ok(found)
     }
 
-    /// A folder among the changes hides the owner and the rights that the image gives it.
+    /// Copies a directory's owner and mode from the image, because the upper directory's would override them.
     fn keep_rights(&self, below: &Path) -> io::Result<()> {
         let Ok(meant) = fs::symlink_metadata(self.image.join(below)) else { return Ok(()) };
         if meant.is_dir() {
@@ -176,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_behind_a_link_of_the_image_is_where_the_link_leads() {
+    fn mount_points_follow_symlinks_inside_the_image() {
         let folder = tempfile::tempdir().unwrap();
         let [image, changes, root] = ["image", "changes", "root"].map(|name| folder.path().join(name));
         fs::create_dir_all(image.join("usr/lib")).unwrap();

@@ -1,4 +1,4 @@
-//! Mounts that can only be read. Owns the system calls for that, which no library has yet; all of it may run between fork and exec.
+//! Read-only mounts, through raw system calls that no library wraps yet. Everything here can run between fork and exec.
 
 use std::ffi::{CStr, CString};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
@@ -12,7 +12,7 @@ use nix::sys::stat::Mode;
 
 use super::keep_mounts_here;
 
-/// With all that is mounted below; Linux before 5.12 can do it for the place itself only.
+/// Makes a mount and all its submounts read-only. Before Linux 5.12, only the mount itself is changed.
 pub(super) fn remount_read_only(at: &CStr) -> nix::Result<()> {
     match set_read_only(libc::AT_FDCWD, at) {
         Err(Errno::ENOSYS) => {
@@ -23,11 +23,11 @@ pub(super) fn remount_read_only(at: &CStr) -> nix::Result<()> {
     }
 }
 
-/// Lets this process and what it starts see what it sees now, but these folders read-only; Linux before 5.12 leaves them as they are. For processes
-/// of one thread.
+/// Enters a new mount namespace in which these directories are read-only, for this process and its descendants. Before
+/// Linux 5.12 they stay writable. Only for single-threaded processes.
 ///
-/// Their names are a task's, which may change at any moment where they lead. Each is looked up once, so that a folder is covered by itself and by
-/// nothing else: that takes rights away and gives none, whichever folder it is.
+/// A task controls these paths and can redirect them at any time. Each is resolved only once, so a directory is only
+/// ever covered by a copy of itself. Whichever directory that is, this removes access and never grants any.
 pub(in crate::supervise) fn protect(folders: &[CString]) -> nix::Result<()> {
     if folders.is_empty() {
         return Ok(());
@@ -45,8 +45,8 @@ pub(in crate::supervise) fn protect(folders: &[CString]) -> nix::Result<()> {
     Ok(())
 }
 
-/// Puts a read-only copy of what is mounted at a folder and below it on top of that folder.
-#[expect(unsafe_code, reason = "no library that is at hand has these calls")]
+/// Mounts a recursive read-only clone of a directory on top of that directory.
+#[expect(unsafe_code, reason = "no available library wraps these system calls")]
 fn cover(place: &OwnedFd) -> nix::Result<()> {
     /// `OPEN_TREE_CLONE` of open_tree(2).
     const COPY: libc::c_int = 1;
@@ -56,7 +56,7 @@ fn cover(place: &OwnedFd) -> nix::Result<()> {
     // SAFETY: the kernel reads an empty path and writes nothing.
     let copy =
         Errno::result(unsafe { libc::syscall(libc::SYS_open_tree, place.as_raw_fd(), c"".as_ptr(), flags) })?;
-    // SAFETY: the descriptor is new, and nobody else's.
+    // SAFETY: the file descriptor is new and has no other owner.
     let copy = unsafe { OwnedFd::from_raw_fd(RawFd::try_from(copy).map_err(|_| Errno::EBADF)?) };
     set_read_only(copy.as_raw_fd(), c"")?;
     let (from, to, none) = (copy.as_raw_fd(), place.as_raw_fd(), c"".as_ptr());
@@ -68,7 +68,7 @@ fn cover(place: &OwnedFd) -> nix::Result<()> {
 /// `AT_RECURSIVE`.
 const RECURSIVE: libc::c_int = 0x8000;
 
-#[expect(unsafe_code, reason = "no library has this call yet")]
+#[expect(unsafe_code, reason = "no library wraps this system call yet")]
 fn set_read_only(from: RawFd, path: &CStr) -> nix::Result<()> {
     /// `struct mount_attr` of mount_setattr(2).
     #[repr(C)]
@@ -80,7 +80,7 @@ fn set_read_only(from: RawFd, path: &CStr) -> nix::Result<()> {
     }
     const READ_ONLY: u64 = 1;
     let attributes = Attributes { set: READ_ONLY, clear: 0, propagation: 0, user_name_space: 0 };
-    // SAFETY: the kernel reads a path that ends with a zero and a structure of the size that is given, and writes nothing.
+    // SAFETY: the kernel reads a NUL-terminated path and a struct of the given size, and writes nothing.
     let done = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
