@@ -1,4 +1,5 @@
-//! What an agent is told once, at start. Owns the defaults of the shell's timers; the core's stand in the core.
+//! Agent configuration, fixed at startup. Defines the default timeouts and intervals of the server; the core has its
+//! own.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -13,17 +14,17 @@ use tepui_proto::origin::Origin;
 
 use crate::isolation::Isolation;
 
-/// More connections are of use to nobody.
+/// Default connection limit; no real workload needs more.
 const CONNECTIONS_MAX: usize = 4096;
-/// As Mesos' agents have it.
+/// Default size of the fetcher cache, as in Mesos.
 const FETCHER_CACHE_BYTES: u64 = 2 << 30;
 
-/// A text that must not reach a log: it prints as dots.
+/// A secret string that must not be logged. Its `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
 impl Secret {
-    /// Takes the text without the white space around it.
+    /// Creates a secret, trimming surrounding whitespace.
     pub fn new(text: &str) -> Self {
         Self(text.trim().to_owned())
     }
@@ -39,12 +40,12 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Sets how much this process logs: 0 is what it was started with, 1 adds debugging, more adds tracing.
+/// Callback that sets the log verbosity: 0 is the startup level, 1 adds debug, and higher values add trace.
 #[derive(Clone)]
 pub struct LogLevel(Arc<dyn Fn(u32) + Send + Sync>);
 
 impl LogLevel {
-    /// Takes what changes the level; it is called with the new one, and must not block.
+    /// Wraps a function that is called with the new level. It must not block.
     pub fn new(set: impl Fn(u32) + Send + Sync + 'static) -> Self {
         Self(Arc::new(set))
     }
@@ -60,50 +61,51 @@ impl fmt::Debug for LogLevel {
     }
 }
 
-/// Everything that waits, each changeable so that tests can run fast.
+/// All timeouts and intervals. They are configurable so that tests can run fast.
 #[derive(Clone, Debug)]
 pub struct Timers {
-    /// First and longest pause before a master is tried again; the actual pause is drawn below it.
+    /// Initial and maximum backoff for reconnecting to a master. The actual delay is random, up to the current backoff.
     pub reconnect_min: Duration,
     pub reconnect_max: Duration,
-    /// How long a call to a master may take. One that is busy answers late, and is only made busier by agents that register anew for it.
+    /// Timeout of a call to a master. It is generous because a busy master responds late, and agents that re-register
+    /// after a timeout only add to its load.
     pub call_timeout: Duration,
-    /// How long REGISTER may stay unanswered.
+    /// Timeout for the response to REGISTER.
     pub register_timeout: Duration,
-    /// First and longest pause before an unacknowledged update is sent again.
+    /// Initial and maximum backoff for resending an unacknowledged status update.
     pub update_retry_min: Duration,
     pub update_retry_max: Duration,
-    /// Grace of a kill where neither the kill nor the task names one.
+    /// Kill grace period if neither the kill request nor the task specifies one.
     pub kill_grace: Duration,
-    /// Pause between two looks at how much disk sandboxes take.
+    /// Interval between checks of sandbox disk usage.
     pub disk_watch: Duration,
-    /// Pause between two looks at which ports containers listen on.
+    /// Interval between checks of the ports that containers listen on.
     pub ports_watch: Duration,
-    /// Pause between two looks at how long what containers write has become.
+    /// Interval between checks of the size of container output.
     pub output_watch: Duration,
-    /// How long the source of a file that is fetched may say nothing.
+    /// A download is aborted if it receives no data for this long.
     pub fetcher_stall: Duration,
-    /// How long a supervising process may take to start a command. The process that forks them is replaced if it hangs for half of that.
+    /// How long a shim may take to start a command. The zygote is replaced if it hangs for half of this.
     pub launch_timeout: Duration,
-    /// How long the process of an executor may take to subscribe, counted from its start.
+    /// How long an executor may take to subscribe, counted from the start of its process.
     pub executor_registration_timeout: Duration,
-    /// How long executors have to subscribe again after the agent restarted.
+    /// How long executors have to resubscribe after an agent restart.
     pub executor_reregistration_timeout: Duration,
-    /// Grace between asking an executor to end and forcing it, where it names none itself.
+    /// Grace period between asking an executor to shut down and killing it, unless it specifies its own.
     pub executor_shutdown_grace: Duration,
-    /// Pause between two HEARTBEAT events to an executor.
+    /// Interval between HEARTBEAT events to an executor.
     pub executor_heartbeat: Duration,
-    /// How long executors of checkpointing frameworks are told to wait for an agent that is away.
+    /// How long executors of checkpointing frameworks are told to wait for the agent to come back.
     pub recovery_timeout: Duration,
-    /// Age at which the sandbox of an ended task goes.
+    /// Age at which the sandbox of a terminated task is garbage-collected.
     pub gc_delay: Duration,
     pub gc_interval: Duration,
-    /// How long the beginning of a call's body may take; one that is long gets more.
+    /// Base timeout for receiving a request body. Long bodies get extra time.
     pub body_timeout: Duration,
-    /// How long the head of a request may take, and how long a connection is kept that is not used.
+    /// Timeout for receiving request headers; `idle_timeout` is how long an idle connection is kept.
     pub head_timeout: Duration,
     pub idle_timeout: Duration,
-    /// How long open connections get to end when the agent stops.
+    /// How long open connections have to finish when the agent stops.
     pub drain_timeout: Duration,
 }
 
@@ -138,63 +140,65 @@ impl Default for Timers {
     }
 }
 
-/// Everything an agent is told at start.
+/// Startup configuration of an agent.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// `host:port` of the masters' public API; any of them may lead.
+    /// `host:port` of the masters' public API. Any of them may be the leader.
     pub masters: Vec<String>,
-    /// Address on which the agent's own endpoints listen.
+    /// IP address that the agent's endpoints listen on.
     pub ip: IpAddr,
-    /// 0 takes a free one.
+    /// Port to listen on; 0 picks a free one.
     pub port: u16,
-    /// Name shown in offers; by default the address.
+    /// Hostname shown in offers. Defaults to the IP address.
     pub hostname: Option<String>,
-    /// The agent's own folder; it keeps its identity and its tasks there.
+    /// Work directory, where the agent keeps its identity and its tasks.
     pub work_dir: PathBuf,
-    /// `cpus:4;mem:4096;disk:10000;ports:[31000-32000]`; what it does not name is detected.
+    /// Resources, such as `cpus:4;mem:4096;disk:10000;ports:[31000-32000]`. Omitted ones are detected.
     pub resources: Option<String>,
-    /// `cpus:0.5;mem:2048;disk:10000`: left to the host itself of what is detected.
+    /// Part of the detected resources to leave to the host, such as `cpus:0.5;mem:2048;disk:10000`.
     pub host_reserve: Option<String>,
-    /// Processors that are offered besides all this, to be taken back whenever others want them.
+    /// Extra CPUs to offer as revocable resources. Tasks on them yield CPU time to other tasks.
     pub oversubscribed_cpus: Option<f64>,
-    /// `rack:a;zone:1`
+    /// Attributes, such as `rack:a;zone:1`.
     pub attributes: Option<String>,
-    /// Region and zone.
+    /// Fault domain: region and zone.
     pub domain: Option<tepui_proto::v1::DomainInfo>,
-    /// How much of all this may differ from what this agent last registered with.
+    /// How far this configuration may differ from the one that the agent last registered with.
     pub reconfiguration: ReconfigurationPolicy,
-    /// Shown to the masters.
+    /// Cluster secret, sent to the masters.
     pub secret: Option<Secret>,
-    /// File with the key that signs executors' tokens; with it executors get one when they are started.
+    /// File with the key that signs executor tokens. If set, each executor gets a token at launch.
     pub jwt_secret_key: Option<PathBuf>,
-    /// Refuse calls of executors that show no such token; needs the key.
+    /// Reject executor calls without a valid token. Requires `jwt_secret_key`.
     pub authenticate_http_executors: bool,
-    /// Given to tasks as TEPUI_BIN; by default the running executable.
+    /// Path passed to tasks as `TEPUI_BIN`. Defaults to the running executable.
     pub executable: Option<PathBuf>,
-    /// Program and first arguments that lead to [`crate::supervise_main`]; by default `<executable> supervise`.
+    /// Program and leading arguments that invoke [`crate::supervise_main`]. Defaults to `<executable> supervise`.
     pub supervisor_command: Option<Vec<OsString>>,
-    /// Where this process logs to, if to a file: shown as `/slave/log`.
+    /// This process' log file, if it has one. Served as `/slave/log`.
     pub log_file: Option<PathBuf>,
-    /// Lets operators change how much is logged; without it they are told that they cannot.
+    /// Lets operators change the log level. Without it, such requests are rejected.
     pub log_level: Option<LogLevel>,
-    /// Which commit the executable was built from.
+    /// The commit that the executable was built from.
     pub origin: Origin,
     pub isolation: Isolation,
-    /// Bytes of fetched files that are kept for the next task that wants them.
+    /// Capacity of the fetcher cache, in bytes.
     pub fetcher_cache_bytes: u64,
-    /// Folder in which relative paths of files to be fetched begin.
+    /// Base directory for relative paths in fetch URIs.
     pub frameworks_home: Option<PathBuf>,
-    /// Where images of containers are: `NAME.tar` as `docker save` writes it, or `NAME/` as an OCI layout. Without it, none.
+    /// Directory of container images: `NAME.tar` from `docker save`, or `NAME/` as an OCI layout. `None` disables
+    /// images.
     pub image_dir: Option<PathBuf>,
-    /// Share of the disk, 0 to 1, that sandboxes of ended tasks are to leave free: the fuller it is, the earlier they go.
+    /// Fraction of the disk, from 0 to 1, that sandbox garbage collection keeps free. The fuller the disk, the sooner
+    /// sandboxes are removed.
     pub gc_disk_headroom: f64,
-    /// Connections that may be open to the agent's endpoints, or half of the files that it may open, if that is less.
+    /// Maximum number of open connections to the agent's endpoints. Capped at half of the file descriptor limit.
     pub connections_max: usize,
     pub timers: Timers,
 }
 
 impl Config {
-    /// A configuration with the house defaults: loopback, port 5051, detected resources.
+    /// Returns a configuration with the defaults: loopback, port 5051 and detected resources.
     pub fn new(masters: Vec<String>, work_dir: impl Into<PathBuf>) -> Self {
         Self {
             masters,

@@ -1,4 +1,5 @@
-//! What this host offers an agent, before there is one. Owns what is looked at and what follows from it; leaves nothing behind.
+//! Host checks for `tepui doctor`: tests which agent features this host supports, without starting an agent, and gives
+//! advice. The checks leave nothing behind.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,27 +15,27 @@ use crate::containerizer::{Bounds, Cgroups};
 use crate::resources;
 use crate::supervise::view;
 
-/// Fewer open files than that, and an agent turns connections away early.
+/// Recommended file descriptor limit. Below it, the agent accepts fewer connections than its default.
 const FILES_WANTED: u64 = 8192;
 
-/// How well something is.
+/// Result of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Fitness {
     Good,
-    /// An agent runs, but lacks something.
+    /// An agent can run, but with reduced functionality.
     Less,
-    /// No agent can run.
+    /// An agent cannot run.
     Bad,
 }
 
-/// One thing that was looked at.
+/// One check and its result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
     pub what: &'static str,
     pub fitness: Fitness,
     pub found: String,
-    /// What is not possible, and what would help. Empty if all is well.
+    /// What does not work and how to fix it. Empty if the check passed.
     pub advice: String,
 }
 
@@ -48,7 +49,7 @@ impl Finding {
     }
 }
 
-/// Looks at this host as an agent with this work folder would. Blocking.
+/// Checks this host for an agent with this work directory. Blocking.
 #[must_use]
 pub fn examine(work_dir: &Path) -> Vec<Finding> {
     let mut findings = vec![user(), folder(work_dir), output(work_dir), offer(work_dir), files()];
@@ -60,16 +61,16 @@ pub fn examine(work_dir: &Path) -> Vec<Finding> {
 fn user() -> Finding {
     match nix::unistd::User::from_uid(Uid::effective()).ok().flatten() {
         Some(user) if !user.uid.is_root() => {
-            let advice =
-                "all tasks run as this user, whatever they ask for; run the agent as root to change that";
+            let advice = "all tasks run as this user; run the agent as root to use the users they request";
             Finding::less("user", user.name, advice)
         }
         Some(user) => Finding::good("user", user.name),
-        None => Finding::less("user", Uid::effective().to_string(), "it has no name on this host"),
+        None => Finding::less("user", Uid::effective().to_string(), "this UID has no user name on this host"),
     }
 }
 
-/// Tries something with a new file in the nearest folder that exists, as the rest would be made in it. The error names that folder.
+/// Runs `work` on a temporary file in the nearest existing ancestor of the work directory, where the rest would be
+/// created. The error names that directory.
 fn try_file(work_dir: &Path, work: impl FnOnce(File) -> io::Result<()>) -> Result<(), String> {
     let parent = work_dir.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("/"));
     let probe = parent.join(format!(".tepui-doctor-{}", std::process::id()));
@@ -90,18 +91,19 @@ fn folder(work_dir: &Path) -> Finding {
             what: "work folder",
             fitness: Fitness::Bad,
             found: shown,
-            advice: format!("write in {error}; choose another with --work-dir"),
+            advice: format!("failed to write in {error}; choose another directory with --work-dir"),
         },
     }
 }
 
-/// Long output of tasks is bounded by giving the room of its beginning back.
+/// Checks for hole punching, which is how task output is limited.
 fn output(work_dir: &Path) -> Finding {
     let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
     match try_file(work_dir, |file| Ok(fallocate(file, hole, 0, 4096)?)) {
-        Ok(()) => Finding::good("output limits", "by holes in files"),
+        Ok(()) => Finding::good("output limits", "hole punching"),
         Err(error) => {
-            let advice = format!("a task can fill the disk with its output: no holes in files of {error}");
+            let advice =
+                format!("a task can fill the disk with its output: failed to punch a hole in {error}");
             Finding::less("output limits", "none", advice)
         }
     }
@@ -122,7 +124,7 @@ fn files() -> Finding {
     match allowed {
         Some(number) if number < FILES_WANTED => {
             let advice = format!(
-                "half of them are for connections; `ulimit -n {FILES_WANTED}` or LimitNOFILE= allows more"
+                "connections get half of this; raise it with `ulimit -n {FILES_WANTED}` or LimitNOFILE="
             );
             Finding::less("open files", found, advice)
         }
@@ -133,22 +135,23 @@ fn files() -> Finding {
 fn views() -> Finding {
     let what = "mounts";
     if view::is_possible() {
-        return Finding::good(what, "of containers' own");
+        return Finding::good(what, "mount namespaces");
     }
-    let advice = "no images, no volumes of the host, and no filesystem/linux and namespaces/pid: they take root and CAP_SYS_ADMIN";
+    let advice = "images, host volumes, filesystem/linux and namespaces/pid are unavailable: \
+                  they require root and CAP_SYS_ADMIN";
     Finding::less(what, "none", advice)
 }
 
-/// One finding for each controller, with the isolator that needs it.
+/// Returns one finding per cgroup controller, naming the isolator that needs it.
 fn limits(work_dir: &Path) -> Vec<Finding> {
     let bounds = Bounds { hard_cpus: false, pids_max: 0 };
-    // Under a name of its own: an agent may run here already, and its groups are not ours to remove.
+    // Use a unique name: an agent may already be running here, and its cgroups must not be removed.
     let own = work_dir.join(format!("doctor-{}", std::process::id()));
     let (cgroups, missing) = Cgroups::open(&own, bounds);
     let kinds = [
-        ("cpu", "cpu limits", "cgroups/cpu", "a busy task takes processor time from others"),
-        ("memory", "memory limits", "cgroups/mem", "a task can take the memory of the host"),
-        ("pids", "process limits", "cgroups/pids", "a task can start processes without end"),
+        ("cpu", "cpu limits", "cgroups/cpu", "a busy task can starve others of CPU time"),
+        ("memory", "memory limits", "cgroups/mem", "a task can exhaust the host's memory"),
+        ("pids", "process limits", "cgroups/pids", "a task can start unlimited processes"),
     ];
     let found = kinds.map(|(controller, what, isolator, danger)| {
         let reason = missing.iter().find_map(|reason| reason.strip_prefix(controller)?.strip_prefix(": "));
@@ -166,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_looked_at_and_left_as_it_was() {
+    fn the_checks_leave_the_host_unchanged() {
         let folder = tempfile::tempdir().unwrap();
         let findings = examine(&folder.path().join("new/work"));
         let of = |what: &str| findings.iter().find(|finding| finding.what == what).unwrap();
@@ -177,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_cannot_be_written_is_bad() {
+    fn an_unwritable_work_directory_fails_the_check() {
         let finding = super::folder(Path::new("/proc/self/work"));
         assert_eq!(finding.fitness, Fitness::Bad);
         assert!(finding.advice.contains("/proc/self"), "{finding:?}");

@@ -1,8 +1,8 @@
-//! The tokens by which executors prove who they are: JSON web tokens (RFC 7519) that name a framework, an executor and a container,
-//! signed with HMAC-SHA-256. Owns their form, the reading of the key and the check of a signature. Whether a token is asked for, and
-//! what a wrong one costs, is decided elsewhere.
+//! Executor authentication tokens: JSON Web Tokens (RFC 7519) that name a framework, an executor and a container,
+//! signed with HMAC-SHA-256. This module reads the key, and signs and verifies tokens. The HTTP layer decides whether a
+//! token is required and how to respond to an invalid one.
 //!
-//! Nothing has to be kept to check a token but the key, so those of running executors outlive the agent.
+//! Verification needs only the key, so the tokens of running executors stay valid across agent restarts.
 
 use std::fmt;
 use std::fs;
@@ -18,19 +18,19 @@ use crate::Error;
 
 const ALGORITHM: &str = "HS256";
 const KIND: &str = "JWT";
-/// RFC 7518 asks for a key at least as long as the digest. Shorter ones are taken, as Mesos does, but not in silence.
+/// RFC 7518 requires a key at least as long as the digest. As in Mesos, shorter keys are accepted, but with a warning.
 const KEY_BYTES_ADVISED: usize = 32;
 
-/// Signs tokens and checks them.
+/// Signs and verifies tokens.
 #[derive(Clone)]
 pub(crate) struct Tokens {
     key: hmac::Key,
 }
 
-/// Whom a token speaks for.
+/// The identity that a token asserts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Claims {
-    /// Framework, executor and container, under the names that Mesos gave them.
+    /// Framework, executor and container ID, under Mesos' claim names.
     pub(crate) fid: Option<String>,
     pub(crate) eid: Option<String>,
     pub(crate) cid: Option<String>,
@@ -41,7 +41,7 @@ struct Header {
     alg: String,
     #[serde(default)]
     typ: Option<String>,
-    /// Extensions that a reader must know; none is known here.
+    /// Extensions that the verifier must understand. None is supported.
     #[serde(default, skip_serializing)]
     crit: Option<serde_json::Value>,
 }
@@ -50,7 +50,7 @@ struct Header {
 struct Payload {
     #[serde(flatten)]
     claims: Claims,
-    /// Seconds since 1970. Ours have none; others may sign with the same key.
+    /// Expiry in Unix seconds. The agent's tokens have none, but other issuers may sign with the same key.
     #[serde(default)]
     exp: Option<f64>,
 }
@@ -63,10 +63,10 @@ impl Claims {
 }
 
 impl Tokens {
-    /// Reads the key: the bytes of the file as they are. The path may be written as `file://` and an absolute path.
+    /// Reads the key, which is the raw content of the file. The path may be a `file://` URL with an absolute path.
     ///
     /// # Errors
-    /// The file cannot be read, or is empty.
+    /// The file cannot be read or is empty.
     pub(crate) fn read(path: &Path) -> Result<Self, Error> {
         let plain = path.to_str().and_then(|text| text.strip_prefix("file://")).map_or(path, Path::new);
         let key = fs::read(plain).map_err(Error::file("read", plain))?;
@@ -74,11 +74,11 @@ impl Tokens {
             return Err(Error::Config(format!("jwt_secret_key: {} is empty", plain.display())));
         }
         if key.len() < KEY_BYTES_ADVISED {
-            tracing::warn!(path = %plain.display(), bytes = key.len(), "the key of executors' tokens is short; {KEY_BYTES_ADVISED} bytes are advised");
+            tracing::warn!(path = %plain.display(), bytes = key.len(), "the executor token key is short; use at least {KEY_BYTES_ADVISED} bytes");
         }
-        let mode = fs::metadata(plain).map_err(Error::file("look at", plain))?.permissions().mode();
+        let mode = fs::metadata(plain).map_err(Error::file("stat", plain))?.permissions().mode();
         if mode & 0o077 != 0 {
-            tracing::warn!(path = %plain.display(), "others than its owner can use the key of executors' tokens");
+            tracing::warn!(path = %plain.display(), "the executor token key is accessible to other users; set its mode to 0600");
         }
         Ok(Self::new(&key))
     }
@@ -87,34 +87,32 @@ impl Tokens {
         Self { key: hmac::Key::new(hmac::HMAC_SHA256, key) }
     }
 
-    /// Returns a token that is good for as long as the container lasts.
+    /// Returns a token that is valid for the lifetime of the container.
     pub(crate) fn sign(&self, claims: &Claims) -> String {
         let header = Header { alg: ALGORITHM.to_owned(), typ: Some(KIND.to_owned()), crit: None };
         let parts = [serde_json::to_vec(&header), serde_json::to_vec(claims)];
-        // Texts under fixed names can always be written.
+        // Serializing a struct of strings cannot fail.
         let [header, payload] = parts.map(|part| URL_SAFE_NO_PAD.encode(part.unwrap_or_default()));
         let signed = format!("{header}.{payload}");
         let signature = URL_SAFE_NO_PAD.encode(hmac::sign(&self.key, signed.as_bytes()));
         format!("{signed}.{signature}")
     }
 
-    /// Returns what a token claims if it was signed with the key and has not expired by `now_s`, in seconds since 1970.
+    /// Returns a token's claims if it was signed with the key and has not expired at `now_s`, in Unix seconds.
     ///
     /// # Errors
-    /// What is wrong, without a part of the token.
+    /// Returns the reason, which never contains any part of the token.
     pub(crate) fn check(&self, token: &str, now_s: f64) -> Result<Claims, &'static str> {
         let decode = |part: &str| URL_SAFE_NO_PAD.decode(part).map_err(|_| "a part is not base64url");
         let (signed, signature) = token.rsplit_once('.').ok_or("expecting three parts")?;
         let (header, payload) = signed.split_once('.').ok_or("expecting three parts")?;
-        // First of all, so that nothing of a stranger is looked into.
+        // Verify the signature first, so that no untrusted JSON is parsed.
         hmac::verify(&self.key, signed.as_bytes(), &decode(signature)?).map_err(|_| "wrong signature")?;
-        let header: Header =
-            serde_json::from_slice(&decode(header)?).map_err(|_| "the header is not understood")?;
+        let header: Header = serde_json::from_slice(&decode(header)?).map_err(|_| "malformed header")?;
         if header.alg != ALGORITHM || header.typ.is_some_and(|kind| kind != KIND) || header.crit.is_some() {
             return Err("expecting a JWT with HS256 and no extensions");
         }
-        let payload: Payload =
-            serde_json::from_slice(&decode(payload)?).map_err(|_| "the claims are not understood")?;
+        let payload: Payload = serde_json::from_slice(&decode(payload)?).map_err(|_| "malformed claims")?;
         if payload.exp.is_some_and(|end| end <= now_s) {
             return Err("it has expired");
         }
@@ -140,9 +138,9 @@ mod tests {
         format!("{signed}.{}", URL_SAFE_NO_PAD.encode(hmac::sign(&key, signed.as_bytes())))
     }
 
-    /// The example of RFC 7515, appendix A.1: a token of somebody else's making, with its key.
+    /// The example from RFC 7515, appendix A.1: a token from another implementation, with its key.
     #[test]
-    fn a_token_that_others_signed_is_read() {
+    fn a_token_from_another_implementation_is_verified() {
         let key = URL_SAFE_NO_PAD
             .decode("AyM1SysPpbyDfgZld3umj1qzKObwVMkoqQ-EstJQLr_T-1qS0gZH75aKtMN3Yj0iPS4hcgUuTwjAzZr1Z9CAow")
             .unwrap();
@@ -155,13 +153,13 @@ mod tests {
     }
 
     #[test]
-    fn what_was_signed_is_read_and_what_was_changed_is_not() {
+    fn a_signed_token_verifies_and_a_modified_one_does_not() {
         let tokens = Tokens::new(KEY);
         let claims = Claims::new("f", "e\"\u{fc}", "c");
         let token = tokens.sign(&claims);
         assert_eq!(tokens.check(&token, 2e9), Ok(claims));
         assert_eq!(Tokens::new(b"another").check(&token, 0.0), Err("wrong signature"));
-        // No byte can be changed, left out or added.
+        // Changing, dropping or adding any byte invalidates the token.
         for at in 0..token.len() {
             let mut bytes = token.clone().into_bytes();
             bytes[at] = if bytes[at] == b'A' { b'B' } else { b'A' };
@@ -174,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_good_signature_is_not_enough() {
+    fn a_correctly_signed_token_with_a_bad_header_or_payload_is_rejected() {
         let check = |header: &str, payload: &str| Tokens::new(KEY).check(&signed(header, payload), 100.0);
         let plain = r#"{"alg":"HS256","typ":"JWT"}"#;
         assert_eq!(

@@ -1,7 +1,8 @@
-//! Named points at which an agent ends itself as `kill -9` would, so that a test can show what the next one makes of what is left.
+//! Fail points: named places where the agent kills itself with SIGKILL, so that tests can check recovery from that
+//! state.
 //!
-//! `TEPUI_FAIL_POINT=<name>:<n>` ends it when it passes that point for the nth time. Without the variable, as everywhere but in tests, a
-//! point costs one comparison. Only the agent itself has them: its supervising processes do not inherit the variable.
+//! `TEPUI_FAIL_POINT=<name>:<n>` kills the agent the nth time it passes that point. The variable is only set in tests;
+//! without it a point costs one comparison. Only the agent has fail points, since shims do not inherit the variable.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -15,7 +16,7 @@ use crate::Error;
 
 const VARIABLE: &str = "TEPUI_FAIL_POINT";
 
-/// All points, in the order in which a task comes by them.
+/// All fail points, in the order in which a task passes them.
 pub const FAIL_POINTS: [&str; 24] = [
     "containers-recovered",
     "recovery-handled",
@@ -57,31 +58,33 @@ fn parse(text: &str) -> Result<Wanted, Error> {
             Ok(Wanted { point: point.to_owned(), passes_left: AtomicU32::new(passes) })
         }
         _ => Err(Error::Config(format!(
-            "{VARIABLE} is {text}, not one of {} with a number of 1 or more, as in {}:2",
+            "invalid {VARIABLE} '{text}': expected one of {} with a count of at least 1, as in {}:2",
             FAIL_POINTS.join(", "),
             FAIL_POINTS[0]
         ))),
     }
 }
 
+/// Validates `TEPUI_FAIL_POINT`.
+///
 /// # Errors
-/// A point is wanted that does not exist: a test would wait for it in vain.
+/// It names an unknown point, for which a test would wait forever.
 pub(crate) fn check() -> Result<(), Error> {
     std::env::var(VARIABLE).map_or(Ok(()), |text| parse(&text).map(drop))
 }
 
-/// Passes a point, or does not.
+/// Kills this process if this is the configured pass of the configured point.
 pub(crate) fn pass(point: &str) {
     if let Some(wanted) = WANTED.as_ref()
         && wanted.point == point
         && wanted.passes_left.fetch_sub(1, Ordering::Relaxed) == 1
     {
-        // Nothing is flushed, closed or told, as when somebody else does it.
+        // Nothing is flushed, closed or reported, just as with an external `kill -9`.
         let _gone = kill(Pid::this(), Signal::SIGKILL);
     }
 }
 
-/// Passes the point that belongs to what a master says, if there is one.
+/// Passes the fail point for an event from the master, if there is one.
 pub(crate) fn pass_event(event: &Event) {
     match event.r#type() {
         event::Type::RunTask => pass("launch-heard"),
@@ -91,7 +94,7 @@ pub(crate) fn pass_event(event: &Event) {
     }
 }
 
-/// Likewise for what an executor says.
+/// Passes the fail point for a call from an executor, if there is one.
 pub(crate) fn pass_input(input: &Input) {
     match input {
         Input::ExecutorSubscribed { .. } => pass("executor-subscribes"),
@@ -105,10 +108,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_point_that_does_not_exist_is_named() {
+    fn an_invalid_fail_point_is_rejected_with_the_valid_names() {
         assert!(parse("launch-heard:3").is_ok() && parse("launch-heard").is_ok());
         for wrong in ["launch-herd:3", "launch-heard:0", "launch-heard:x", ""] {
-            let Err(error) = parse(wrong) else { panic!("{wrong:?} was taken") };
+            let Err(error) = parse(wrong) else { panic!("{wrong:?} was accepted") };
             assert!(error.to_string().contains("launch-heard"), "{error}");
         }
     }

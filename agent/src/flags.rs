@@ -1,12 +1,12 @@
-//! The agent's flags as `/flags`, `/state` and GET_FLAGS show them: what it was told, under the names that Mesos' agents use for
-//! the same. Owns that list; no secret is in it.
+//! The agent's configuration as `/flags`, `/state` and GET_FLAGS report it, under the names of the equivalent Mesos
+//! agent flags. It contains no secrets.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::config::Config;
 
-/// Returns names and values; what was not given is left out.
+/// Returns flag names and values, omitting unset optional flags.
 pub(crate) fn flags(config: &Config, address: SocketAddr) -> Vec<(String, String)> {
     let timers = &config.timers;
     let always = [
@@ -57,7 +57,7 @@ pub(crate) fn flags(config: &Config, address: SocketAddr) -> Vec<(String, String
     all
 }
 
-/// As flags are written.
+/// Formats a duration in flag syntax.
 fn seconds(duration: Duration) -> String {
     match duration.as_millis() {
         millis if millis % 1000 == 0 => format!("{}secs", millis / 1000),
@@ -71,7 +71,7 @@ mod tests {
     use crate::Secret;
 
     #[test]
-    fn flags_tell_what_was_given_but_no_secret() {
+    fn flags_report_the_configuration_without_secrets() {
         let mut config = Config::new(vec!["a:1".to_owned(), "b:2".to_owned()], "/x");
         config.secret = Some(Secret::new("hush"));
         config.resources = Some("cpus:1".to_owned());

@@ -1,5 +1,5 @@
-//! Removes sandboxes of tasks that ended long ago, and the folders above them that nothing is left in. Owns the age at which
-//! they go; never touches one of a task that the agent knows.
+//! Sandbox garbage collection: removes the sandboxes of tasks that terminated long ago, and parent directories that
+//! become empty. It never touches the sandbox of a task that the agent still tracks.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -19,27 +19,27 @@ use crate::images::Images;
 use crate::layout::Layout;
 use crate::runtime::{Count, Handle, Observed};
 
-/// Threads of one sweep. To remove a folder may wait for the disk: one alone removes fewer sandboxes than a busy agent makes.
+/// Threads per sweep. Removing a directory may wait for the disk, so one thread cannot keep up with a busy agent.
 const SWEEPERS: usize = 4;
 
-/// What decides when a sandbox goes.
+/// The garbage collector and its settings.
 pub(crate) struct Sweeper {
     pub(crate) layout: Layout,
-    /// Those that nobody uses go at the same age.
+    /// Unused images are removed at the same age as sandboxes.
     pub(crate) images: Option<Images>,
-    /// Age at which one goes from an empty disk.
+    /// Maximum age of a sandbox, before it is scaled down by disk usage.
     pub(crate) delay: Duration,
     pub(crate) interval: Duration,
-    /// Share of the disk that is to be free.
+    /// Fraction of the disk to keep free.
     pub(crate) headroom: f64,
 }
 
 impl Sweeper {
-    /// Looks at all sandboxes again and again until `stop`.
+    /// Sweeps all sandboxes periodically until `stop` is cancelled.
     pub(crate) async fn run(self, handle: Handle, observed: Arc<Observed>, stop: CancellationToken) {
         let mut began = Instant::now();
         loop {
-            // From one beginning to the next: with a whole pause after a long sweep, the next one would be longer still.
+            // Measure from start to start: a full pause after a long sweep would make the next one even longer.
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
@@ -50,7 +50,7 @@ impl Sweeper {
                 let executors = agent.executors().map(|executor| executor.container_id);
                 tasks.chain(executors).map(str::to_owned).collect::<BTreeSet<String>>()
             });
-            // File systems count time in steps, and a sandbox that was made just now is not known here.
+            // Allow for coarse file timestamps: a sandbox that was just created is missing from `known`.
             let looked_at = SystemTime::now() - Duration::from_secs(1);
             let Some(known) = known.await else { return };
             let (layout, delay, headroom) = (self.layout.clone(), self.delay, self.headroom);
@@ -70,36 +70,37 @@ impl Sweeper {
     }
 }
 
-/// Returns how old a sandbox may become: the fuller the disk, the less. The formula is that of Mesos' agents.
+/// Returns the maximum age of a sandbox, which shrinks as the disk fills. Uses Mesos' formula.
 fn allowed_age(delay: Duration, used: f64, headroom: f64) -> Duration {
     delay.mul_f64((1.0 - headroom - used).clamp(0.0, 1.0))
 }
 
-/// Returns which share of a disk is in use, 0 to 1; nothing of one that cannot be asked. Blocking.
+/// Returns the used fraction of a disk, from 0 to 1, or 0 if it cannot be queried. Blocking.
 fn used_share(path: &Path) -> f64 {
     let Ok(found) = nix::sys::statvfs::statvfs(path) else { return 0.0 };
     let (all, free) = (found.blocks() as f64, found.blocks_available() as f64);
     if all > 0.0 { 1.0 - free / all } else { 0.0 }
 }
 
-/// Lets the age of a sandbox begin now. Called at the end of its task, which may have written nothing at its top for longer
-/// than sandboxes are kept.
+/// Resets the age of a sandbox to zero. Called when its task terminates, because the task may not have modified the top
+/// level for longer than the garbage collection delay.
 pub(crate) fn restart_age(sandbox: &Path) {
-    // The task may have put anything in the place of its folder: opening a pipe would wait, a link leads elsewhere.
+    // The task may have replaced the directory: opening a FIFO would block, and a symlink could lead anywhere.
     let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW;
     let folder = OpenOptions::new().read(true).custom_flags(flags.bits()).open(sandbox);
-    // A sandbox whose time cannot be set goes too early; that is no reason to lose the end of its task.
+    // On failure the sandbox is collected too early, which is no reason to lose the task's exit status.
     let _too_early = folder.and_then(|folder: File| folder.set_modified(SystemTime::now()));
 }
 
-/// How many sandboxes a sweep removed, and how many it could not.
+/// Numbers of sandboxes that a sweep removed and failed to remove.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Swept {
     pub(crate) removed: u64,
     pub(crate) stuck: u64,
 }
 
-/// Removes sandboxes that nobody knew at that time and that were last changed before it, and before `delay`.
+/// Removes the sandboxes that are not in `known` and were last modified both before `looked_at` and at least `delay`
+/// ago.
 pub(crate) fn sweep(
     layout: &Layout,
     known: &BTreeSet<String>,
@@ -116,7 +117,7 @@ pub(crate) fn sweep(
             && changed(run).is_some_and(is_old)
     };
     let frameworks = || entries(&layout.sandboxes()).flat_map(|agent| entries(&agent.join("frameworks")));
-    // Each command has one, and many thousands of them may wait for their time: they are never all in memory.
+    // Iterate lazily: each command has an executor directory, and many thousands may be waiting for collection.
     let executors = Mutex::new(frameworks().flat_map(|framework| entries(&framework.join("executors"))));
     let next = || executors.lock().unwrap_or_else(PoisonError::into_inner).next();
     let (removed, stuck) = (AtomicU64::new(0), AtomicU64::new(0));
@@ -129,14 +130,14 @@ pub(crate) fn sweep(
                 });
                 if gone.is_ok() { &removed } else { &stuck }.fetch_add(1, Ordering::Relaxed);
             }
-            // Of all executors, so that what an interrupted sweep left goes as well.
+            // Prune for every executor, so that the leftovers of an interrupted sweep are removed too.
             let _alone = layout.hold_runs(&runs);
             prune(&runs);
         }
     };
     thread::scope(|scope| {
         for _ in 1..SWEEPERS {
-            // Where the host has no room for another thread, fewer do it.
+            // If a thread cannot be spawned, the sweep uses fewer.
             let _fewer = thread::Builder::new().spawn_scoped(scope, work);
         }
         work();
@@ -148,7 +149,7 @@ pub(crate) fn sweep(
     Swept { removed: removed.into_inner(), stuck: stuck.into_inner() }
 }
 
-/// Removes a `runs` folder and that of its executor, as far as nothing is in them.
+/// Removes a `runs` directory and its executor's directory if they are empty.
 fn prune(runs: &Path) {
     let latest = runs.join("latest");
     match fs::metadata(&latest) {
@@ -169,11 +170,11 @@ fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(folder).into_iter().flatten().filter_map(Result::ok).map(|entry| entry.path())
 }
 
-/// Returns when anything at the top of a sandbox changed last; `None` if the disk does not tell.
+/// Returns the latest modification time at the top level of a sandbox, or `None` if it is unavailable.
 fn changed(run: &Path) -> Option<SystemTime> {
     let changed = |path: &Path| {
         let metadata = fs::symlink_metadata(path).ok()?;
-        // A task, or an archive, may give its files any time of modification, also one that would keep them for a century.
+        // Cap the mtime at the ctime: a task or an archive can set any mtime, even one a century ahead.
         let touched =
             Duration::new(metadata.ctime().try_into().ok()?, metadata.ctime_nsec().try_into().ok()?);
         Some(metadata.modified().ok()?.min(SystemTime::UNIX_EPOCH + touched))
@@ -181,13 +182,13 @@ fn changed(run: &Path) -> Option<SystemTime> {
     entries(run).filter_map(|path| changed(&path)).chain(changed(run)).max()
 }
 
-/// Removes a sandbox. An agent that is not root may have to make folders writable first that its tasks left otherwise.
+/// Removes a sandbox. A non-root agent may first have to make directories writable that a task left read-only.
 fn remove(run: &Path) -> io::Result<()> {
     match fs::remove_dir_all(run) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             let mut open = vec![run.to_owned()];
             while let Some(folder) = open.pop() {
-                // If this is refused, so is what follows.
+                // If this fails, the removal below reports the error.
                 let _refused = fs::set_permissions(&folder, fs::Permissions::from_mode(0o700));
                 let is_folder = |path: &PathBuf| fs::symlink_metadata(path).is_ok_and(|found| found.is_dir());
                 open.extend(entries(&folder).filter(is_folder));
@@ -202,9 +203,9 @@ fn remove(run: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// As if the agent had been asked just now.
+    /// Sweeps as if `known` had just been read from the agent.
     fn sweep(layout: &Layout, known: &BTreeSet<String>, delay: Duration) -> Swept {
-        // The clock of files goes in steps.
+        // File timestamps are coarse.
         super::sweep(layout, known, SystemTime::now() + HOUR, delay)
     }
 
@@ -230,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn the_fuller_the_disk_the_earlier_they_go() {
+    fn the_maximum_age_shrinks_as_the_disk_fills() {
         let day = Duration::from_secs(24 * 3600);
         assert_eq!(allowed_age(day, 0.4, 0.1), day / 2);
         assert_eq!(allowed_age(day, 0.95, 0.1), Duration::ZERO);
@@ -239,18 +240,18 @@ mod tests {
     }
 
     #[test]
-    fn only_old_and_unknown_sandboxes_go() {
+    fn only_old_and_unknown_sandboxes_are_removed() {
         let (_folder, layout) = layout();
         let (old, kept) = (sandbox(&layout, "t", "old"), sandbox(&layout, "t", "known"));
         let known = BTreeSet::from(["known".to_owned()]);
         assert_eq!(sweep(&layout, &known, HOUR).removed, 0);
         assert_eq!(sweep(&layout, &known, Duration::ZERO), Swept { removed: 1, stuck: 0 });
         assert!(kept.join("stdout").exists() && !old.exists());
-        assert!(kept.with_file_name("latest").exists(), "it leads to one that stays");
+        assert!(kept.with_file_name("latest").exists(), "it points to a sandbox that is kept");
     }
 
     #[test]
-    fn one_that_is_younger_than_the_question_stays_however_full_the_disk_is() {
+    fn a_sandbox_newer_than_the_known_set_is_kept_even_on_a_full_disk() {
         let (_folder, layout) = layout();
         let run = sandbox(&layout, "t", "new");
         let before = SystemTime::now() - HOUR;
@@ -259,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn folders_that_a_task_made_unwritable_go_as_well() {
+    fn read_only_directories_are_removed_too() {
         let (_folder, layout) = layout();
         let run = sandbox(&layout, "t", "c");
         let inner = run.join("module/cache");
@@ -272,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sandbox_is_kept_from_the_end_of_its_task() {
+    fn the_age_of_a_sandbox_counts_from_the_end_of_its_task() {
         let (_folder, layout) = layout();
         let run = sandbox(&layout, "t", "c");
         for path in [run.join("stdout"), run.clone()] {
@@ -285,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_the_future_does_not_keep_its_sandbox() {
+    fn a_future_mtime_does_not_keep_a_sandbox() {
         let (_folder, layout) = layout();
         let file = File::open(sandbox(&layout, "t", "c").join("stdout")).unwrap();
         file.set_modified(SystemTime::now() + 1_000 * HOUR).unwrap();
@@ -293,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn folders_go_with_the_last_sandbox_in_them() {
+    fn parent_directories_are_removed_with_their_last_sandbox() {
         let (_folder, layout) = layout();
         let (_, other) = (sandbox(&layout, "t", "c"), sandbox(&layout, "other", "known"));
         let framework = layout.sandboxes().join("a/frameworks/f");
@@ -303,9 +304,9 @@ mod tests {
         assert!(!framework.exists() && layout.sandboxes().join("a/frameworks").exists());
     }
 
-    /// Folders are read while what is in them goes.
+    /// Directories are iterated while their entries are being removed.
     #[test]
-    fn one_sweep_takes_all_however_many_there_are() {
+    fn one_sweep_removes_thousands_of_sandboxes() {
         let (_folder, layout) = layout();
         for number in 0..2_000 {
             fs::create_dir_all(layout.runs("a", "f", &format!("executor-{number}")).join("c")).unwrap();

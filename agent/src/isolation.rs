@@ -1,46 +1,49 @@
-//! How containers are confined, as an operator decides for all of an agent. Owns the names that flags have for it, which are Mesos'.
+//! Isolation settings, which the operator chooses for all containers of an agent. Parses isolator names, which are
+//! those of Mesos.
 
 use crate::Error;
 use crate::containerizer::Bounds;
 use crate::supervise::confinement::{capability, known_capabilities};
 
-/// Enough for any program that means well, and far from what a host can take.
+/// Default process limit: enough for any well-behaved program, and far below what a host can handle.
 const PIDS_MAX: u64 = 8192;
-/// Output may be a result that somebody reads later: only what threatens the disk is cut.
+/// Default output limit. It is high because output may be a result that is read later, so it is only trimmed when it
+/// threatens the disk.
 const OUTPUT_BYTES_MAX: u64 = 1 << 30;
 
 const FILES: &str = "filesystem/linux";
 const PROCESSES: &str = "namespaces/pid";
 const PORTS: &str = "network/ports";
 
-/// Whether the kernel limits what containers use.
+/// Whether cgroups limit the resources of containers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Limits {
-    /// As far as this host lets the agent do it.
+    /// Use the controllers that are available to the agent.
     Possible,
-    /// The agent does not start without.
+    /// The agent fails to start if a controller is unavailable.
     Required,
     Off,
 }
 
-/// How containers are confined.
+/// Isolation settings for containers.
 #[derive(Clone, Debug)]
 pub struct Isolation {
     pub limits: Limits,
-    /// Each container has a `/tmp` of its own.
+    /// Each container gets a private `/tmp`.
     pub own_tmp: bool,
-    /// Containers see no processes but their own.
+    /// Each container gets its own PID namespace.
     pub own_processes: bool,
-    /// End containers that listen on ports of the agent that their tasks do not have.
+    /// Kill containers that listen on ports that the agent offers but that are not allocated to them.
     pub own_ports: bool,
     pub bounds: Bounds,
-    /// Commands run as the user that they or their framework name, if the agent runs as root.
+    /// Run commands as their own or their framework's user, if the agent runs as root.
     pub switch_user: bool,
-    /// The capabilities that programs of containers can get at all; `None`: those of the agent.
+    /// Capability bounding set of containers; `None` keeps the agent's.
     pub bounding_capabilities: Option<String>,
-    /// End containers whose sandbox takes more than the disk that they asked for.
+    /// Kill containers whose sandbox exceeds their disk resources.
     pub enforce_disk: bool,
-    /// What `stdout` and `stderr` of a container may each take on disk; of a longer one the beginning goes. `None`: whatever they like.
+    /// Disk usage limit for each of a container's `stdout` and `stderr`. Above it, the oldest data is freed. `None`
+    /// means unlimited.
     pub output_bytes_max: Option<u64>,
 }
 
@@ -61,10 +64,10 @@ impl Default for Isolation {
 }
 
 impl Isolation {
-    /// Reads a list of isolators as Mesos' agents take it, or `auto`.
+    /// Parses a Mesos isolator list, or `auto`, and returns its cgroup setting.
     ///
     /// # Errors
-    /// One of them is not known here, or they contradict each other.
+    /// An isolator is unknown, or the isolators conflict.
     pub fn limits_of(isolators: &str) -> Result<Limits, Error> {
         let mut limits = None;
         for name in isolators.split(',').map(str::trim).filter(|name| !name.is_empty()) {
@@ -72,20 +75,20 @@ impl Isolation {
                 "auto" => Limits::Possible,
                 "cgroups/cpu" | "cgroups/mem" | "cgroups/pids" | "cgroups/all" => Limits::Required,
                 "posix/cpu" | "posix/mem" => Limits::Off,
-                // These hold in any case, or have flags of their own.
+                // These are always on or are controlled by other settings.
                 "filesystem/posix" | FILES | PROCESSES | PORTS | "posix/rlimits" | "linux/capabilities"
                 | "disk/du" => continue,
                 _ => {
                     let known = "auto, cgroups/cpu, cgroups/mem, cgroups/pids, posix/cpu, posix/mem, filesystem/posix, \
                                  filesystem/linux, namespaces/pid, network/ports, posix/rlimits, linux/capabilities, disk/du";
                     return Err(Error::Config(format!(
-                        "isolation: '{name}' is not known here; known are {known}"
+                        "isolation: unknown isolator '{name}'; supported are {known}"
                     )));
                 }
             };
             if limits.is_some_and(|limits| limits != wanted) {
                 return Err(Error::Config(format!(
-                    "isolation: '{isolators}' has cgroups and posix for the same"
+                    "isolation: '{isolators}' mixes cgroups, posix or auto isolators in the same list"
                 )));
             }
             limits = Some(wanted);
@@ -93,10 +96,10 @@ impl Isolation {
         Ok(limits.unwrap_or(Limits::Possible))
     }
 
-    /// Takes the whole list.
+    /// Applies a whole isolator list.
     ///
     /// # Errors
-    /// As [`Self::limits_of`].
+    /// Same as [`Self::limits_of`].
     pub fn set(&mut self, isolators: &str) -> Result<(), Error> {
         self.limits = Self::limits_of(isolators)?;
         let has = |wanted: &str| isolators.split(',').any(|name| name.trim() == wanted);
@@ -104,18 +107,18 @@ impl Isolation {
         Ok(())
     }
 
-    /// Returns the capabilities that programs are not to get, a bit for each number.
+    /// Returns the capabilities to drop from the bounding set, as a bit mask.
     pub(crate) fn forbidden_capabilities(&self) -> Result<u64, Error> {
         let Some(names) = &self.bounding_capabilities else { return Ok(0) };
         let mut allowed = 0;
         for name in names.split(',').map(str::trim).filter(|name| !name.is_empty()) {
-            let unknown = || Error::Config(format!("bounding_capabilities: there is no capability '{name}'"));
+            let unknown = || Error::Config(format!("bounding_capabilities: unknown capability '{name}'"));
             allowed |= capability(name).ok_or_else(unknown)?;
         }
         Ok(known_capabilities() & !allowed)
     }
 
-    /// As Mesos' agents show it.
+    /// Returns the isolator list in Mesos' format.
     pub(crate) fn names(&self) -> String {
         let limits = match self.limits {
             Limits::Possible => "auto",
@@ -133,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_of_isolators_are_those_of_mesos() {
+    fn mesos_isolator_lists_are_parsed() {
         for (text, limits) in [
             ("", Limits::Possible),
             ("auto", Limits::Possible),
@@ -151,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_allowed_is_forbidden() {
+    fn capabilities_outside_the_bounding_set_are_dropped() {
         let with = |names: Option<&str>| Isolation {
             bounding_capabilities: names.map(str::to_owned),
             ..Isolation::default()

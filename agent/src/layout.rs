@@ -1,20 +1,20 @@
-//! Where things lie below the agent's folder. Owns every path; creates only what it says it creates.
+//! Layout of the agent's work directory. This module defines its paths; functions create nothing unless they say so.
 //!
 //! ```text
 //! <work_dir>/
-//!   endpoint.json                     where the agent listens
+//!   endpoint.json                     the agent's address
 //!   meta/
-//!     format  lock  boot_id           format number of everything below meta; one agent at a time; boot of the host
+//!     format  lock  boot_id           format version of meta/; lock against a second agent; the host's boot ID
 //!     journal                         the checkpoint
-//!     containers/<container>/         spec, lock, started, kill, exit, next: between the agent and one supervising process
+//!     containers/<container>/         runtime directory shared with the shim: spec, lock, started, kill, exit, next
 //!   slaves/<agent>/frameworks/<framework>/executors/<executor>/runs/
-//!     <container>/                    a sandbox: stdout, stderr, and what the task leaves
-//!     latest                          link to the newest
-//!   cache/<user>/                     files that were fetched; gone when the agent starts
-//!   images/<key>/                     unpacked images of containers
+//!     <container>/                    a sandbox: stdout, stderr and the task's files
+//!     latest                          symlink to the newest sandbox
+//!   cache/<user>/                     fetcher cache; emptied when the agent starts
+//!   images/<key>/                     unpacked container images
 //!   volumes/
-//!     roles/<role>/<id>/              a persistent volume, with spaces for the slashes of the role
-//!     trash/                          destroyed volumes on their way out
+//!     roles/<role>/<id>/              a persistent volume; slashes in the role become spaces
+//!     trash/                          destroyed volumes that await deletion
 //! ```
 
 use std::fs::{self, File, TryLockError};
@@ -30,41 +30,42 @@ use tepui_agent_core::VolumeName;
 
 use crate::Error;
 
-/// Format of everything below `meta`.
+/// Format version of everything under `meta`.
 const FORMAT: u32 = 1;
 
-/// A process that the last agent was just starting holds its files until it becomes another program: moments later the
-/// lock is free.
+/// How long to wait for the lock. A child that the previous agent had just forked holds it until exec, which takes only
+/// a moment.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
-/// The agent's folder.
+/// The agent's work directory.
 #[derive(Clone, Debug)]
 pub(crate) struct Layout {
     work_dir: PathBuf,
-    /// Whether the folders of frameworks are made use of (read) or those without a use are removed (write).
+    /// Held for reading while framework directories are in use, and for writing while empty ones are removed.
     parents: Arc<RwLock<()>>,
-    /// Likewise for those of executors, each for a share of them: a sweep must not hold up all starts.
+    /// The same for executor directories, sharded so that garbage collection does not block all launches.
     runs: Arc<[Mutex<()>; 32]>,
 }
 
 impl Layout {
-    /// Creates the folder and what identifies its format.
+    /// Creates and locks the work directory, and checks or writes its format version.
     ///
     /// # Errors
-    /// Another agent uses it, it is of an unknown format, or the operating system refuses.
+    /// Another agent uses the directory, its format is unknown, or an I/O error occurs.
     pub(crate) fn open(work_dir: &Path) -> Result<(Self, WorkDirLock), Error> {
         let meta = work_dir.join("meta");
-        fs::create_dir_all(work_dir).map_err(Error::file("create folder", work_dir))?;
-        // Commands of tasks stand in there, with whatever secrets are in their environment: nobody else reads it.
+        fs::create_dir_all(work_dir).map_err(Error::file("create directory", work_dir))?;
+        // Restrict access: it holds the commands of tasks, whose environments may contain secrets.
         let mut private = fs::DirBuilder::new();
-        private.recursive(true).mode(0o700).create(&meta).map_err(Error::file("create folder", &meta))?;
-        fs::create_dir_all(meta.join("containers")).map_err(Error::file("create folder", &meta))?;
-        let work_dir = fs::canonicalize(work_dir).map_err(Error::file("find folder", work_dir))?;
+        private.recursive(true).mode(0o700).create(&meta).map_err(Error::file("create directory", &meta))?;
+        fs::create_dir_all(meta.join("containers")).map_err(Error::file("create directory", &meta))?;
+        let work_dir = fs::canonicalize(work_dir).map_err(Error::file("resolve directory", work_dir))?;
         let layout = Self { work_dir, parents: Arc::default(), runs: Arc::default() };
         let lock = layout.lock()?;
         layout.check_format()?;
-        fs::create_dir_all(layout.sandboxes()).map_err(Error::file("create folder", &layout.sandboxes()))?;
+        fs::create_dir_all(layout.sandboxes())
+            .map_err(Error::file("create directory", &layout.sandboxes()))?;
         Ok((layout, lock))
     }
 
@@ -88,31 +89,31 @@ impl Layout {
         self.meta().join("containers")
     }
 
-    /// Ids of containers are drawn by the agent, so they are safe as names.
+    /// Returns a container's runtime directory. The agent generates container IDs, so they are safe as file names.
     pub(crate) fn container(&self, container_id: &str) -> PathBuf {
         self.containers().join(container_id)
     }
 
-    /// All sandboxes are below this folder, and nothing else is.
+    /// Returns the directory that contains all sandboxes and nothing else.
     pub(crate) fn sandboxes(&self) -> PathBuf {
         self.work_dir.join("slaves")
     }
 
-    /// The folder that holds the sandboxes of one executor. The core has checked the ids.
+    /// Returns the directory with the sandboxes of one executor. The core has validated the IDs.
     pub(crate) fn runs(&self, agent_id: &str, framework_id: &str, executor_id: &str) -> PathBuf {
         let mut path = self.sandboxes();
         path.extend([agent_id, "frameworks", framework_id, "executors", executor_id, "runs"]);
         path
     }
 
-    /// The folder of a persistent volume. Roles have no spaces, so no two of them meet.
+    /// Returns the directory of a persistent volume. Role names contain no spaces, so two roles cannot collide.
     pub(crate) fn volume(&self, name: &VolumeName) -> PathBuf {
         let mut path = self.volumes();
         path.extend(["roles", &name.role.replace('/', " "), &name.id]);
         path
     }
 
-    /// All persistent volumes are below this folder.
+    /// Returns the directory that contains all persistent volumes.
     pub(crate) fn volumes(&self) -> PathBuf {
         self.work_dir.join("volumes")
     }
@@ -129,13 +130,14 @@ impl Layout {
         self.volumes().join("trash")
     }
 
-    /// Keeps the folders of frameworks while a sandbox is being laid out below them. Blocking.
+    /// Prevents the removal of framework directories while a sandbox is created under them. Blocking.
     pub(crate) fn keep_parents(&self) -> RwLockReadGuard<'_, ()> {
-        // It guards folders, which a panic leaves as they are.
+        // Poisoning is harmless: the lock guards directories, not data.
         self.parents.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whoever makes or removes this folder of [`Layout::runs`], the one above it or the link in it must hold this. Blocking.
+    /// Locks a directory from [`Layout::runs`]. Required to create or remove it, its parent or its `latest` symlink.
+    /// Blocking.
     pub(crate) fn hold_runs(&self, runs: &Path) -> MutexGuard<'_, ()> {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(runs);
         self.runs[usize::from(hash.to_le_bytes()[0]) % self.runs.len()]
@@ -143,7 +145,7 @@ impl Layout {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whoever removes folders of frameworks must hold this. Blocking.
+    /// Takes the lock that is required to remove framework directories. Blocking.
     pub(crate) fn prune_parents(&self) -> RwLockWriteGuard<'_, ()> {
         self.parents.write().unwrap_or_else(PoisonError::into_inner)
     }
@@ -182,16 +184,16 @@ impl Layout {
     }
 }
 
-/// Held as long as an agent uses the folder.
+/// Exclusive lock on the work directory, held while the agent uses it.
 #[derive(Debug)]
 pub(crate) struct WorkDirLock {
     _file: File,
 }
 
-/// Replaces a file so that it is whole at any moment, also after a loss of power.
+/// Replaces a file atomically and durably.
 ///
 /// # Errors
-/// Whatever the operating system refuses.
+/// Any I/O error.
 pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(".new");
@@ -203,15 +205,15 @@ pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> std::io::Result<()>
     sync_folder(path)
 }
 
-/// Whether something failed only because the disk, or the share of it that one may use, is full.
+/// Returns whether an error means that the disk is full or the disk quota is exceeded.
 pub(crate) fn is_full(error: &std::io::Error) -> bool {
     matches!(error.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
 }
 
-/// Makes the names in the folder of `path` durable.
+/// Fsyncs the directory that contains `path`.
 ///
 /// # Errors
-/// Whatever the operating system refuses.
+/// Any I/O error.
 pub(crate) fn sync_folder(path: &Path) -> std::io::Result<()> {
     File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all()
 }
@@ -221,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_agent_at_a_time_and_no_unknown_format() {
+    fn a_second_agent_and_an_unknown_format_are_rejected() {
         let folder = tempfile::tempdir().unwrap();
         let (layout, lock) = Layout::open(folder.path()).unwrap();
         assert!(matches!(Layout::open(folder.path()), Err(Error::InUse(_))));
@@ -233,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_owner_reads_what_tasks_were_told() {
+    fn only_the_owner_can_read_the_meta_directory() {
         use std::os::unix::fs::PermissionsExt;
         let folder = tempfile::tempdir().unwrap();
         let (layout, _lock) = Layout::open(folder.path()).unwrap();

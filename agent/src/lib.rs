@@ -1,12 +1,12 @@
-//! The agent: offers the resources of its host, runs tasks there, and tells the leading master what becomes of them.
+//! The agent server: offers its host's resources, runs tasks, and reports their status to the leading master.
 //!
 //! ```text
 //!   master ◄──► master_link ──┐                       ┌──► checkpoint (journal on disk)
-//!   people ◄──► http ─────────┼──► runtime/event_loop ┼──► containerizer ──► supervise (one process a task) ──► command
+//!  clients ◄──► http ─────────┼──► runtime/event_loop ┼──► containerizer ──► supervise (one shim per task) ──► command
 //!                             │     (tepui-agent-core)│
 //!   timers, signals ──────────┘                       └──► sandbox, gc
 //! ```
-//! All decisions are in `tepui-agent-core`; this package carries them out and reports back. It refuses to decide.
+//! All decisions are made in `tepui-agent-core`. This package only performs their effects and reports the results.
 
 mod checkpoint;
 mod config;
@@ -41,7 +41,7 @@ pub use server::Server;
 pub use supervise::supervise_main;
 pub use tepui_agent_core::ReconfigurationPolicy;
 
-/// What this build calls itself towards Mesos' clients; some of them need a plain dotted number.
+/// The version reported to Mesos clients, some of which require a plain dotted number.
 const MESOS_VERSION: &str = "1.11.0";
-/// Version of the product.
+/// Tepui's own version.
 const PRODUCT_VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -1,4 +1,4 @@
-//! What this host has to offer. Owns the detection of what the flags do not name.
+//! The resources and attributes that the agent offers: parses the flags and detects the resources that they omit.
 
 use std::fs;
 use std::path::Path;
@@ -8,15 +8,16 @@ use tepui_proto::v1;
 
 use crate::Error;
 
-/// Left to the host itself, in MB; a small host keeps half.
+/// Default reserve for the host, in MB. A small host keeps half of its total instead.
 const MEM_RESERVE_MB: f64 = 1024.0;
 const DISK_RESERVE_MB: f64 = 5.0 * 1024.0;
 const DEFAULT_PORTS: &str = "[31000-32000]";
 
-/// Returns the resources that the text names, and the detected ones for the usual names that it does not, without what is reserved for the host.
+/// Returns the resources in `text`, plus the detected amounts of the standard resources that it omits, minus the host
+/// reserve.
 ///
 /// # Errors
-/// A text cannot be read, or is not a set of resources.
+/// `text` or `host_reserve` is invalid.
 pub(crate) fn resources(
     text: Option<&str>,
     host_reserve: Option<&str>,
@@ -46,7 +47,7 @@ pub(crate) fn resources(
     if let Some((identity, _)) = made {
         let name = identity.name();
         let message = format!(
-            "resources {text:?}: '{name}' is dynamically reserved or a volume; the cluster makes those"
+            "resources {text:?}: '{name}' is a dynamic reservation or a volume; create it via the master"
         );
         return Err(Error::Config(message));
     }
@@ -59,7 +60,7 @@ pub(crate) fn resources(
         ("ports", DEFAULT_PORTS.to_owned()),
     ];
     for (name, amount) in detected {
-        // A resource that is given as nothing is not detected either: the host shall offer none of it.
+        // A resource given as zero is not detected either: the host must offer none of it.
         if names.contains(name) || mentions(text, name) {
             continue;
         }
@@ -70,11 +71,11 @@ pub(crate) fn resources(
     Ok(all)
 }
 
-/// Returns processors that are offered although somebody else may have them: as revocable ones. Memory could not be taken back without
-/// ending whoever uses it.
+/// Returns oversubscribed CPUs as revocable resources. Memory is not oversubscribed, because it cannot be reclaimed
+/// without killing the task.
 ///
 /// # Errors
-/// It is no amount.
+/// `cpus` is not a valid amount.
 pub(crate) fn oversubscribed(cpus: f64) -> Result<Vec<v1::Resource>, Error> {
     let lent = Resources::parse(&format!("cpus:{cpus}"))
         .map_err(|error| Error::Config(format!("oversubscribed cpus {cpus}: {error}")))?;
@@ -82,10 +83,10 @@ pub(crate) fn oversubscribed(cpus: f64) -> Result<Vec<v1::Resource>, Error> {
     Ok(lent.to_proto().into_iter().map(|one| v1::Resource { revocable, ..one }).collect())
 }
 
-/// Returns the attributes that the text names.
+/// Parses the attributes in `text`.
 ///
 /// # Errors
-/// The text cannot be read.
+/// The text is invalid.
 pub(crate) fn attributes(text: Option<&str>) -> Result<Vec<v1::Attribute>, Error> {
     let text = text.unwrap_or_default();
     tepui_proto::resources::parse_attributes(text)
@@ -122,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_named_is_detected() {
+    fn omitted_resources_are_detected() {
         let all = resources(Some("cpus:2;mem(web):1024;gpus:0"), None, Path::new("/")).unwrap();
         let names: Vec<&str> = all.iter().map(v1::Resource::name).collect();
         assert_eq!(names.iter().filter(|name| **name == "cpus").count(), 1);
@@ -134,14 +135,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_lent_says_so() {
+    fn oversubscribed_cpus_are_revocable() {
         let lent = oversubscribed(1.5).unwrap();
         assert_eq!((lent.len(), lent[0].name(), lent[0].revocable.is_some()), (1, "cpus", true));
         assert!(oversubscribed(-1.0).unwrap_err().to_string().contains("oversubscribed cpus -1"));
     }
 
     #[test]
-    fn a_host_keeps_something_for_itself() {
+    fn the_host_reserve_is_subtracted() {
         assert_eq!(without_reserve(8192.0, 1024.0), 7168.0);
         assert_eq!(without_reserve(1001.0, 1024.0), 500.0);
         let given = |host: &str, name: &str| {

@@ -1,7 +1,7 @@
-//! Puts an agent together, and takes it apart in order. Owns every task and the order of stopping.
+//! Agent startup and shutdown: wires the components together, owns all async tasks, and stops them in order.
 //!
-//! Stopping: no more HTTP requests, the link closes, the event loop ends, the journal is written to its end. Tasks run on
-//! under their supervising processes.
+//! On shutdown the agent stops accepting HTTP requests, closes the master link, stops the event loop and flushes the
+//! journal. Tasks keep running under their shims.
 
 use std::future::Future;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
@@ -39,17 +39,17 @@ pub struct Server {
     event_loop: JoinHandle<Result<Option<String>, Error>>,
     journal: JoinHandle<Result<(), Error>>,
     tracker: TaskTracker,
-    /// Stops what comes from outside: HTTP and the link.
+    /// Stops the external interfaces: HTTP and the master link.
     stop_outside: CancellationToken,
     stop: CancellationToken,
     _lock: WorkDirLock,
 }
 
 impl Server {
-    /// Starts an agent; it looks for a leading master by itself from then on.
+    /// Starts an agent, which then looks for the leading master in the background.
     ///
     /// # Errors
-    /// The configuration, the work folder or the address cannot be used.
+    /// The configuration, the work directory or the listen address is unusable.
     // Not an `async fn`: its body would be compiled in every crate that awaits it.
     #[inline(never)]
     pub fn start(config: Config) -> BoxFuture<'static, Result<Self, Error>> {
@@ -68,18 +68,17 @@ impl Server {
         let attributes = resources::attributes(config.attributes.as_deref())?;
         let tokens = config.jwt_secret_key.as_deref().map(Tokens::read).transpose()?;
         if config.authenticate_http_executors && tokens.is_none() {
-            let reason = "authenticate_http_executors needs jwt_secret_key, which signs the tokens";
+            let reason = "authenticate_http_executors requires jwt_secret_key to sign the tokens";
             return Err(Error::Config(reason.to_owned()));
         }
         let (layout, lock) = Layout::open(&config.work_dir)?;
         if (config.isolation.own_tmp || config.isolation.own_processes) && !view::is_possible() {
-            let reason =
-                "isolation filesystem/linux and namespaces/pid take root, and the right to make mounts";
+            let reason = "isolation filesystem/linux and namespaces/pid require root and permission to mount";
             return Err(Error::Config(reason.to_owned()));
         }
         if config.isolation.own_tmp && layout.work_dir().starts_with("/tmp") {
             let reason =
-                "isolation filesystem/linux hides /tmp from tasks, and with it a work folder in there";
+                "isolation filesystem/linux hides /tmp from tasks; use a work directory outside /tmp";
             return Err(Error::Config(reason.to_owned()));
         }
         let file = JournalFile::open(&layout.journal())?;
@@ -93,11 +92,11 @@ impl Server {
 
         let tracker = TaskTracker::new();
         let (stop_outside, stop) = (CancellationToken::new(), CancellationToken::new());
-        // If anything fails from here on, what has begun by then ends.
+        // If anything fails from here on, these guards stop what has been started.
         let given_up = (stop_outside.clone().drop_guard(), stop.clone().drop_guard());
         let (handle, Queues { messages, ended_streams }) = Handle::new();
         let observed = Observed::new();
-        // Before the recovery: whoever asks meanwhile is told to come again instead of finding nobody.
+        // Serve before recovery, so that clients get a retryable 503 instead of a refused connection.
         let facts = http::Facts {
             layout: layout.clone(),
             address: advertised,
@@ -116,7 +115,7 @@ impl Server {
         let written = write_atomically(&layout.endpoint(), endpoint.as_bytes());
         written
             .or_else(|error| match is_full(&error) {
-                // In the place of the old one there is room.
+                // Overwriting the old file in place needs no free space.
                 true => std::fs::write(layout.endpoint(), &endpoint),
                 false => Err(error),
             })
@@ -125,7 +124,7 @@ impl Server {
             let (layout, state) = (layout.clone(), state.clone());
             let recover = move || {
                 let recovered = containerizer::recover(&layout, &state);
-                // Before a master can ask for a volume of that name.
+                // Do this before a master can request a volume with the same name.
                 volumes::remove_unrecorded(&layout, &state.volumes());
                 recovered
             };
@@ -143,7 +142,7 @@ impl Server {
         let cgroups = open_cgroups(&config, &layout)?;
         let yields = cgroups.as_ref().is_some_and(|groups| groups.controllers().contains(&"cpu"));
         if config.oversubscribed_cpus.is_some() && !yields {
-            tracing::warn!("without control groups, tasks with lent processors take as much as others");
+            tracing::warn!("without the cpu cgroup, tasks on revocable CPUs get as much CPU time as others");
         }
         let fetcher = fetcher(&config, &layout)?;
         let images = config.image_dir.clone();
@@ -188,7 +187,7 @@ impl Server {
             stop: stop.clone(),
         };
         let first = if anything { vec![Input::Recovered { processes, executors }] } else { Vec::new() };
-        // Both are owned by this server, which awaits them.
+        // The server owns and awaits both the journal task and the event loop.
         let event_loop = tracker.spawn(EventLoop::new(parts).run(first));
 
         tracker.spawn(streams.watch(ended_streams, handle.clone(), stop_outside.clone()));
@@ -215,20 +214,20 @@ impl Server {
         })
     }
 
-    /// Returns where the agent's endpoints listen.
+    /// Returns the address that the agent listens on.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Runs until `shutdown` is ready or a master tells the agent to leave. Tasks run on in the first case and are ended in
-    /// the second.
+    /// Runs until `shutdown` completes or a master tells the agent to shut down. Tasks keep running in the first case
+    /// and are killed in the second.
     ///
     /// # Errors
-    /// The agent could not go on.
+    /// The agent hit a fatal error.
     pub async fn run_until(mut self, shutdown: impl Future<Output = ()>) -> Result<(), Error> {
         let ended = tokio::select! {
             () = shutdown => {
-                tracing::info!("agent stops; its tasks run on");
+                tracing::info!("agent stopping; its tasks keep running");
                 None
             }
             ended = &mut self.event_loop => Some(ended),
@@ -239,18 +238,18 @@ impl Server {
             Some(ended) => ended,
             None => self.event_loop.await,
         };
-        // The event loop held the journal's other end: it writes what it has, and ends.
+        // The event loop has dropped the journal handle, so the writer flushes its queue and returns.
         let written = self.journal.await.map_err(|_| Error::Ended("journal")).flatten();
         self.tracker.close();
         if tokio::time::timeout(self.timers.drain_timeout, self.tracker.wait()).await.is_err() {
-            tracing::debug!("some connections were cut off");
+            tracing::debug!("some connections did not finish before the drain timeout");
         }
         match (ended, written) {
             (_, Err(error)) => Err(Error::Checkpoint(Box::new(error))),
             (Err(_), _) => Err(Error::Ended("event loop")),
             (Ok(Err(error)), _) => Err(error),
             (Ok(Ok(Some(message))), _) => {
-                tracing::info!(reason = message, "agent leaves, as its master said");
+                tracing::info!(reason = message, "agent shutting down at the master's request");
                 Ok(())
             }
             (Ok(Ok(None)), _) => Ok(()),
@@ -266,15 +265,15 @@ async fn listen(config: &Config) -> Result<(TcpListener, SocketAddr), Error> {
     Ok((listener, address))
 }
 
-/// Returns the address under which others reach this host: the one that it listens on, or, if it listens on all, the one
-/// from which it would talk to the first master.
+/// Returns the IP address to advertise: the listen address or, if that is unspecified, the local address of the route
+/// to the first master.
 fn advertised_ip(config: &Config) -> IpAddr {
     if !config.ip.is_unspecified() {
         return config.ip;
     }
     let route = || {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-        // Sends nothing: it only chooses a route.
+        // Sends nothing; it only selects a route.
         socket.connect(config.masters.first().map_or("", String::as_str))?;
         socket.local_addr()
     };
@@ -305,7 +304,7 @@ fn settings(
     })
 }
 
-/// Returns the groups for containers; nothing if they are not wanted, or there is nothing that could be limited.
+/// Sets up cgroups for containers and removes stale ones. Returns `None` if cgroups are disabled.
 fn open_cgroups(config: &Config, layout: &Layout) -> Result<Option<Cgroups>, Error> {
     let limits = config.isolation.limits;
     if limits == Limits::Off {
@@ -316,9 +315,9 @@ fn open_cgroups(config: &Config, layout: &Layout) -> Result<Option<Cgroups>, Err
         return Err(Error::Config(format!("isolation by cgroups is not possible: {}", missing.join("; "))));
     }
     for reason in missing {
-        tracing::warn!(reason, "tasks are not limited in this");
+        tracing::warn!(reason, "a cgroup controller is unavailable; its limit is not enforced");
     }
-    tracing::info!(limits = cgroups.controllers().join(","), "containers are limited by control groups");
+    tracing::info!(limits = cgroups.controllers().join(","), "containers are limited by cgroups");
     let containers =
         std::fs::read_dir(layout.containers()).map_err(Error::file("read", &layout.containers()))?;
     let known = containers.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
@@ -336,7 +335,7 @@ fn fetcher(config: &Config, layout: &Layout) -> Result<Fetcher, Error> {
     })
 }
 
-/// As the masters are told, but for the port.
+/// Returns the `AgentInfo` to register with, without the port.
 fn agent_info(
     config: &Config,
     host: IpAddr,

@@ -1,9 +1,9 @@
-//! Folders of persistent volumes. Owns making, destroying and finally removing them, and the links by which sandboxes show them; which
-//! there should be is the core's decision.
+//! Directories of persistent volumes: creates, destroys and deletes them, and symlinks them into sandboxes. The core
+//! decides which volumes should exist.
 //!
-//! To destroy is to rename into the trash: that takes no time whatever is inside, and is done or not done.
+//! Destroying renames a volume into the trash, which is atomic and instant whatever it contains.
 //!
-//! A sandbox belongs to its task, which may lay links in it that lead anywhere: no step into it follows one.
+//! A task can create arbitrary symlinks in its sandbox, so no path inside a sandbox is resolved through one.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -21,18 +21,18 @@ use tepui_proto::v1::Resource;
 
 use crate::layout::Layout;
 
-/// Makes a volume's folder if there is none.
+/// Creates a volume's directory if it does not exist.
 ///
 /// # Errors
-/// Whatever the operating system refuses.
+/// Any I/O error.
 pub(crate) fn create(layout: &Layout, name: &VolumeName) -> io::Result<()> {
     fs::create_dir_all(layout.volume(name))
 }
 
-/// Puts a volume away, if it is there.
+/// Moves a volume to the trash, if it exists.
 ///
 /// # Errors
-/// Whatever the operating system refuses.
+/// Any I/O error.
 pub(crate) fn destroy(layout: &Layout, name: &VolumeName) -> io::Result<()> {
     let trash = layout.trash();
     fs::create_dir_all(&trash)?;
@@ -42,15 +42,15 @@ pub(crate) fn destroy(layout: &Layout, name: &VolumeName) -> io::Result<()> {
     }
 }
 
-/// Removes the empty folders of volumes that are not among `known`. An agent that stops between making a volume and recording it leaves one
-/// for which nobody asks any more if its cluster has forgotten it meanwhile. What has content stays, whoever knows of it, and so does
-/// what is no folder. Blocking.
+/// Removes empty volume directories that are not in `known`. An agent that stops between creating and checkpointing a
+/// volume leaves one, which is orphaned if the cluster forgets it meanwhile. Directories with content and anything that
+/// is not a directory are always kept. Blocking.
 pub(crate) fn remove_unrecorded(layout: &Layout, known: &BTreeSet<VolumeName>) {
     let known: BTreeSet<PathBuf> = known.iter().map(|name| layout.volume(name)).collect();
     let volumes = folders(&layout.volumes().join("roles")).flat_map(|role| folders(&role));
     for path in volumes.filter(|path| !known.contains(path)) {
         match fs::remove_dir(&path) {
-            Ok(()) => tracing::info!(path = %path.display(), "removed an empty volume that nobody knows"),
+            Ok(()) => tracing::info!(path = %path.display(), "removed an empty orphan volume"),
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
             Err(error) => {
                 tracing::warn!(path = %path.display(), %error, "failed to remove an unknown volume");
@@ -59,19 +59,19 @@ pub(crate) fn remove_unrecorded(layout: &Layout, known: &BTreeSet<VolumeName>) {
     }
 }
 
-/// The folders in a folder, without links to such.
+/// Returns the subdirectories of a directory, excluding symlinks.
 fn folders(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let entries = fs::read_dir(folder).into_iter().flatten().filter_map(Result::ok);
     entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path())
 }
 
-/// Removes what is in the trash. Blocking, and maybe for long.
+/// Deletes the contents of the trash. Blocking, possibly for a long time.
 pub(crate) fn empty_trash(layout: &Layout) {
     let Ok(entries) = fs::read_dir(layout.trash()) else { return };
     for entry in entries.flatten() {
         let path = entry.path();
         match fs::remove_dir_all(&path) {
-            // Two may be at it.
+            // `NotFound` is expected, since two threads may empty the trash at once.
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 tracing::warn!(path = %path.display(), %error, "failed to remove a destroyed volume");
             }
@@ -80,7 +80,7 @@ pub(crate) fn empty_trash(layout: &Layout) {
     }
 }
 
-/// Returns the volume to which a link in a sandbox leads, whoever laid it. Blocking.
+/// Returns the volume that a symlink in a sandbox points to, no matter who created the link. Blocking.
 pub(crate) fn linked(layout: &Layout, link: &Path) -> Option<PathBuf> {
     let volume = fs::read_link(link).ok()?;
     let name: Vec<_> = volume.strip_prefix(layout.volumes().join("roles")).ok()?.components().collect();
@@ -88,18 +88,18 @@ pub(crate) fn linked(layout: &Layout, link: &Path) -> Option<PathBuf> {
     is_volume.then_some(volume)
 }
 
-/// A volume and its place in a sandbox.
+/// A volume and its path in a sandbox.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Mount {
     pub(crate) name: VolumeName,
-    /// Relative to the sandbox, and below it.
+    /// A relative path inside the sandbox.
     pub(crate) place: PathBuf,
 }
 
-/// Returns the volume that a resource is, and where it is to appear; nothing for other resources.
+/// Returns the volume and container path of a resource, or `None` if it is not a persistent volume.
 ///
 /// # Errors
-/// It has no usable name, or its place is not inside the sandbox.
+/// Its role or ID is invalid, or its container path is not inside the sandbox.
 pub(crate) fn mount(resource: &Resource) -> io::Result<Option<Mount>> {
     if resource.disk.as_ref().is_none_or(|disk| disk.persistence.is_none()) {
         return Ok(None);
@@ -125,10 +125,10 @@ pub(crate) fn mount(resource: &Resource) -> io::Result<Option<Mount>> {
     Ok(Some(Mount { name, place }))
 }
 
-/// Lets a sandbox show the volumes among `wanted`. A link to a volume that is not among `held` any more gives way.
+/// Links the volumes among `wanted` into a sandbox. Replaces a link to a volume that is no longer in `held`.
 ///
 /// # Errors
-/// A volume cannot be shown where it is wanted; others may be there already.
+/// A volume cannot be linked at its container path. Others may have been linked already.
 pub(crate) fn show(
     layout: &Layout,
     wanted: &[Resource],
@@ -169,7 +169,7 @@ fn link(layout: &Layout, mount: &Mount, held: bool, sandbox: &Path) -> io::Resul
     }
 }
 
-/// Opens the folder that the link goes into, making those above it that are missing.
+/// Opens the directory that will contain the link, creating missing directories.
 fn folder_of(mount: &Mount, sandbox: &Path) -> io::Result<OwnedFd> {
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let mut folder = open(sandbox, flags, Mode::empty())?;
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn only_empty_folders_that_nobody_knows_go() {
+    fn only_empty_unrecorded_directories_are_removed() {
         let folder = tempfile::tempdir().unwrap();
         let (layout, _lock) = Layout::open(folder.path()).unwrap();
         remove_unrecorded(&layout, &BTreeSet::new());
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_task_writes_stays_when_its_sandbox_goes() {
+    fn volume_data_survives_the_removal_of_a_sandbox() {
         let folder = tempfile::tempdir().unwrap();
         let (layout, _lock) = Layout::open(folder.path()).unwrap();
         for sandbox in ["first", "second"] {
@@ -284,7 +284,7 @@ mod tests {
                 fs::write(&file, "written by first").unwrap();
             }
             let held = [resource("v", "deep/data")];
-            assert!(shown(&layout, "other", "deep/data", &held, &sandbox).is_err(), "the place is taken");
+            assert!(shown(&layout, "other", "deep/data", &held, &sandbox).is_err(), "the path is taken");
             fs::write(sandbox.join("own"), "").unwrap();
             assert!(shown(&layout, "other", "own", &[], &sandbox).is_err(), "by the task itself");
             fs::remove_dir_all(&sandbox).unwrap();
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_nobody_holds_any_more_gives_way() {
+    fn the_link_to_a_volume_that_is_no_longer_held_is_replaced() {
         let folder = tempfile::tempdir().unwrap();
         let (layout, _lock) = Layout::open(folder.path()).unwrap();
         let sandbox = folder.path().join("sandbox");
@@ -300,11 +300,11 @@ mod tests {
         shown(&layout, "old", "data", &[], &sandbox).unwrap();
         shown(&layout, "new", "data", &[], &sandbox).unwrap();
         assert_eq!(fs::read_link(sandbox.join("data")).unwrap(), layout.volume(&name("web/api", "new")));
-        assert_eq!(fs::read_dir(&sandbox).unwrap().count(), 1, "nothing is left beside it");
+        assert_eq!(fs::read_dir(&sandbox).unwrap().count(), 1, "no temporary link is left");
     }
 
     #[test]
-    fn no_volume_appears_outside_of_the_sandbox() {
+    fn no_volume_is_linked_outside_the_sandbox() {
         let folder = tempfile::tempdir().unwrap();
         let (layout, _lock) = Layout::open(folder.path()).unwrap();
         let (sandbox, outside) = (folder.path().join("sandbox"), folder.path().join("outside"));
@@ -316,7 +316,7 @@ mod tests {
         for id in ["", "..", "a/b"] {
             assert!(shown(&layout, id, "data", &[], &sandbox).is_err(), "{id}");
         }
-        // A task that knows what will come lays a link ahead.
+        // A task plants a symlink where a later volume will be linked.
         symlink(&outside, sandbox.join("deep")).unwrap();
         assert!(shown(&layout, "v", "deep/data", &[], &sandbox).is_err());
         let replaced = folder.path().join("replaced");

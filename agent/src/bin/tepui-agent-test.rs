@@ -1,4 +1,4 @@
-//! Supervises commands for the tests of this package, which have no `tepui` binary at hand.
+//! Shim executable for this package's tests, which cannot use the `tepui` binary.
 
 fn main() {
     let mut arguments = std::env::args_os().skip(1);

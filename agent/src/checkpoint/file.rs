@@ -1,14 +1,15 @@
-//! The journal file: a header, then batches of records, each with its length and checksum.
+//! Journal file of the agent's checkpoint: a header followed by batches of records, each batch with a length and a
+//! checksum.
 //!
 //! ```text
 //! "tepuiagt" format:u32le │ length:u32le crc32c:u32le payload │ length … payload │ …
 //!                           payload: (length:u32le record)*
 //! ```
-//! A batch is made durable before the next is written, so only the last one can be torn by a crash: that one was never
-//! confirmed and is cut off. Anything else that does not add up is damage, and is refused with its place.
+//! Each batch is fsynced before the next is written, so a crash can only tear the last one. That batch was never
+//! confirmed and is truncated. Any other inconsistency is corruption and is rejected with its offset.
 //!
-//! Room behind the end is taken in advance. So an agent whose disk is full, which its tasks can bring about, still writes down how they ended,
-//! and removes what they left.
+//! Space beyond the end of the file is preallocated. Even if its tasks fill the disk, the agent can therefore still
+//! record how they terminated and then delete what they left.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Seek, SeekFrom, Write};
@@ -24,28 +25,28 @@ const MAGIC: &[u8; 8] = b"tepuiagt";
 const FORMAT: u32 = 1;
 const HEADER_BYTES: usize = 12;
 const FRAME_BYTES: usize = 8;
-/// Below this the file is never rewritten; above, once it holds mostly what is no longer true.
+/// The journal is compacted only above this size, and only when it is mostly obsolete records.
 const REWRITE_BYTES: u64 = 4 << 20;
-/// Room taken in advance; there is always half of it as long as the disk has any.
+/// Space to preallocate. At least half of it is always available while the disk has free space.
 const RESERVE_BYTES: u64 = 1 << 20;
 
-/// An open journal and what it says.
+/// An open journal and the state that it encodes.
 pub(crate) struct JournalFile {
     path: PathBuf,
     file: File,
     state: State,
     bytes: u64,
-    /// Size just after the last rewrite.
+    /// Size right after the last compaction.
     bytes_live: u64,
-    /// Up to where there is room for sure.
+    /// End of the preallocated space.
     reserved: u64,
 }
 
 impl JournalFile {
-    /// Reads a journal, or begins one. Cuts a torn end off.
+    /// Opens or creates a journal. Truncates a torn tail.
     ///
     /// # Errors
-    /// The file is damaged, of an unknown format, or cannot be read or written.
+    /// The file is corrupt, has an unknown format, or cannot be read or written.
     pub(crate) fn open(path: &Path) -> Result<Self, Error> {
         let bytes = match fs::read(path) {
             Ok(bytes) => bytes,
@@ -68,10 +69,10 @@ impl JournalFile {
         &self.state
     }
 
-    /// Appends records as one batch and makes them durable. Returns `false`, and has appended nothing, if the disk is full.
+    /// Appends records as one batch and fsyncs them. If the disk is full, appends nothing and returns `false`.
     ///
     /// # Errors
-    /// The file cannot be written; it must not be used further.
+    /// The file cannot be written and must not be used any more.
     pub(crate) fn append(&mut self, records: &[Record]) -> Result<bool, Error> {
         let frame = frame(records);
         let appended = self.file.write_all(&frame).and_then(|()| self.file.sync_data());
@@ -79,7 +80,7 @@ impl JournalFile {
             if !is_full(&error) {
                 return Err(Error::file("append to", &self.path)(error));
             }
-            cut(&mut self.file, self.bytes).map_err(Error::file("cut", &self.path))?;
+            cut(&mut self.file, self.bytes).map_err(Error::file("truncate", &self.path))?;
             return Ok(false);
         }
         for record in records {
@@ -91,7 +92,8 @@ impl JournalFile {
                 Ok((file, bytes)) => {
                     (self.file, self.bytes, self.bytes_live, self.reserved) = (file, bytes, bytes, 0)
                 }
-                // Tried again once the old one has grown by a third. What there is of a new one takes room that others need.
+                // Retry once the journal has grown by a third. Delete the partial new file, which takes up scarce
+                // space.
                 Err(error) if is_full(&error) => {
                     let _none = fs::remove_file(self.path.with_extension("new"));
                     self.bytes_live = self.bytes / 3;
@@ -103,30 +105,30 @@ impl JournalFile {
         Ok(true)
     }
 
-    /// Takes room behind the end, unless there is enough.
+    /// Preallocates space beyond the end of the file, unless enough is left.
     fn reserve(&mut self) {
         if self.bytes + RESERVE_BYTES / 2 <= self.reserved {
             return;
         }
         let length = self.bytes + RESERVE_BYTES;
-        // Where there is none, or the file system does not know of this, an append finds out.
+        // If the disk is full or the file system lacks `fallocate`, a later append reports the error.
         if fallocate(&self.file, FallocateFlags::KEEP_SIZE, 0, length).is_ok() {
             self.reserved = length;
         }
     }
 }
 
-/// Opens a journal as it is, but for a torn end.
+/// Opens a journal without compacting it. Only truncates a torn tail.
 fn go_on(path: &Path, whole: u64) -> std::io::Result<(File, u64)> {
-    tracing::warn!(path = %path.display(), "the disk is full: the journal is not made shorter");
-    // What there is of a new one takes room that others need.
+    tracing::warn!(path = %path.display(), "the disk is full; skipping journal compaction");
+    // Delete the partial new file, which takes up scarce space.
     let _none = fs::remove_file(path.with_extension("new"));
     let mut file = OpenOptions::new().read(true).write(true).open(path)?;
     cut(&mut file, whole)?;
     Ok((file, whole))
 }
 
-/// Takes away what is behind so many bytes, and goes on there.
+/// Truncates the file to `bytes` and seeks to its end.
 fn cut(file: &mut File, bytes: u64) -> std::io::Result<()> {
     if file.metadata()?.len() > bytes {
         file.set_len(bytes)?;
@@ -134,7 +136,7 @@ fn cut(file: &mut File, bytes: u64) -> std::io::Result<()> {
     file.seek(SeekFrom::Start(bytes)).map(drop)
 }
 
-/// Writes the shortest journal with this meaning in place of the old one; returns it open for appending.
+/// Atomically replaces the journal with a compacted one for `state`. Returns it open for appending, with its size.
 fn write_whole(path: &Path, state: &State) -> std::io::Result<(File, u64)> {
     let draft = path.with_extension("new");
     let mut file = OpenOptions::new().create(true).truncate(true).read(true).write(true).open(&draft)?;
@@ -152,7 +154,7 @@ fn frame(records: &[Record]) -> Vec<u8> {
     let mut payload = Vec::new();
     for record in records {
         let bytes = record.encode();
-        // A record holds one TaskInfo, which came in a message of bounded size.
+        // A record holds one `TaskInfo`, which arrived in a message of bounded size.
         let length = u32::try_from(bytes.len()).expect("a record is smaller than 4 GiB");
         payload.extend_from_slice(&length.to_le_bytes());
         payload.extend_from_slice(&bytes);
@@ -165,7 +167,7 @@ fn frame(records: &[Record]) -> Vec<u8> {
     frame
 }
 
-/// Returns what it says, and how many of the bytes say that.
+/// Replays a journal. Returns the state and the length of the valid prefix.
 fn read(path: &Path, bytes: &[u8]) -> Result<(State, usize), Error> {
     let damaged = |offset: usize, reason: String| Error::Damaged {
         path: path.to_owned(),
@@ -173,7 +175,7 @@ fn read(path: &Path, bytes: &[u8]) -> Result<(State, usize), Error> {
         reason,
     };
     if bytes.len() < HEADER_BYTES || !bytes.starts_with(MAGIC) {
-        return Err(damaged(0, "not an agent's journal".to_owned()));
+        return Err(damaged(0, "not an agent journal".to_owned()));
     }
     let format = word(bytes, MAGIC.len()).unwrap_or_default();
     if format != FORMAT {
@@ -183,18 +185,18 @@ fn read(path: &Path, bytes: &[u8]) -> Result<(State, usize), Error> {
     let mut at = HEADER_BYTES;
     while at < bytes.len() {
         let Some(payload) = payload(bytes, at) else {
-            tracing::warn!(path = %path.display(), offset = at, lost = bytes.len() - at, "cut a torn end off the journal");
+            tracing::warn!(path = %path.display(), offset = at, lost = bytes.len() - at, "truncated a torn tail of the journal");
             return Ok((state, at));
         };
         let sum = word(bytes, at + 4).unwrap_or_default();
         let end = at + FRAME_BYTES + payload.len();
         if crc32c::crc32c(payload) != sum || payload.is_empty() {
-            // Behind a torn last batch there is nothing, or what the file system filled in.
+            // A torn last batch is followed by nothing, or by zeros that the file system filled in.
             if bytes[end..].iter().all(|byte| *byte == 0) {
-                tracing::warn!(path = %path.display(), offset = at, "cut a torn end off the journal");
+                tracing::warn!(path = %path.display(), offset = at, "truncated a torn tail of the journal");
                 return Ok((state, at));
             }
-            return Err(damaged(at, "wrong checksum".to_owned()));
+            return Err(damaged(at, "checksum mismatch".to_owned()));
         }
         let mut inner = 0;
         while inner < payload.len() {
@@ -214,7 +216,7 @@ fn read(path: &Path, bytes: &[u8]) -> Result<(State, usize), Error> {
     Ok((state, at))
 }
 
-/// Returns the payload of the batch that begins at `at`, or `None` if the file ends before it does.
+/// Returns the payload of the batch at offset `at`, or `None` if the file ends before the batch does.
 fn payload(bytes: &[u8], at: usize) -> Option<&[u8]> {
     let length = word(bytes, at)?;
     bytes.get(at + FRAME_BYTES..)?.get(..length as usize)
@@ -235,7 +237,7 @@ mod tests {
         Record { format: RECORD_FORMAT, kind: Some(Kind::Epoch(epoch)) }
     }
 
-    /// A journal of two batches behind the initial one; returns its path and bytes.
+    /// Creates a journal with two batches after the initial one. Returns its path and bytes.
     fn journal(folder: &Path) -> (PathBuf, Vec<u8>) {
         let path = folder.join("journal");
         let mut journal = JournalFile::open(&path).unwrap();
@@ -247,14 +249,14 @@ mod tests {
     }
 
     #[test]
-    fn what_was_appended_is_read_again() {
+    fn appended_records_are_read_back() {
         let folder = tempfile::tempdir().unwrap();
         let (path, _) = journal(folder.path());
         assert_eq!(JournalFile::open(&path).unwrap().state().epoch, 3);
     }
 
     #[test]
-    fn a_torn_end_is_cut_off_wherever_it_is_torn() {
+    fn a_tail_torn_at_any_byte_is_truncated() {
         let folder = tempfile::tempdir().unwrap();
         let (path, bytes) = journal(folder.path());
         let last = frame(&[epoch(3)]).len();
@@ -269,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_in_the_middle_is_refused_with_its_place() {
+    fn corruption_in_the_middle_is_rejected_with_its_offset() {
         let folder = tempfile::tempdir().unwrap();
         let (path, mut bytes) = journal(folder.path());
         let at = bytes.len() - frame(&[epoch(3)]).len() - 1;
@@ -279,19 +281,20 @@ mod tests {
     }
 
     #[test]
-    fn unknown_formats_and_other_files_are_refused() {
+    fn unknown_formats_and_other_files_are_rejected() {
         let folder = tempfile::tempdir().unwrap();
         let (path, mut bytes) = journal(folder.path());
         bytes[8] = 9;
         fs::write(&path, &bytes).unwrap();
         let error = JournalFile::open(&path).err().unwrap().to_string();
         assert_eq!(error, format!("{} is of format 9, this build reads format 1", path.display()));
-        assert_eq!(fs::read(&path).unwrap(), bytes, "it is left as it was, for the build that wrote it");
+        assert_eq!(fs::read(&path).unwrap(), bytes, "it stays intact for the version that wrote it");
         fs::write(&path, "something else").unwrap();
         assert!(matches!(JournalFile::open(&path), Err(Error::Damaged { offset: 0, .. })));
     }
 
-    /// As the first build wrote it, but for the line about masters, which came later; what it says is all there.
+    /// A journal as the first version wrote it, plus a record about masters, which was added later. All of it must be
+    /// read.
     #[test]
     fn a_journal_of_format_1_is_read() {
         let written = [
@@ -309,10 +312,10 @@ mod tests {
     }
 
     #[test]
-    fn a_record_of_a_newer_build_is_refused_and_nothing_is_lost() {
+    fn a_record_of_a_newer_version_is_rejected_and_the_file_is_unchanged() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("journal");
-        // Another format of the record, and a kind that is not known here.
+        // A newer record format, and an unknown record kind.
         let newer = Record { format: RECORD_FORMAT + 1, ..epoch(4) };
         let unknown = Record { format: RECORD_FORMAT, kind: None };
         for (record, words) in

@@ -1,6 +1,6 @@
-//! The agent's checkpoint on disk: one file of appended batches, read at start, rewritten when it has grown.
+//! The agent's on-disk checkpoint: an append-only journal that is replayed at startup and compacted when it grows.
 //!
-//! Owns durability. What the records mean is the core's ([`tepui_agent_core::checkpoint`]).
+//! This module provides durability. The core defines the meaning of the records ([`tepui_agent_core::checkpoint`]).
 
 mod file;
 mod writer;

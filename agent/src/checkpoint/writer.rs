@@ -1,5 +1,5 @@
-//! Writes the journal beside the event loop: whatever has gathered while one batch was made durable is the next batch.
-//! Owns the only thread that waits for the disk.
+//! Journal writer thread, with group commit: the records that accumulate during one fsync form the next batch. This
+//! thread waits for the disk so that the event loop does not have to.
 
 use std::time::Duration;
 
@@ -10,22 +10,22 @@ use super::JournalFile;
 use crate::Error;
 use crate::fail_point;
 
-/// Turns of the event loop whose records wait for the disk before it waits too.
+/// Number of event loop turns whose records can be queued before back-pressure blocks the loop.
 const QUEUE: usize = 4096;
 const BATCH: usize = 512;
-/// Between two attempts to write on a full disk.
+/// Retry interval for writing to a full disk.
 const FULL_PAUSE: Duration = Duration::from_millis(500);
 
-/// Where the event loop puts records.
+/// The event loop's handle to the journal writer.
 pub(crate) struct Journal {
     records: mpsc::Sender<(u64, Vec<Record>)>,
-    /// Of this turn, with the number of the last one.
+    /// Records of the current turn, with the ID of the last one.
     gathered: Option<(u64, Vec<Record>)>,
 }
 
 impl Journal {
-    /// Returns the journal, the number of the newest durable record, and the work to be done on a thread of its own; the
-    /// work ends when the journal is dropped.
+    /// Returns the handle, a watch on the ID of the latest durable record, and the writer function to run on a
+    /// dedicated thread. The writer returns when the handle is dropped.
     pub(crate) fn new(
         file: JournalFile,
     ) -> (Self, watch::Receiver<u64>, impl FnOnce() -> Result<(), Error> + Send + 'static) {
@@ -34,14 +34,15 @@ impl Journal {
         (Self { records: sender, gathered: None }, newest, move || write(file, receiver, &durable))
     }
 
-    /// Keeps a record until the end of the turn: if the first left at once, the second would wait for the disk twice.
+    /// Buffers a record until the end of the turn. If the first were sent at once, the second would wait for two
+    /// fsyncs.
     pub(crate) fn gather(&mut self, id: u64, record: Record) {
         let (last, records) = self.gathered.get_or_insert_default();
         *last = id;
         records.push(record);
     }
 
-    /// Hands over what was gathered. Returns `false` if nobody writes any more.
+    /// Sends the buffered records to the writer. Returns `false` if the writer has stopped.
     pub(crate) async fn hand_over(&mut self) -> bool {
         let Some(gathered) = self.gathered.take() else { return true };
         self.records.send(gathered).await.is_ok()
@@ -63,11 +64,11 @@ fn write(
         let mut said = false;
         while !file.append(&batch)? {
             if records.is_closed() {
-                // The agent stops: what was not confirmed did not happen.
+                // The agent is stopping. Unconfirmed records have had no effect and can be dropped.
                 return Ok(());
             }
             if !std::mem::replace(&mut said, true) {
-                tracing::error!("the disk is full: nothing is decided until there is room for the journal");
+                tracing::error!("the disk is full; the agent is stalled until the journal can be written");
             }
             std::thread::sleep(FULL_PAUSE);
         }

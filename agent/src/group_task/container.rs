@@ -1,5 +1,6 @@
-//! A container of its agent's, as an executor asks for it: that of a task with a root or limits of its own, which only the agent can make. Owns
-//! the calls, which wait for an agent that starts anew, and what their answers mean for the task.
+//! The default executor's client for the agent's nested container API. It runs tasks that need an image or their own
+//! limits, which only the agent can provide. Calls are retried across agent restarts, and their responses are
+//! translated into the task's state.
 
 use std::time::Duration;
 
@@ -13,14 +14,14 @@ use v1::agent::{Call, Response, call};
 
 const MEDIA: MediaType = MediaType::Protobuf;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Before an agent that is not there is asked again, or a container that does not end is killed again.
+/// Delay before retrying an unreachable agent, or before killing a container again.
 const AGAIN: Duration = Duration::from_millis(200);
-/// How long a container may take to end after its processes.
+/// How long a container may take to be reported as terminated after its processes have exited.
 const PARTING: Duration = Duration::from_secs(1);
-/// What an agent answers that has too much to do, or is going or coming.
+/// Retryable statuses: the agent is overloaded, stopping or recovering.
 const LATER: [u16; 2] = [429, 503];
 
-/// The name of a container, and the way to its agent.
+/// A container ID and a client for its agent.
 #[derive(Clone, Debug)]
 pub(super) struct Container {
     client: reqwest::Client,
@@ -28,36 +29,38 @@ pub(super) struct Container {
     id: v1::ContainerId,
 }
 
-/// How a container ended.
+/// How a container terminated.
 struct End {
     exit: Exit,
-    /// In the words of the agent, if it used too much.
+    /// The status from the agent, if the container exceeded a limit.
     limited: Option<Box<v1::TaskStatus>>,
 }
 
-/// Why a call had no effect.
+/// Why a call failed.
 enum Failure {
-    /// The agent is not there, or not yet.
+    /// The agent is unreachable or not ready.
     Away,
     Refused(String),
 }
 
 impl Container {
+    /// Creates a client for the agent at `host:port`.
+    ///
     /// # Errors
-    /// This process can talk to nobody.
+    /// The HTTP client cannot be created.
     pub(super) fn new(agent: &str, id: v1::ContainerId) -> Result<Self, String> {
-        // Fails only if there is one already.
+        // Fails only if a provider is already installed.
         drop(rustls::crypto::ring::default_provider().install_default());
         let client =
             reqwest::Client::builder().tls_certs_only([]).no_proxy().connect_timeout(CONNECT_TIMEOUT).build();
-        let client = client.map_err(|error| format!("set up the HTTP client: {error}"))?;
+        let client = client.map_err(|error| format!("failed to create the HTTP client: {error}"))?;
         Ok(Self { client, url: format!("http://{agent}/api/v1"), id })
     }
 
-    /// Returns once the command of a task runs. However often it is asked for, it runs once.
+    /// Launches the task's command and returns once it is running. Idempotent.
     ///
     /// # Errors
-    /// The agent's reason why it does not.
+    /// Returns the agent's reason for rejecting the launch.
     pub(super) async fn launch(
         &self,
         command: v1::CommandInfo,
@@ -68,7 +71,7 @@ impl Container {
             container_id: Some(self.id.clone()),
             command: Some(command),
             container: Some(container),
-            // They count if it does not share those of its executor.
+            // Only used if the task does not share its executor's limits.
             resources: task.resources.clone(),
             limits: task.limits.clone(),
         };
@@ -77,29 +80,29 @@ impl Container {
         self.insist(&call).await.map(drop)
     }
 
-    /// Returns how it ended, once it has.
+    /// Waits for the container to terminate.
     async fn wait(&self) -> End {
         let answer = self.insist(&self.waiting()).await;
         let unknown = |message| End { exit: Exit::Unknown { message }, limited: None };
         answer.and_then(|answer| end_of(&answer)).unwrap_or_else(unknown)
     }
 
-    /// Lets the agent forget it; its sandbox stays where its executor has it.
+    /// Removes the container from the agent. The task's sandbox stays in the executor's sandbox.
     async fn remove(&self) {
         let remove = call::RemoveContainer { container_id: Some(self.id.clone()) };
         let r#type = Some(call::Type::RemoveContainer.into());
-        // What is left goes with the executor.
+        // If this fails, the container is removed together with the executor.
         let _left = self.ask(&Call { r#type, remove_container: Some(remove), ..Default::default() }).await;
     }
 
     async fn signal(&self, signal: Signal) {
         let kill = call::KillContainer { container_id: Some(self.id.clone()), signal: Some(signal as i32) };
         let r#type = Some(call::Type::KillContainer.into());
-        // One that cannot be found has ended, or has not begun: then whoever wants to be sure asks again.
+        // An unknown container has terminated or not started yet. A caller that must be sure signals again.
         let _gone = self.insist(&Call { r#type, kill_container: Some(kill), ..Default::default() }).await;
     }
 
-    /// Kills it again and again, also before it has begun: never ready.
+    /// Sends SIGKILL repeatedly, even before the container has started. Never completes.
     pub(super) async fn kill(&self) {
         loop {
             self.signal(Signal::SIGKILL).await;
@@ -107,7 +110,8 @@ impl Container {
         }
     }
 
-    /// Runs a command in it, and returns how that ended. While the agent is away nothing can be said about the task.
+    /// Runs a check command in the container and returns its result. Retries while the agent is unreachable, since that
+    /// says nothing about the task.
     pub(super) async fn look(&self, command: &v1::CommandInfo, timeout_ms: Option<u64>) -> Seen {
         let timeout = timeout_ms.map_or(Duration::MAX, Duration::from_millis);
         loop {
@@ -122,7 +126,7 @@ impl Container {
                 }
                 Err(_) => Seen::Nothing { message: format!("no result within {timeout:?}") },
             };
-            // With a container ends whatever looks at it, and that is heard first: it says nothing about the task.
+            // A check dies with its container and is reported first. That is not a check result, so never return it.
             let has_result = matches!(&seen, Seen::Exited(status) if status & 0x7f == 0);
             if !has_result && tokio::time::timeout(PARTING, self.wait()).await.is_ok() {
                 future::pending::<()>().await;
@@ -131,7 +135,7 @@ impl Container {
         }
     }
 
-    /// Dropped, it ends the command: that lives as long as somebody reads what it says.
+    /// Runs a command in a session. Dropping the future kills the command, which lives only while its output is read.
     async fn run(&self, command: &v1::CommandInfo) -> Result<Exit, Failure> {
         let value = Some(format!("check-{}", uuid::Uuid::new_v4()));
         let inner = v1::ContainerId { value, parent: Some(Box::new(self.id.clone())) };
@@ -144,7 +148,7 @@ impl Container {
         let call = Call { r#type, launch_nested_container_session: Some(session), ..Default::default() };
         let mut said = self.send(&call).await?;
         while said.chunk().await.map_err(|_| Failure::Away)?.is_some() {}
-        // An agent that goes ends it as well, and does not answer this any more.
+        // The session also ends when the agent stops; this call then fails with `Away`.
         let inner = Self { id: inner, ..self.clone() };
         let answer = inner.ask(&inner.waiting()).await?;
         end_of(&answer).map(|end| end.exit).map_err(Failure::Refused)
@@ -156,7 +160,7 @@ impl Container {
         Call { r#type, wait_container: Some(wait), ..Default::default() }
     }
 
-    /// Asks until there is an answer.
+    /// Retries a call until the agent responds.
     async fn insist(&self, call: &Call) -> Result<Bytes, String> {
         loop {
             match self.ask(call).await {
@@ -189,7 +193,7 @@ impl Container {
 
 fn end_of(answer: &[u8]) -> Result<End, String> {
     let answer: Response = wire::decode(MEDIA, answer).map_err(|error| error.to_string())?;
-    let ended = answer.wait_container.ok_or("the agent answered something else")?;
+    let ended = answer.wait_container.ok_or("unexpected response from the agent")?;
     let exit = match ended.exit_status {
         Some(status) => Exit::Status { status, kill_asked: false },
         None => Exit::Unknown { message: ended.message.clone().unwrap_or_default() },
@@ -206,12 +210,12 @@ fn end_of(answer: &[u8]) -> Result<End, String> {
     Ok(End { exit, limited })
 }
 
-/// A container that has begun.
+/// A launched container.
 pub(super) struct Begun {
     container: Container,
     end: BoxFuture<'static, End>,
     limited: Option<Box<v1::TaskStatus>>,
-    /// Goes on whatever is decided later: the agent may be away.
+    /// The pending SIGTERM request. Later kills do not cancel it, because the agent may be unreachable.
     asking: BoxFuture<'static, ()>,
     forcing: BoxFuture<'static, ()>,
 }
@@ -224,7 +228,7 @@ impl Begun {
         Self { container, end: end.boxed(), limited: None, asking, forcing }
     }
 
-    /// Returns how it ended. Whoever stops waiting may wait again.
+    /// Waits for the container to terminate. Cancel-safe.
     pub(super) async fn ended(&mut self) -> Exit {
         loop {
             tokio::select! {
@@ -238,12 +242,12 @@ impl Begun {
         }
     }
 
-    /// Returns the last status of its task, once, if it ended because it used too much.
+    /// Takes the task's terminal status, if the container terminated because it exceeded a limit.
     pub(super) fn excess(&mut self) -> Option<v1::TaskStatus> {
         self.limited.take().map(|status| *status)
     }
 
-    /// Asks it to end, if it was not asked before, and makes it at that time.
+    /// Sends SIGTERM, unless already `asked`, and schedules SIGKILL for `force_at`.
     pub(super) fn kill(&mut self, asked: bool, force_at: Option<Instant>) {
         let own = self.container.clone();
         if !asked {
@@ -260,8 +264,8 @@ impl Begun {
         self.forcing = force.boxed();
     }
 
-    /// Lets the agent forget it. To be called once nobody looks at it any more: in a container that the agent does not know, a look would be one
-    /// at the executor.
+    /// Removes the container from the agent. Call this only after all checks have stopped: a check nested in a
+    /// container that the agent does not know would run in the executor's container.
     pub(super) async fn forget(self) {
         self.container.remove().await;
     }

@@ -1,8 +1,9 @@
-//! One task inside the container of its executor: how the executor that this build brings along runs what Mesos calls a nested container.
+//! Runs one task of a task group inside the default executor's container; Mesos calls this a nested container.
 //!
-//! Owns the life of that task, from its files to its last update: the same supervising process, fetcher, checks and words as for a command
-//! that an agent runs itself. Which tasks belong together, and what the agent hears, is the executor's business. A task that wants an image,
-//! limits of its own, or a volume that it may only read, is run by the agent, inside the container of the executor, which seldom has the rights to make them.
+//! This module covers the task's life cycle from fetching its files to its terminal update, with the same shim,
+//! fetcher, checks and status messages as a command task. The executor manages the group and talks to the agent. A task
+//! that needs an image, its own limits or a read-only volume is launched by the agent inside the executor's container,
+//! because the executor rarely has the privileges for these.
 
 mod container;
 mod process;
@@ -39,38 +40,38 @@ use crate::supervise::streams::Streams;
 
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(30);
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// A task without an end of its own: longer than anything runs.
+/// Stands in for a missing maximum completion time.
 const FOR_EVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
-/// Variables that are about the executor alone.
+/// Variables of the executor that tasks must not inherit.
 const NOT_PASSED_ON: [&str; 3] = [TOKEN, "MESOS_SANDBOX", "MESOS_DIRECTORY"];
 
-/// A task and its surroundings.
+/// A task of a task group and the settings needed to run it.
 #[derive(Clone, Debug)]
 pub struct GroupTask {
     pub info: v1::TaskInfo,
-    /// Where the agent answers, `host:port`.
+    /// `host:port` of the agent.
     pub agent: String,
-    /// The name of its container, inside that of the executor.
+    /// ID of the task's container, nested in the executor's.
     pub container_id: v1::ContainerId,
-    /// The executor's own sandbox, which its tasks can share.
+    /// The executor's sandbox, which its tasks can share.
     pub parent_sandbox: PathBuf,
-    /// The task's sandbox; it is made.
+    /// The task's sandbox. It is created at launch.
     pub sandbox: PathBuf,
-    /// For what the supervising process has to remember; it is made, and nobody else may look into it.
+    /// Runtime directory of the shim. It is created at launch, accessible only to its owner.
     pub records: PathBuf,
-    /// Program and first arguments that lead to [`crate::supervise_main`].
+    /// Program and leading arguments that invoke [`crate::supervise_main`].
     pub supervisor_command: Vec<OsString>,
-    /// Between asking the task to end and forcing it, where nobody says otherwise.
+    /// Kill grace period if neither the kill request nor the task specifies one.
     pub grace: Duration,
 }
 
-/// Whose the task's process is.
+/// The task's process, launched either by the executor or by the agent.
 enum Body {
     Executors(Process),
     Agents(Begun),
 }
 
-/// The task while it runs.
+/// State of a running task.
 struct Running {
     body: Body,
     kill: Option<KillReason>,
@@ -78,13 +79,13 @@ struct Running {
 }
 
 impl GroupTask {
-    /// In the sandbox of an executor, where each of its tasks has its own, by its id.
+    /// Subdirectory of the executor's sandbox that holds the task sandboxes, by task ID.
     pub const SANDBOXES: &str = "tasks";
-    /// And its records, by the name of its container.
+    /// Subdirectory of the executor's sandbox that holds the runtime directories, by container ID.
     pub const RECORDS: &str = ".tepui";
 
-    /// Runs the task to its end. Each of its updates goes to `updates`, the last one is terminal. `kills` asks it to end within a
-    /// grace, or its own; a nearer end wins.
+    /// Runs the task to completion and sends its status updates to `updates`; the last one is terminal. Each message on
+    /// `kills` requests a kill with the given grace period, or else the task's own. The earliest deadline wins.
     pub async fn run(
         self,
         mut kills: mpsc::Receiver<Option<Duration>>,
@@ -94,7 +95,7 @@ impl GroupTask {
         let tell = async |watch: &Watch, mut status: v1::TaskStatus| {
             status.task_id.clone_from(&self.info.task_id);
             watch.add_to(&mut status);
-            // Without anybody who listens there is nothing to tell.
+            // The update is dropped if the receiver is gone.
             let _gone = updates.send(status).await;
         };
         let of = |state: State| v1::TaskStatus { state: Some(state.into()), ..Default::default() };
@@ -113,7 +114,8 @@ impl GroupTask {
                 started = &mut start => started,
                 _ = kills.recv() => {
                     if let Some(container) = &container {
-                        // The agent goes on with it until it is told, and nothing of it may begin later.
+                        // The agent continues the launch until it is killed, and the task must not start after it is
+                        // reported as killed.
                         let gone = async {
                             if let Ok(mut body) = start.await {
                                 body.ended(None).await;
@@ -171,7 +173,7 @@ impl GroupTask {
         tell(&watch, last).await;
     }
 
-    /// Returns a look at the task after a pause.
+    /// Returns a future that runs one check after a delay.
     fn look<'a>(
         &'a self,
         watch: &Watch,
@@ -198,7 +200,7 @@ impl GroupTask {
         policy.map_or(self.grace, |ns| Duration::from_nanos(u64::try_from(ns).unwrap_or(0)))
     }
 
-    /// Returns the command for a process of ours that stands by the task.
+    /// Returns the base command for the task's shim and helper processes.
     fn program(&self) -> Command {
         let empty = OsString::new();
         let (program, arguments) = self.supervisor_command.split_first().unwrap_or((&empty, &[]));
@@ -212,10 +214,11 @@ impl GroupTask {
         container.and_then(|container| container.mesos.as_ref()?.image.as_ref()).is_some()
     }
 
-    /// Returns the container that the agent is to start; nothing for a task that sees the files of its executor and shares its limits.
+    /// Returns the container that the agent must launch, or `None` if the task shares its executor's file system and
+    /// limits.
     ///
     /// # Errors
-    /// The task wants what nobody here has.
+    /// The task requests an unsupported feature.
     fn container(&self) -> Result<Option<Container>, String> {
         let container = self.info.container.as_ref();
         check_parts(&self.info.command.clone().unwrap_or_default(), container)?;
@@ -226,14 +229,15 @@ impl GroupTask {
 
     async fn start(&self, container: Option<&Container>) -> Result<Body, String> {
         if let Some(container) = container {
-            let prepared = self.prepare_for_agent().map_err(|error| format!("prepare the task: {error}"));
+            let prepared =
+                self.prepare_for_agent().map_err(|error| format!("failed to prepare the task: {error}"));
             let (command, wanted) = prepared?;
             container.launch(command, wanted, &self.info).await?;
             return Ok(Body::Agents(Begun::new(container.clone())));
         }
-        let spec = self.prepare().map_err(|error| format!("prepare the task: {error}"))?;
+        let spec = self.prepare().map_err(|error| format!("failed to prepare the task: {error}"))?;
         let uris = self.info.command.as_ref().map(|command| command.uris.as_slice()).unwrap_or_default();
-        // Only the agent measures disks.
+        // Only the agent enforces disk quotas.
         let fetcher =
             Fetcher { cache: None, stall_timeout: STALL_TIMEOUT, frameworks_home: None, limits_disk: false };
         let helper = || {
@@ -255,7 +259,7 @@ impl GroupTask {
         }
     }
 
-    /// Makes the sandbox, for whoever the task runs as.
+    /// Creates the sandbox, owned by the task's user, and returns the task's confinement.
     fn lay_out(&self, command: &v1::CommandInfo) -> io::Result<Confinement> {
         let confinement = Confinement {
             user: user(command.user())?,
@@ -267,13 +271,13 @@ impl GroupTask {
         Ok(confinement)
     }
 
-    /// Returns the persistent volumes of the task. Its executor has them in its own sandbox already, at the same place.
+    /// Returns the task's persistent volumes. The executor already has them at the same paths in its own sandbox.
     fn persistent(&self) -> impl Iterator<Item = &v1::Volume> {
         let disks = self.info.resources.iter().filter_map(|resource| resource.disk.as_ref());
         disks.filter(|disk| disk.persistence.is_some()).filter_map(|disk| disk.volume.as_ref())
     }
 
-    /// Returns all its volumes as the agent is told of them: persistent ones are folders of the executor's sandbox.
+    /// Returns all volumes in the form sent to the agent, with persistent ones as paths in the executor's sandbox.
     fn volumes(&self) -> Vec<v1::Volume> {
         let persistent = self.persistent().map(|volume| {
             let (kind, path) = (Some(PathType::Parent.into()), volume.container_path.clone());
@@ -291,7 +295,7 @@ impl GroupTask {
             .collect()
     }
 
-    /// Lays out the sandbox, and returns what the agent is to run.
+    /// Prepares the sandbox and returns the command and container for the agent to launch.
     fn prepare_for_agent(&self) -> io::Result<(v1::CommandInfo, v1::ContainerInfo)> {
         let mut command = self.info.command.clone().unwrap_or_default();
         let plain = || v1::ContainerInfo {
@@ -308,32 +312,32 @@ impl GroupTask {
         };
         let named = std::mem::replace(&mut container.volumes, volumes.clone());
         if has_image {
-            // Links out of a root of its own lead nowhere: the agent shows the folders of the executor's sandbox there.
+            // Symlinks cannot leave an image's root, so the agent mounts the directories of the executor's sandbox.
             for path in named.iter().filter_map(path_around) {
                 self.shared(path, &confinement)?;
             }
         } else {
             self.link_volumes(&confinement)?;
-            // Links are all that the others need.
+            // Symlinks are enough for volumes that are not read-only.
             container.volumes.retain(|volume| path_around(volume).is_some_and(is_protected));
             if confinement.user.is_none() {
-                // An executor that cannot become anybody else runs its tasks as itself, whether or not they share its limits.
+                // An executor that cannot switch users runs its tasks as itself, whether or not they share its limits.
                 command.user = None;
             }
         }
-        // The agent looks for the sandbox by the name of the container, people by that of the task.
+        // The agent finds the sandbox by container ID, and users find it by task ID.
         let places = self.parent_sandbox.join(INNER_SANDBOXES);
         fs::create_dir_all(&places)?;
         let target = Path::new("..").join(Self::SANDBOXES).join(self.sandbox.file_name().unwrap_or_default());
         symlink(target, places.join(self.container_id.value()))?;
-        // What it would have inherited from this process.
+        // Pass the variables that the task would have inherited from this process.
         let text =
             |name: OsString, value: OsString| Some((name.into_string().ok()?, value.into_string().ok()?));
         let own = std::env::vars_os().filter_map(|(name, value)| text(name, value));
         let own = own.filter(|(name, _)| {
             (!has_image || name.starts_with("MESOS_")) && !NOT_PASSED_ON.contains(&name.as_str())
         });
-        // In an image, its sandbox has a place that the agent knows.
+        // With an image, the agent sets the sandbox variables, since it knows the mount point.
         let known = if has_image { 1 } else { 3 };
         let own = own.chain(self.variables().into_iter().take(known)).map(|(name, value)| {
             v1::environment::Variable { name: Some(name), value: Some(value), ..Default::default() }
@@ -343,7 +347,7 @@ impl GroupTask {
         Ok((command, container))
     }
 
-    /// Lays out the sandbox and the specification.
+    /// Prepares the sandbox and writes the spec.
     fn prepare(&self) -> io::Result<Spec> {
         let command = self.info.command.clone().unwrap_or_default();
         let confinement = self.lay_out(&command)?;
@@ -374,7 +378,7 @@ impl GroupTask {
         Ok(spec)
     }
 
-    /// Returns the variables that are about the task alone.
+    /// Returns the task-specific environment variables.
     fn variables(&self) -> [(String, String); 3] {
         let sandbox = self.sandbox.display().to_string();
         let task_id = self.info.task_id.as_ref().map_or("", v1::TaskId::value).to_owned();
@@ -382,11 +386,11 @@ impl GroupTask {
             .map(|(name, value)| (name.to_owned(), value))
     }
 
-    /// Shows the volumes of a task that sees the files of its executor.
+    /// Symlinks the volumes of a task that shares its executor's file system.
     fn link_volumes(&self, confinement: &Confinement) -> io::Result<()> {
         for volume in self.info.container.iter().flat_map(|container| &container.volumes) {
             let path = path_around(volume).ok_or_else(|| {
-                io::Error::other("without an image, only folders of the executor's sandbox can be volumes")
+                io::Error::other("without an image, volumes must be directories in the executor's sandbox")
             })?;
             self.link(&self.shared(path, confinement)?, volume.container_path())?;
         }
@@ -397,7 +401,7 @@ impl GroupTask {
         Ok(())
     }
 
-    /// Returns a folder of the executor's sandbox, made if it was not there: so tasks of a group share files.
+    /// Returns a directory in the executor's sandbox, creating it if necessary. Tasks of a group share files this way.
     fn shared(&self, path: &str, confinement: &Confinement) -> io::Result<PathBuf> {
         let from = inside(&self.parent_sandbox, path)?;
         if !from.exists() {
@@ -407,7 +411,7 @@ impl GroupTask {
         Ok(from)
     }
 
-    /// Shows a folder at a place in the sandbox of the task.
+    /// Creates a symlink to `from` at `place` in the task's sandbox.
     fn link(&self, from: &Path, place: &str) -> io::Result<()> {
         let to = inside(&self.sandbox, place)?;
         fs::create_dir_all(to.parent().unwrap_or(&self.sandbox))?;
@@ -422,14 +426,14 @@ fn is_read_only(volume: &v1::Volume) -> bool {
     volume.mode() == v1::volume::Mode::Ro
 }
 
-/// Returns what a volume shows of the executor's sandbox, if it comes from there.
+/// Returns a volume's source path if it is in the executor's sandbox.
 fn path_around(volume: &v1::Volume) -> Option<&str> {
     let source = volume.source.as_ref().filter(|source| source.r#type() == SourceType::SandboxPath)?;
     let path = source.sandbox_path.as_ref().filter(|path| path.r#type() == PathType::Parent)?;
     Some(path.path())
 }
 
-/// Returns a path below a folder, or refuses one that leads out of it.
+/// Joins a relative path to a directory. Rejects a path that escapes it.
 fn inside(folder: &Path, path: &str) -> io::Result<PathBuf> {
     let good =
         !path.is_empty() && Path::new(path).components().all(|part| matches!(part, Component::Normal(_)));
@@ -441,7 +445,7 @@ fn inside(folder: &Path, path: &str) -> io::Result<PathBuf> {
 }
 
 impl Body {
-    /// Returns how it ended. Whoever stops waiting may wait again.
+    /// Waits for the task to terminate. Cancel-safe.
     async fn ended(&mut self, force_at: Option<Instant>) -> Exit {
         match self {
             Self::Executors(process) => process.ended(force_at).await,
@@ -449,7 +453,8 @@ impl Body {
         }
     }
 
-    /// Returns the last status of the task if it ended because it used too much. Who shares the limits of its executor ends with that.
+    /// Returns the task's terminal status if it exceeded a limit. A task that shares its executor's limits terminates
+    /// together with the executor instead.
     fn excess(&mut self) -> Option<v1::TaskStatus> {
         match self {
             Self::Executors(_) => None,
@@ -457,7 +462,7 @@ impl Body {
         }
     }
 
-    /// Removes what an agent keeps of it. To be called after its end.
+    /// Removes the agent's state for the task. Call this after the task has terminated.
     async fn forget(self) {
         if let Self::Agents(container) = self {
             container.forget().await;
@@ -466,7 +471,7 @@ impl Body {
 }
 
 impl Running {
-    /// Asks the task to end, unless it has to end earlier anyway.
+    /// Requests a kill, unless an earlier deadline is already set.
     fn kill(&mut self, why: KillReason, grace: Duration) {
         let force_at = Instant::now().checked_add(grace);
         if self.kill.is_some() && self.force_at.is_some_and(|known| force_at.is_none_or(|new| known <= new)) {

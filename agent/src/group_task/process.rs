@@ -1,4 +1,4 @@
-//! A task whose supervising process is a child of its executor. Owns the wait for that process, however long it needs, and the way to end it.
+//! A task of a task group whose shim is a child process of the executor: waiting for the shim, and killing the task.
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
@@ -14,10 +14,10 @@ use crate::containerizer::conclude;
 use crate::supervise::processes::{self, OVERDUE, STOPPED_OVERDUE};
 use crate::supervise::records::{self, Kill};
 
-/// The task while it runs.
+/// The shim of a running task.
 pub(super) struct Process {
     child: Child,
-    /// Waiting would close it, and with it the task.
+    /// The shim's stdin, taken out of `child` because waiting would close it and so kill the task.
     _tie: Option<ChildStdin>,
     records: PathBuf,
     patience: Duration,
@@ -29,7 +29,7 @@ impl Process {
         Self { child, _tie: tie, records: records.to_owned(), patience: STOPPED_OVERDUE }
     }
 
-    /// Returns how it ended. Whoever stops waiting may wait again.
+    /// Waits for the task to terminate, and kills a shim that is overdue after `force_at`. Cancel-safe.
     pub(super) async fn ended(&mut self, force_at: Option<Instant>) -> Exit {
         let ended = loop {
             let overdue_at = force_at.and_then(|at| at.checked_add(self.patience));
@@ -45,18 +45,18 @@ impl Process {
             self.patience = OVERDUE;
         };
         let what = ended.map_or_else(|error| error.to_string(), |status| status.to_string());
-        let what = format!("supervising process ended without an exit record ({what})");
+        let what = format!("the shim exited without writing an exit record ({what})");
         let records = self.records.clone();
         let name = self.records.display().to_string();
         let exit = tokio::task::spawn_blocking(move || conclude(&records, &name, &what)).await;
         exit.unwrap_or_else(|error| Exit::Unknown { message: error.to_string() })
     }
 
-    /// Asks it to end within a grace.
+    /// Asks the shim to kill the task with this grace period.
     pub(super) fn kill(&self, grace: Duration) {
         let kill = Kill { grace_ms: u64::try_from(grace.as_millis()).unwrap_or(u64::MAX), excess: None };
         if let Err(error) = records::write_kill(&self.records, kill) {
-            tracing::warn!(%error, "failed to tell the grace of a kill");
+            tracing::warn!(%error, "failed to write the kill record");
         }
         if let Some(pid) = self.child.id() {
             processes::signal(pid.cast_signed(), Signal::SIGTERM);

@@ -1,7 +1,7 @@
-//! What `POST /api/v1` checks before it looks at a call: method, types of content, and what may stand in front of a stream.
+//! Method and content negotiation checks for `POST /api/v1`, done before the call is decoded.
 //!
-//! Owns the rules of `application/recordio`, which needs the type of its records in a header of its own, and in no other case
-//! may that header be there. Looks into no call.
+//! `application/recordio` requires the media type of its records in a separate header, and that header is rejected with
+//! any other media type.
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -18,17 +18,17 @@ const RECORDIO: &str = "application/recordio";
 const MESSAGE_CONTENT_TYPE: &str = "message-content-type";
 const MESSAGE_ACCEPT: &str = "message-accept";
 
-/// No call that is answered here comes near it.
+/// Maximum size of a body or record; far above any supported call.
 pub(super) const BODY_BYTES_MAX: usize = 1 << 20;
 
-/// The form of a body: one message, or a stream of records.
+/// Framing of a body: a single message or a stream of records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Form {
     Whole(MediaType),
     Records(MediaType),
 }
 
-/// A request whose outer form is right.
+/// A request with a valid method and valid headers.
 #[derive(Debug)]
 pub(super) struct Admitted {
     pub(super) content: Form,
@@ -36,7 +36,7 @@ pub(super) struct Admitted {
     pub(super) body: Body,
 }
 
-/// Lets a POST through whose headers agree with each other.
+/// Accepts a POST request with consistent content headers.
 ///
 /// # Errors
 /// 405, 400, 415 or 406.
@@ -71,7 +71,7 @@ fn content(headers: &HeaderMap) -> Result<Form, Refusal> {
     match inner {
         None => Ok(Form::Whole(media)),
         Some(_) => {
-            Err(unsupported(format!("'Message-Content-Type' belongs to a 'Content-Type' of {RECORDIO}")))
+            Err(unsupported(format!("'Message-Content-Type' requires a 'Content-Type' of {RECORDIO}")))
         }
     }
 }
@@ -83,7 +83,7 @@ fn answer(headers: &HeaderMap) -> Result<Form, Refusal> {
     match MediaType::negotiate(accept.as_deref()) {
         Some(media) => match inner {
             None => Ok(Form::Whole(media)),
-            Some(_) => Err(refused(format!("'Message-Accept' belongs to an 'Accept' of {RECORDIO} alone"))),
+            Some(_) => Err(refused(format!("'Message-Accept' requires an 'Accept' of only {RECORDIO}"))),
         },
         None if MediaType::accepts(accept.as_deref(), RECORDIO) => {
             MediaType::negotiate(inner.as_deref()).map(Form::Records).ok_or_else(|| {
@@ -102,14 +102,15 @@ fn is_recordio(content_type: &str) -> bool {
     content_type.split(';').next().is_some_and(|essence| essence.trim().eq_ignore_ascii_case(RECORDIO))
 }
 
-/// Returns a header as text. Several of one name mean the same as one with commas; what is not text stands for nothing known.
+/// Returns a header's value, joining repeated headers with commas. A value that is not text becomes `?`, which matches
+/// no media type.
 fn text(headers: &HeaderMap, name: &str) -> Option<String> {
     let mut values = headers.get_all(name).iter().map(|value| value.to_str().unwrap_or("?"));
     let first = values.next()?.to_owned();
     Some(values.fold(first, |all, value| all + "," + value))
 }
 
-/// The records of a body, one after the other.
+/// Reads the records of a RecordIO body.
 #[derive(Debug)]
 pub(super) struct Records {
     decoder: Decoder,
@@ -121,20 +122,20 @@ impl Records {
         Self { decoder: Decoder::new(BODY_BYTES_MAX), body }
     }
 
-    /// Returns the first one.
+    /// Returns the first record.
     ///
     /// # Errors
-    /// 400 if there is none, 408 if it takes too long.
+    /// 400 if there is none, 408 on timeout.
     pub(super) async fn first(&mut self, bodies: &Bodies) -> Result<Bytes, Refusal> {
         let first = tokio::time::timeout(bodies.patience(), self.next()).await;
         let first = first.map_err(|_| bodies.slow())??;
         first.ok_or_else(|| Refusal::bad_request("expecting a record in the body"))
     }
 
-    /// Returns the next one, however long it takes; nothing at the end.
+    /// Returns the next record, without a timeout, or `None` at the end of the body.
     ///
     /// # Errors
-    /// 400 for anything but records.
+    /// 400 if the body is not valid RecordIO.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Refusal> {
         let broken = |error: tepui_proto::recordio::RecordError| Refusal::bad_request(error.to_string());
         loop {
@@ -171,7 +172,7 @@ mod unit {
     }
 
     #[test]
-    fn the_types_of_records_are_named_with_records_only() {
+    fn message_media_types_are_accepted_only_with_recordio() {
         let json = ("content-type", "application/json");
         let records = ("content-type", "Application/RecordIO; x=y");
         let inner = ("message-content-type", "application/x-protobuf");
@@ -206,7 +207,7 @@ mod unit {
     }
 
     #[tokio::test]
-    async fn the_first_record_is_read_and_nothing_but_records() {
+    async fn records_are_read_and_invalid_recordio_is_rejected() {
         let bodies = Bodies::new(std::time::Duration::from_secs(30));
         let first = async |bytes: &'static [u8]| Records::new(Body::from(bytes)).first(&bodies).await;
         assert_eq!(first(b"2\n{}5\nabc").await.unwrap(), Bytes::from_static(b"{}"));

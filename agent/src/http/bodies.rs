@@ -1,5 +1,5 @@
-//! Bodies of calls: how long they may be, how slowly they may come, and how much memory all of them take together. Owns these bounds;
-//! looks into none.
+//! Reads request bodies with limits on their size, their transfer rate, and the total memory of all bodies. It does not
+//! parse them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,23 +13,23 @@ use tokio::time::{Instant, timeout_at};
 
 use super::error::Refusal;
 
-/// For all bodies that are being read, or whose calls are not handed over yet.
+/// Memory budget for all bodies that are being read or whose calls have not been handed over yet.
 const ROOM_KIB: usize = 512 << 10;
-/// Room is taken in pieces of this size.
+/// The budget is acquired in units of this size.
 const PIECE_KIB: u32 = 64;
-/// A body that is long gets more time, at this pace.
+/// Minimum transfer rate: the timeout grows by one second per this many bytes.
 const BYTES_PER_SECOND: u64 = 256 << 10;
-/// How many times the limit of a body that is too long is read and thrown away: a client that is still sending when the
-/// connection closes would not see the answer.
+/// An oversized body is read and discarded up to this multiple of the limit, because a client that is still sending
+/// when the connection closes would miss the response.
 const DISCARDED_LIMITS: usize = 4;
 
 pub(super) struct Bodies {
     room: Arc<Semaphore>,
-    /// In which the first bytes have to come. Room is waited for a third of it.
+    /// Timeout for the first bytes. Waiting for memory budget times out after a third of it.
     patience: Duration,
 }
 
-/// A body, and its share of the room until it is dropped.
+/// A complete body. It holds its share of the memory budget until dropped.
 pub(super) struct Whole {
     pub(super) bytes: Bytes,
     room: Option<OwnedSemaphorePermit>,
@@ -47,7 +47,7 @@ impl Bodies {
     /// Reads a body of at most `limit` bytes.
     ///
     /// # Errors
-    /// 413 above the limit, 408 if it comes too slowly, 503 if too many others are being read, 400 if it breaks off.
+    /// 413 above the limit, 408 if it arrives too slowly, 503 if the memory budget is exhausted, 400 if reading fails.
     pub(super) async fn read(&self, mut body: Body, limit: usize) -> Result<Whole, Refusal> {
         let start = Instant::now();
         let mut whole = Whole { bytes: Bytes::new(), room: None };
@@ -82,19 +82,19 @@ impl Bodies {
         Ok(Whole { bytes: bytes.freeze(), ..whole })
     }
 
-    /// How long the beginning of a body may take.
+    /// Returns the timeout for the first bytes of a body.
     pub(super) fn patience(&self) -> Duration {
         self.patience
     }
 
     pub(super) fn slow(&self) -> Refusal {
         let reason =
-            format!("the body did not come within {:?} and a second for each 256 KiB", self.patience);
+            format!("the body did not arrive within {:?} plus one second per 256 KiB", self.patience);
         Refusal::new(StatusCode::REQUEST_TIMEOUT, reason)
     }
 }
 
-/// Returns the next piece of a body; trailers are none.
+/// Returns the next data chunk of a body, skipping trailers.
 pub(super) async fn piece(body: &mut Body) -> Result<Option<Bytes>, Refusal> {
     loop {
         let Some(frame) = body.frame().await else { return Ok(None) };
@@ -118,7 +118,7 @@ mod unit {
     }
 
     #[tokio::test]
-    async fn a_body_has_its_limit_and_its_pace() {
+    async fn oversized_and_slow_bodies_are_rejected() {
         let bodies = Bodies::new(Duration::from_millis(100));
         let of = |length: usize| bodies.read(Body::from(vec![b' '; length]), 1 << 20);
         assert_eq!(of(1 << 20).await.unwrap().bytes.len(), 1 << 20);
@@ -129,12 +129,16 @@ mod unit {
             tokio::time::sleep(Duration::from_millis(1)).await;
             Ok::<_, std::io::Error>(Bytes::from_static(b"x"))
         });
-        assert_eq!(status(bodies.read(Body::from_stream(drip), 1 << 30).await), 408, "it never stops");
-        assert_eq!(bodies.room.available_permits(), ROOM_KIB, "all room is free again");
+        assert_eq!(
+            status(bodies.read(Body::from_stream(drip), 1 << 30).await),
+            408,
+            "a trickling body must time out"
+        );
+        assert_eq!(bodies.room.available_permits(), ROOM_KIB, "the whole budget is released");
     }
 
     #[tokio::test]
-    async fn all_bodies_share_a_room() {
+    async fn all_bodies_share_one_memory_budget() {
         let bodies = Bodies::with_room(Duration::from_millis(100), 256);
         let quarter = 64 << 10;
         let mut held = Vec::new();

@@ -1,5 +1,6 @@
-//! Operator calls about one container: start one inside another, wait, signal, remove, and talk to it. Owns what they need and what they
-//! answer; containers of tasks and executors themselves are only started by the agent.
+//! Operator API calls on a single container: launching a nested container, waiting, killing, removing, and attaching to
+//! input and output. Validates the calls and builds the responses. Top-level containers of tasks and executors are only
+//! launched by the agent itself.
 
 use std::convert::Infallible;
 use std::io::ErrorKind;
@@ -31,14 +32,14 @@ use crate::GroupTask;
 use crate::containerizer::{Lineage, Piece, Session, Speaker, Wanted};
 use crate::supervise::terminal::PIPE;
 
-/// How often a stream says something at least; as in Mesos.
+/// Heartbeat interval of an idle output stream, as in Mesos.
 const HEARTBEAT: Duration = Duration::from_secs(30);
 
-/// A sign of life may be late so many times before whoever promised it is taken to be gone, and for so long at least.
+/// An input client is considered gone after this many missed heartbeats, but never before `SILENCE_MIN`.
 const SIGNS_MISSED: u32 = 5;
 const SILENCE_MIN: Duration = Duration::from_secs(1);
 
-/// Understands the id of a container.
+/// Validates a container ID and returns the ID under which the agent knows it.
 fn lineage(app: &Inner, container_id: Option<&v1::ContainerId>) -> Result<Lineage, Refusal> {
     let id = container_id.ok_or_else(|| Refusal::bad_request("expecting 'container_id' to be present"))?;
     Ok(Lineage::new(id).map_err(Refusal::bad_request)?.known(&app.facts.layout))
@@ -48,12 +49,12 @@ fn unknown(id: &Lineage) -> Refusal {
     Refusal::not_found(format!("container '{id}' cannot be found"))
 }
 
-/// Returns the image that a container wants.
+/// Returns the image that a container requests.
 fn image(container: Option<&v1::ContainerInfo>) -> Option<&v1::Image> {
     container?.mesos.as_ref()?.image.as_ref()
 }
 
-/// Understands what is to run in a container.
+/// Validates a request to launch a nested container.
 async fn wanted(
     app: &Arc<Inner>,
     container_id: Option<&v1::ContainerId>,
@@ -68,7 +69,7 @@ async fn wanted(
     }
     let command = command.ok_or_else(|| Refusal::bad_request("expecting 'command' to be present"))?;
     let image = image(container.as_ref());
-    // An image has a command of its own.
+    // An image can supply the command.
     if command.value().is_empty() && (command.shell() || image.is_none()) {
         return Err(Refusal::bad_request("expecting 'command.value' to be present"));
     }
@@ -84,15 +85,16 @@ async fn wanted(
     if id.to_id().parent.as_deref() != around {
         let around = lineage(app, around)?;
         if !is_running(app, &around).await.unwrap_or(false) {
-            return Err(Refusal::bad_request(format!("container '{around}' does not run")));
+            return Err(Refusal::bad_request(format!("container '{around}' is not running")));
         }
     }
     Ok(Wanted { id, command, container, allowance })
 }
 
-/// Returns what a container may use by itself, if it is not to share what the one around it may.
+/// Returns a container's own limits, or `None` if it shares its parent's.
 fn own_allowance(launch: &mut call::LaunchContainer) -> Result<Option<Allowance>, Refusal> {
-    // An executor of an earlier build, which outlives its agent, says so of a task with an image and names no resources: it shares.
+    // An executor of an older version, which can outlive its agent, sends `share_cgroups: false` without resources for
+    // a task with an image. That task shares the limits.
     if launch.resources.is_empty()
         && launch.limits.is_empty()
         && image(launch.container.as_ref()).is_some()
@@ -101,18 +103,18 @@ fn own_allowance(launch: &mut call::LaunchContainer) -> Result<Option<Allowance>
         info.share_cgroups = None;
     }
     if !has_own_limits(launch.container.as_ref()) {
-        let reason = "'limits' need 'container.linux_info.share_cgroups' to be false";
+        let reason = "'limits' require 'container.linux_info.share_cgroups' to be false";
         return if launch.limits.is_empty() { Ok(None) } else { Err(Refusal::bad_request(reason)) };
     }
     let asked = Resources::from_proto(&launch.resources)
         .map_err(|error| Refusal::bad_request(format!("'resources': {error}")))?;
     if asked.is_empty() {
-        let reason = "'resources' is empty, and the container is not to share any";
+        let reason = "'resources' must not be empty when 'share_cgroups' is false";
         return Err(Refusal::bad_request(reason));
     }
     for (name, limit) in &launch.limits {
         let value = limit.value.unwrap_or_default();
-        // What is beyond counting is beyond what is asked for, and infinity is no limit at all.
+        // A value too large to represent exceeds any request, and infinity means no limit.
         let enough = Millis::from_f64(value).map_or(value > 0.0, |limit| limit >= asked.scalar(name));
         if !matches!(name.as_str(), "cpus" | "mem") || !enough {
             let reason = format!(
@@ -124,8 +126,8 @@ fn own_allowance(launch: &mut call::LaunchContainer) -> Result<Option<Allowance>
     Ok(Some(Allowance::of(&launch.resources, &launch.limits)))
 }
 
-/// Refuses folders of the host that no task in there names for itself: which ones are shown is for the framework to say, not for whoever
-/// reaches this agent.
+/// Rejects host volumes that no task of the top-level container declares. The framework decides which host paths are
+/// exposed, not any client that can reach this agent.
 async fn check_host_paths(app: &Arc<Inner>, id: &Lineage, info: &v1::ContainerInfo) -> Result<(), Refusal> {
     let is_of_host = |volume: &&v1::Volume| {
         let source = volume.source.as_ref().map(v1::volume::Source::r#type);
@@ -145,13 +147,13 @@ async fn check_host_paths(app: &Arc<Inner>, id: &Lineage, info: &v1::ContainerIn
     match look.await.ok_or_else(Refusal::unavailable)? {
         None => Ok(()),
         Some(at) => {
-            let reason = format!("volume at '{at}': no task of container '{id}' has this folder of the host");
+            let reason = format!("volume at '{at}': no task of container '{id}' declares this host path");
             Err(Refusal::bad_request(reason))
         }
     }
 }
 
-/// LAUNCH_CONTAINER and its older name: 200 for a new one, 202 if there is one of that name.
+/// LAUNCH_CONTAINER and LAUNCH_NESTED_CONTAINER: responds 200 for a new container, 202 if the ID already exists.
 pub(super) async fn launch(
     app: &Arc<Inner>,
     container_id: Option<&v1::ContainerId>,
@@ -162,23 +164,23 @@ pub(super) async fn launch(
     let wanted = wanted(app, container_id, command, container, allowance).await?;
     let (id, containers) = (wanted.id.clone(), app.nested()?);
     let is_new = containers.launch(wanted).await.map_err(|reason| match app.stop.is_cancelled() {
-        // Whoever asks again is answered by the next agent.
+        // The restarted agent handles the retry.
         true => Refusal::unavailable(),
         false => Refusal::bad_request(reason),
     })?;
-    tracing::info!(container = %id, is_new, "an operator starts a container inside another");
+    tracing::info!(container = %id, is_new, "an operator launched a nested container");
     Ok(empty(if is_new { StatusCode::OK } else { StatusCode::ACCEPTED }))
 }
 
-/// LAUNCH_NESTED_CONTAINER_SESSION: the answer is what the container says, and as long as it is read the container lives.
+/// LAUNCH_NESTED_CONTAINER_SESSION: the response streams the container's output, and the container lives only while it
+/// is read.
 pub(super) async fn open(
     app: &Arc<Inner>,
     call: call::LaunchNestedContainerSession,
     form: Form,
 ) -> Result<Response, Refusal> {
     if image(call.container.as_ref()).is_some() {
-        let reason =
-            "a session sees what the container around it sees: 'container.mesos.image' is not supported";
+        let reason = "a session shares its parent's file system: 'container.mesos.image' is not supported";
         return Err(Refusal::bad_request(reason));
     }
     let wanted = wanted(app, call.container_id.as_ref(), call.command, call.container, None).await?;
@@ -186,10 +188,10 @@ pub(super) async fn open(
     let pieces = app.nested()?.open(wanted).await.map_err(Refusal::bad_request)?;
     match pieces {
         Some(pieces) => {
-            tracing::info!(container = %id, "an operator opens a session");
+            tracing::info!(container = %id, "an operator opened a session");
             Ok(streamed(form, pieces))
         }
-        // As with other launches; there is nothing to be read, as another one reads it.
+        // The ID already exists, as with other launches. There is no body, since another client reads the output.
         None => Ok(empty(StatusCode::ACCEPTED)),
     }
 }
@@ -222,7 +224,7 @@ pub(super) async fn wait(
     })
 }
 
-/// Sends a signal, SIGKILL if none is named, to all processes of a container.
+/// Sends a signal, by default SIGKILL, to all processes of a container.
 pub(super) async fn kill(
     app: &Arc<Inner>,
     container_id: Option<&v1::ContainerId>,
@@ -231,7 +233,7 @@ pub(super) async fn kill(
     let id = lineage(app, container_id)?;
     let number = signal.unwrap_or(Signal::SIGKILL as i32);
     let signal = Signal::try_from(number)
-        .map_err(|_| Refusal::bad_request(format!("'signal' {number} is not the number of a signal")))?;
+        .map_err(|_| Refusal::bad_request(format!("'signal' {number} is not a valid signal number")))?;
     if !id.is_nested() {
         return containers::kill(app, &id, signal).await;
     }
@@ -248,7 +250,7 @@ pub(super) async fn remove(
     let id = lineage(app, container_id)?;
     let running = |reason| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, reason);
     if !id.is_nested() {
-        // What it leaves goes in time.
+        // The sandbox of a top-level container is left to garbage collection.
         return match is_running(app, &id).await? {
             true => Err(running(format!("container '{id}' has not terminated yet"))),
             false => Ok(empty(StatusCode::OK)),
@@ -260,7 +262,7 @@ pub(super) async fn remove(
     }
 }
 
-/// ATTACH_CONTAINER_OUTPUT: what a container says from now on.
+/// ATTACH_CONTAINER_OUTPUT: streams a container's output from now on.
 pub(super) async fn listen(
     app: &Arc<Inner>,
     container_id: Option<&v1::ContainerId>,
@@ -273,7 +275,7 @@ pub(super) async fn listen(
     Ok(streamed(form, follow::follow(app, id).await?))
 }
 
-/// ATTACH_CONTAINER_INPUT: the body is what a container is told, until its end or that of the container.
+/// ATTACH_CONTAINER_INPUT: forwards the body to a container's input until the body ends or the container terminates.
 pub(super) async fn speak(
     app: &Arc<Inner>,
     call: call::AttachContainerInput,
@@ -290,12 +292,15 @@ pub(super) async fn speak(
         None => at_terminal(app, &id).await?,
     };
     let mut speaker = speaker.ok_or_else(|| {
-        Refusal::new(StatusCode::CONFLICT, format!("somebody else talks to container '{id}'"))
+        Refusal::new(
+            StatusCode::CONFLICT,
+            format!("another client is attached to the input of container '{id}'"),
+        )
     })?;
     let all = async {
         let mut patience = Duration::MAX;
         let gone = |_: Elapsed| {
-            let reason = format!("nothing was said to container '{id}' for too long");
+            let reason = format!("timed out waiting for input or a heartbeat for container '{id}'");
             Refusal::new(StatusCode::REQUEST_TIMEOUT, reason)
         };
         while let Some(record) = tokio::time::timeout(patience, records.next()).await.map_err(gone)?? {
@@ -304,7 +309,8 @@ pub(super) async fn speak(
             let is_io = input.r#type() == InputType::ProcessIo;
             let io = input.process_io.filter(|_| is_io);
             let io = io.ok_or_else(|| Refusal::bad_request("expecting records of type PROCESS_IO"))?;
-            // A session ends with whoever listens to it; the terminal of a task stays, and somebody else may want to type there.
+            // Only a task's terminal needs the timeout: it persists and another client may want it, whereas a session
+            // ends with its output reader.
             if session.is_none() {
                 patience = silence_of(&io).unwrap_or(patience);
             }
@@ -327,15 +333,15 @@ pub(super) async fn speak(
     }
 }
 
-/// Returns how long whoever says this may be silent afterwards, if it tells how often there will be a sign of life. Of a host that is gone
-/// nothing else is ever heard.
+/// Returns the idle timeout implied by a heartbeat that announces its interval. This is the only way to detect that the
+/// client's host has gone.
 fn silence_of(io: &ProcessIo) -> Option<Duration> {
     let interval = io.control.as_ref()?.heartbeat.as_ref()?.interval.as_ref()?.nanoseconds?;
     let interval = Duration::from_nanos(u64::try_from(interval).ok()?);
     Some(interval.saturating_mul(SIGNS_MISSED).max(SILENCE_MIN))
 }
 
-/// Returns the right to type at the terminal of a container that is no session, unless somebody else has it.
+/// Returns the right to write to the terminal of a container that is not a session, unless another client holds it.
 async fn at_terminal(app: &Arc<Inner>, id: &Lineage) -> Result<Option<Speaker>, Refusal> {
     let runs = is_running(app, id).await?;
     let own = id.folder(&app.facts.layout);
@@ -346,13 +352,13 @@ async fn at_terminal(app: &Arc<Inner>, id: &Lineage) -> Result<Option<Speaker>, 
         (sandbox, Path::new(GroupTask::RECORDS).join(id.own()).join(PIPE))
     };
     Speaker::at_task(&folder, &pipe).map_err(|error| {
-        tracing::debug!(container = %id, %error, "no way to a terminal");
-        let why = if runs { "it has no terminal" } else { "it has ended" };
-        Refusal::bad_request(format!("nobody can talk to container '{id}': {why}"))
+        tracing::debug!(container = %id, %error, "failed to open a container's terminal");
+        let why = if runs { "it has no terminal" } else { "it has terminated" };
+        Refusal::bad_request(format!("cannot attach to the input of container '{id}': {why}"))
     })
 }
 
-/// Returns whether the container listens on.
+/// Forwards one input record. Returns whether the container still accepts input.
 async fn pass(speaker: &mut Speaker, io: &ProcessIo) -> Result<bool, Refusal> {
     match (io.r#type(), &io.data, &io.control) {
         (process_io::Type::Data, Some(data), _) if data.r#type() == data::Type::Stdin => {
@@ -365,10 +371,10 @@ async fn pass(speaker: &mut Speaker, io: &ProcessIo) -> Result<bool, Refusal> {
             let size = control.tty_info.as_ref().and_then(|info| info.window_size.as_ref());
             if let Some(size) = size.filter(|_| control.r#type() == control::Type::TtyInfo) {
                 match speaker.resize(size).await {
-                    // Its task has ended.
+                    // The task has terminated.
                     Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(false),
                     Err(error) => {
-                        return Err(Refusal::bad_request(format!("resize the terminal: {error}")));
+                        return Err(Refusal::bad_request(format!("failed to resize the terminal: {error}")));
                     }
                     Ok(()) => {}
                 }
@@ -379,10 +385,10 @@ async fn pass(speaker: &mut Speaker, io: &ProcessIo) -> Result<bool, Refusal> {
     }
 }
 
-/// Whether a container runs.
+/// Returns whether a container is running.
 ///
 /// # Errors
-/// 404 if there is none.
+/// 404 if it is unknown.
 pub(super) async fn is_running(app: &Arc<Inner>, id: &Lineage) -> Result<bool, Refusal> {
     if id.is_nested()
         && let Some(runs) = app.nested()?.is_running(id).await
@@ -392,7 +398,7 @@ pub(super) async fn is_running(app: &Arc<Inner>, id: &Lineage) -> Result<bool, R
     containers::is_running(app, id).await
 }
 
-/// Returns an answer that says what a container says, record by record.
+/// Returns a response that streams a container's output as records.
 fn streamed(form: Form, pieces: mpsc::Receiver<Piece>) -> Response {
     let (media, content_type) = match form {
         Form::Whole(media) => (media, media.as_str()),
@@ -435,12 +441,12 @@ fn heartbeat() -> ProcessIo {
     ProcessIo { r#type: Some(process_io::Type::Control.into()), data: None, control: Some(control) }
 }
 
-/// The member of a call is named like its type.
+/// Returns the error for a call without its payload field, which is named after the call type.
 fn absent(kind: call::Type) -> Refusal {
     Refusal::bad_request(format!("expecting '{}' to be present", kind.as_str_name().to_lowercase()))
 }
 
-/// Carries out a call whose answer is no message.
+/// Handles a call whose response is not a `Response` message.
 pub(super) async fn handle(app: &Arc<Inner>, call: Call, form: Form) -> Result<Response, Refusal> {
     use call::Type;
     let kind = call.r#type();

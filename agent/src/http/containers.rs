@@ -1,5 +1,5 @@
-//! The containers that there are: GET_CONTAINERS, `/containers`, `/monitor/statistics`, and waiting for or signalling one. Owns
-//! what is shown of a container, and which one a task of a group has.
+//! Container listings and statistics (GET_CONTAINERS, `/containers`, `/monitor/statistics`), and waiting for or
+//! signalling the container of a task or executor. Also maps container IDs to the tasks of task groups.
 
 use std::collections::BTreeMap;
 use std::iter;
@@ -24,7 +24,7 @@ use crate::supervise::records::{self, Earlier, ExitRecord};
 
 const MEGABYTE: f64 = 1024.0 * 1024.0;
 
-/// All containers with a process, those inside others only if they are asked for. Others do not exist.
+/// Returns all containers that have a process, including nested ones if `show_nested` is set.
 pub(super) async fn get(app: &Arc<Inner>, show_nested: bool) -> Result<GetContainers, Refusal> {
     let known = known::look(app).await?;
     let sample = sample(app, &known).await?;
@@ -39,7 +39,7 @@ pub(super) async fn get(app: &Arc<Inner>, show_nested: bool) -> Result<GetContai
     Ok(GetContainers { containers })
 }
 
-/// Returns the containers that run inside that of an executor. Blocking.
+/// Returns the running containers nested in an executor's container. Blocking.
 fn inside(nested: &NestedContainers, outer: &get_containers::Container) -> Vec<get_containers::Container> {
     let running = nested.running(outer.container_id.as_ref().map_or("", v1::ContainerId::value));
     let shown = running.into_iter().map(|(id, supervisor)| get_containers::Container {
@@ -57,14 +57,14 @@ fn inside(nested: &NestedContainers, outer: &get_containers::Container) -> Vec<g
     shown.collect()
 }
 
-/// A look at all processes, and which are those of a container.
+/// A sample of all processes, with what is needed to attribute them to containers.
 struct Looked {
     sample: Arc<Sample>,
-    /// Its own supervising process, and those of the containers inside it, which use what it may: by its id.
+    /// By container ID: the PID of its shim, then those of its nested containers, which count against its limits.
     supervisors: BTreeMap<String, Vec<i32>>,
-    /// Of those whose supervising process had other commands before.
+    /// For containers whose shim ran other commands before.
     earlier: BTreeMap<String, Earlier>,
-    /// Of those that have a network of their own.
+    /// For containers that have their own network namespace.
     traffic: BTreeMap<String, Traffic>,
 }
 
@@ -110,7 +110,7 @@ fn container(framework: &Framework, executor: &Executor, looked: &Looked) -> get
     }
 }
 
-/// Returns what a container uses and may use; nothing if it has no process.
+/// Returns a container's resource usage and limits, or `None` if it has no process.
 fn statistics(executor: &Executor, looked: &Looked) -> Option<v1::ResourceStatistics> {
     let usage = looked.sample.of_all(looked.supervisors.get(&executor.container_id)?)?;
     let usage = looked.earlier.get(&executor.container_id).map_or(usage, |earlier| usage.without(earlier));
@@ -138,13 +138,13 @@ fn statistics(executor: &Executor, looked: &Looked) -> Option<v1::ResourceStatis
     })
 }
 
-/// `/monitor/statistics`.
+/// Handles `/monitor/statistics`.
 pub(super) async fn monitor(app: &Arc<Inner>, query: &Query) -> Result<Response, Refusal> {
     let all: Vec<Value> = plain(app).await?.into_iter().map(|(shown, _)| shown).collect();
     Ok(json(&all.into(), query))
 }
 
-/// `/containers`: the same with the container and its status.
+/// Handles `/containers`: the same statistics plus each container's ID and status.
 pub(super) async fn list(app: &Arc<Inner>, query: &Query) -> Result<Response, Refusal> {
     let full = |(mut shown, container): (Value, get_containers::Container)| {
         shown["container_id"] = json!(container.container_id.and_then(|id| id.value));
@@ -175,20 +175,20 @@ async fn plain(app: &Arc<Inner>) -> Result<Vec<(Value, get_containers::Container
     Ok(shown.collect())
 }
 
-/// What the core knows of one container.
+/// The core's state of one container.
 enum Found {
     Running {
         supervisor: Option<u32>,
     },
     Ended {
-        /// Raw wait status, if it is known beside the record of the exit.
+        /// Raw wait status, if the core has it. Otherwise only the exit record may.
         status: Option<i32>,
-        /// The end of the command; that of an executor is no task's end.
+        /// Terminal status of a command task. Empty for an executor, whose exit is not a task status.
         latest: Box<v1::TaskStatus>,
     },
 }
 
-/// Returns the task of a group for which its executor has named this container in its updates.
+/// Returns the task of a task group whose latest status update names this container.
 pub(super) fn grouped<'a>(agent: &'a Agent, id: &Lineage) -> Option<TaskView<'a>> {
     let wanted = id.to_id();
     let names = |status: &v1::TaskStatus| {
@@ -203,7 +203,7 @@ fn find(agent: &Agent, id: &Lineage) -> Option<Found> {
         let task = grouped(agent, id)?;
         return Some(match task.state.is_terminal() {
             true => Found::Ended { status: None, latest: Box::new(task.latest.cloned().unwrap_or_default()) },
-            // The process that the agent knows is that of the executor.
+            // The agent only knows the executor's process.
             false => Found::Running { supervisor: None },
         });
     }
@@ -234,17 +234,17 @@ async fn look_for(app: &Arc<Inner>, id: &Lineage) -> Result<Found, Refusal> {
     found.ok_or_else(|| Refusal::not_found(format!("container '{id}' cannot be found")))
 }
 
-/// Whether the container of a task or an executor runs.
+/// Returns whether the container of a task or an executor is running.
 ///
 /// # Errors
-/// 404 if there is none.
+/// 404 if it is unknown.
 pub(super) async fn is_running(app: &Arc<Inner>, id: &Lineage) -> Result<bool, Refusal> {
     Ok(matches!(look_for(app, id).await?, Found::Running { .. }))
 }
 
-/// Waits for the end of a container, however long that takes.
+/// Waits without a timeout for a container to terminate.
 pub(super) async fn wait(app: &Arc<Inner>, id: &Lineage) -> Result<WaitContainer, Refusal> {
-    // Before the first look, so that no change is missed between them.
+    // Subscribe before the first lookup, so that no change is missed.
     let mut changes = app.observed.changes();
     let (status, latest) = loop {
         match look_for(app, id).await? {
@@ -257,7 +257,8 @@ pub(super) async fn wait(app: &Arc<Inner>, id: &Lineage) -> Result<WaitContainer
         }
     };
     let folder = id.folder(&app.facts.layout);
-    // Of what ended before the agent started only the record knows; it goes when the end of the task is acknowledged.
+    // Only the exit record has the status of a container that terminated before this agent started. The record is
+    // removed once the terminal update is acknowledged.
     let recorded = blocking(move || {
         Ok(match records::read_exit(&folder) {
             Ok(Some(ExitRecord::Ended { status, .. })) => Some(status),
@@ -273,7 +274,7 @@ pub(super) async fn wait(app: &Arc<Inner>, id: &Lineage) -> Result<WaitContainer
     })
 }
 
-/// Sends a signal to all processes of a container. Its task ends as by any signal.
+/// Sends a signal to all processes of a container. Its task reacts as to any other signal.
 pub(super) async fn kill(app: &Arc<Inner>, id: &Lineage, signal: Signal) -> Result<Response, Refusal> {
     if let Found::Running { supervisor: Some(_) } = look_for(app, id).await? {
         let folder = id.folder(&app.facts.layout);

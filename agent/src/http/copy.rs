@@ -1,5 +1,6 @@
-//! The copy of the core that all reads are rendered from. Owns which executor a task belongs to, and which executors are completed: as
-//! in Mesos one stays among the others until the end of its last task is acknowledged.
+//! Builds the snapshot of the core's state from which read endpoints are rendered. It assigns tasks to executors and
+//! decides which executors are completed: as in Mesos, not before the terminal update of their last task is
+//! acknowledged.
 
 use std::collections::BTreeMap;
 
@@ -25,9 +26,9 @@ pub(super) fn copy(layout: &Layout, agent: &Agent) -> Known {
 struct Copy<'a> {
     layout: &'a Layout,
     agent: &'a Agent,
-    /// With the ids of their frameworks.
+    /// Executors with their framework IDs.
     found: Vec<(&'a str, Executor)>,
-    /// Places in `found`.
+    /// Indexes into `found`.
     by_container: BTreeMap<String, usize>,
     live: BTreeMap<&'a ExecutorKey, usize>,
 }
@@ -78,7 +79,7 @@ impl<'a> Copy<'a> {
             self.add(&view.key.framework_id, one);
             return;
         };
-        // One that was refused never had a container, but it may have been meant for an executor that runs.
+        // A rejected task never had a container, but it may have been meant for a running executor.
         let known = self.by_container.get(view.container_id).or_else(|| self.live.get(key)).copied();
         let place = known.unwrap_or_else(|| self.forgotten(key, view.info, view.container_id));
         self.push(place, Task { stage, task });
@@ -106,21 +107,21 @@ impl<'a> Copy<'a> {
         }
     }
 
-    /// An executor of which only its tasks are left.
+    /// Adds an executor that is only known through its tasks.
     fn forgotten(&mut self, key: &'a ExecutorKey, info: &v1::TaskInfo, container_id: &str) -> usize {
         let info = info.executor.clone().unwrap_or_default();
         let one = self.custom(key, &info, container_id);
         self.add(&key.framework_id, one)
     }
 
-    /// Its data is left out: it may be large, and is its own business.
+    /// Returns a custom executor without its `data`, which may be large and is private to it.
     fn custom(&self, key: &ExecutorKey, info: &v1::ExecutorInfo, container_id: &str) -> Executor {
         let framework_id = v1::FrameworkId { value: Some(key.framework_id.clone()) };
         let info = v1::ExecutorInfo { data: None, framework_id: Some(framework_id), ..info.clone() };
         self.executor(&key.framework_id, &key.executor_id, info, container_id)
     }
 
-    /// The executor of a command, which has its task's id and no other task.
+    /// Returns the command executor of a command task. It has the task's ID and no other task.
     fn command(&self, key: &TaskKey, info: &v1::TaskInfo, container_id: &str) -> Executor {
         let info = v1::ExecutorInfo {
             executor_id: Some(v1::ExecutorId { value: Some(key.task_id.clone()) }),
@@ -218,12 +219,12 @@ impl<'a> Copy<'a> {
 
 type Executors<'a> = BTreeMap<&'a str, Vec<Executor>>;
 
-/// What the agent has in all: its own resources as operations changed them. What the cluster made of resources that the agent no longer
-/// has is not there.
+/// Returns the agent's total resources with reservations and volumes applied. Those on resources that the agent no
+/// longer has are left out.
 fn total(own: &[v1::Resource], made: &[v1::Resource]) -> Vec<v1::Resource> {
     match Resources::from_proto(own) {
         Ok(counted) if !made.is_empty() => apply_made(&counted, made).0.to_proto(),
-        // Written as it was given, where nothing changed it.
+        // Keep the configured form if nothing changed it.
         Ok(_) | Err(_) => own.to_vec(),
     }
 }

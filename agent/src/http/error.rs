@@ -1,4 +1,4 @@
-//! Answers that are not data: plain text with a status. Decides no status by itself.
+//! HTTP error responses: a status code with a plain-text reason. The handlers choose the status.
 
 use axum::body::Body;
 use axum::http::StatusCode;
@@ -6,7 +6,7 @@ use axum::http::header::{ALLOW, CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFT
 use axum::response::{IntoResponse, Response};
 use tepui_proto::wire::DecodeError;
 
-/// A refusal on its way to the client.
+/// An error response.
 #[derive(Debug)]
 pub(super) struct Refusal {
     status: StatusCode,
@@ -27,22 +27,22 @@ impl Refusal {
         Self::new(StatusCode::NOT_FOUND, reason)
     }
 
-    /// The agent is going down.
+    /// 503: the agent is stopping.
     pub(super) fn unavailable() -> Self {
         Self::soon("the agent is stopping")
     }
 
-    /// The agent does not know yet what runs on it.
+    /// 503: the agent has not finished recovery.
     pub(super) fn recovering() -> Self {
         Self::soon("the agent is recovering the tasks of its earlier run")
     }
 
-    /// Other bodies take all the room there is.
+    /// 503: the memory budget for request bodies is exhausted.
     pub(super) fn crowded() -> Self {
-        Self::soon("too many long bodies are being read")
+        Self::soon("too many large request bodies are in progress; retry later")
     }
 
-    /// There is a bound, and it is reached.
+    /// 429: a limit has been reached.
     pub(super) fn too_many(reason: &str) -> Self {
         Self { status: StatusCode::TOO_MANY_REQUESTS, ..Self::soon(reason) }
     }

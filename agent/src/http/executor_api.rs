@@ -1,5 +1,5 @@
-//! `POST /api/v1/executor`: what executors say, and the stream on which they listen. Owns the order of the checks, which is a
-//! part of the protocol: the first that fails decides the status.
+//! The executor API, `POST /api/v1/executor`: calls from executors and the event stream to them. The order of the
+//! checks is part of the protocol, because the first one that fails determines the status.
 
 use std::sync::Arc;
 
@@ -17,12 +17,12 @@ use super::error::Refusal;
 use crate::executor_tokens::Claims;
 use crate::runtime::Count;
 
-/// SUBSCRIBE carries tasks with the data of the executor, of 50 MB and more.
+/// SUBSCRIBE carries tasks with the executor's `data`, which can be 50 MB or more.
 const BODY_BYTES_MAX: usize = 128 << 20;
-/// From here on a call counts as large.
+/// Size from which a call keeps its memory budget until the event loop has processed it.
 const LARGE: usize = 64 << 10;
 
-/// `claims`: what the token of the caller says, if it was asked for one.
+/// Handles one call. `claims` are those of the caller's token, if authentication is enabled.
 pub(super) async fn handle(
     app: &Arc<Inner>,
     request: Request,
@@ -42,7 +42,7 @@ pub(super) async fn handle(
         let reason = format!("expecting 'Content-Type' of {} or {}", MediaType::Json, MediaType::Protobuf);
         Refusal::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, reason)
     })?;
-    // Its share of the memory is held until the call is handed over.
+    // The body holds its memory budget until the call is handed over.
     let body = app.bodies.read(body, BODY_BYTES_MAX).await?;
     let call: Call = wire::decode(media, &body.bytes)?;
     if call.r#type.is_none()
@@ -69,7 +69,7 @@ pub(super) async fn handle(
     admit(app, &key, &call, claims).await.inspect_err(|_| count_refused(app, kind))?;
     let answer = dispatch(app, key, call, out).await;
     if body.bytes.len() >= LARGE {
-        // It waits for the event loop among others: only when that has taken it there is room for more.
+        // The call is still queued for the event loop. Release its memory budget only once it has been processed.
         app.handle.look(|_| ()).await;
     }
     answer
@@ -91,7 +91,7 @@ async fn admit(
     let status = call.update.as_ref().and_then(|update| update.status.clone());
     let looked = app.handle.look(move |agent| {
         let room = status.is_none_or(|status| agent.has_room_for(&wanted, &status));
-        // Only where they are known there is something to be compared.
+        // Claims can only be compared if the executor's container is known.
         let proven = agent.executor_container(&wanted).zip(claims).is_none_or(|(container_id, claims)| {
             claims == Claims::new(&wanted.framework_id, &wanted.executor_id, container_id)
         });
@@ -99,10 +99,11 @@ async fn admit(
     });
     let (standing, recovering, proven, room) = looked.await.ok_or_else(Refusal::unavailable)?;
     refuse(key, standing, recovering, proven, kind)?;
-    if room { Ok(()) } else { Err(Refusal::too_many("too many updates of the task wait for the scheduler")) }
+    if room { Ok(()) } else { Err(Refusal::too_many("the task has too many unacknowledged updates")) }
 }
 
-/// `recovering`: some executors of an earlier run may still come back; until they do only those that did are heard.
+/// Rejects a call that the executor's state or token does not allow. While `recovering`, executors of the previous run
+/// may still resubscribe, and only those that have done so may send other calls.
 fn refuse(
     key: &ExecutorKey,
     standing: Standing,
@@ -122,7 +123,7 @@ fn refuse(
             Err(Refusal::bad_request(format!("executor {} cannot be found", key.executor_id)))
         }
         _ if !proven => {
-            let reason = "the token was given to another framework, executor or container";
+            let reason = "the token was issued to another framework, executor or container";
             Err(Refusal::new(StatusCode::FORBIDDEN, reason))
         }
         _ if kind == Type::Subscribe => Ok(()),

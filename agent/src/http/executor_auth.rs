@@ -1,5 +1,5 @@
-//! Who calls the executor API: the token that an executor was started with. Owns the realm, its challenges, and the rule that a token
-//! speaks for one container only. Off unless the agent was told to ask.
+//! Bearer authentication for the executor API, with the token that the executor was launched with. Defines the realm
+//! and its challenges. A token is valid for one container only. Authentication is off by default.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -11,7 +11,8 @@ use crate::executor_tokens::{Claims, Tokens};
 const REALM: &str = "mesos-agent-executor";
 const SCHEME: &str = "Bearer";
 
-/// Lets a request in. Returns what its token claims, or nothing if none is asked for; then whatever is shown does not count.
+/// Authenticates a request. Returns the token's claims, or `None` if authentication is disabled, in which case any
+/// token is ignored.
 ///
 /// # Errors
 /// 401 with a challenge.
@@ -28,7 +29,7 @@ pub(super) fn admit(tokens: Option<&Tokens>, headers: &HeaderMap) -> Result<Opti
         refusal(&format!("invalid token: {reason}"), &challenge)
     };
     if more.is_some() {
-        return Err(invalid("there is more than one"));
+        return Err(invalid("more than one Authorization header"));
     }
     let token = first.to_str().ok().and_then(|text| text.split_once(' '));
     let token =
@@ -39,7 +40,7 @@ pub(super) fn admit(tokens: Option<&Tokens>, headers: &HeaderMap) -> Result<Opti
 }
 
 fn refusal(reason: &str, challenge: &str) -> Refusal {
-    // The reasons are our own texts, which stand in a header as they are.
+    // The reasons are fixed strings that are valid in a header without escaping.
     let challenge = HeaderValue::from_str(challenge).unwrap_or(HeaderValue::from_static(SCHEME));
     Refusal::unauthorized(reason, (WWW_AUTHENTICATE, challenge))
 }
@@ -62,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn a_challenge_says_what_is_missing() {
+    fn the_challenge_gives_the_reason_for_a_rejection() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("key");
         std::fs::write(&path, "k").unwrap();

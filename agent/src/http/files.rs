@@ -1,5 +1,6 @@
-//! `/files/*`: sandboxes by virtual path (`/frameworks/<framework>/executors/<executor>/runs/<container or latest>/…`) or by
-//! the directory that `/state` names, and the agent's log as `/slave/log`. Owns what answers say.
+//! The `/files/*` endpoints. They serve sandboxes by virtual path
+//! (`/frameworks/<framework>/executors/<executor>/runs/<container or latest>/…`) or by the directory shown in `/state`,
+//! and the agent's log as `/slave/log`.
 
 use std::fs::Metadata;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -19,9 +20,9 @@ use super::{Inner, json, known, places};
 
 pub(super) use super::within::{Entry, Part};
 
-/// The most that one read returns, as in Mesos: 16 pages.
+/// Maximum length of one read: 16 pages, as in Mesos.
 pub(super) const READ_BYTES_MAX: u64 = 64 << 10;
-/// Under which name the agent's own log is read.
+/// Virtual path of the agent's log.
 pub(super) const LOG: &str = "/slave/log";
 
 pub(super) async fn read(app: &Arc<Inner>, query: &Query) -> Result<Response, Refusal> {
@@ -32,14 +33,14 @@ pub(super) async fn read(app: &Arc<Inner>, query: &Query) -> Result<Response, Re
         let name = if offset < -1 { "offset" } else { "length" };
         return Err(Refusal::bad_request(format!("'{name}' is negative")));
     };
-    // Offset −1 asks for the size alone.
+    // An offset of -1 requests only the size.
     let wanted = u64::try_from(offset).ok();
     let length = u64::try_from(length).unwrap_or(READ_BYTES_MAX).min(READ_BYTES_MAX);
     let length = if wanted.is_some() { length } else { 0 };
     let part = part(app, path, wanted.unwrap_or(0), length).await?;
     let value = json!({
         "data": String::from_utf8_lossy(&part.data),
-        // Behind the end there is nothing but the end.
+        // An offset past the end is clamped to the size.
         "offset": wanted.unwrap_or(part.size).min(part.size),
     });
     Ok(json(&value, query))
@@ -64,7 +65,7 @@ pub(super) async fn browse(app: &Arc<Inner>, query: &Query) -> Result<Response, 
         .collect();
     let mut response = json(&list.into(), query);
     if !all {
-        let value = HeaderValue::from_static("the folder has more entries than are listed");
+        let value = HeaderValue::from_static("the directory has more entries than are listed");
         response.headers_mut().insert(HeaderName::from_static("tepui-warning"), value);
     }
     Ok(response)
@@ -75,7 +76,7 @@ pub(super) async fn download(app: &Arc<Inner>, query: &Query) -> Result<Response
     let opened = blocking(move || within::open(&place, Kind::File)).await?;
     let name = opened.path.file_name().and_then(|name| name.to_str()).unwrap_or("file");
     let name: String = name.chars().filter(|c| c.is_ascii_graphic() && !"\"\\".contains(*c)).collect();
-    // It may grow meanwhile, and the length stands in the head already.
+    // Send only this length: the file may grow, and `Content-Length` is already fixed.
     let length = opened.metadata.len();
     let stream = ReaderStream::new(tokio::fs::File::from_std(opened.file).take(length));
     let mut response = Response::new(Body::from_stream(stream));
@@ -88,7 +89,7 @@ pub(super) async fn download(app: &Arc<Inner>, query: &Query) -> Result<Response
     Ok(response)
 }
 
-/// Which virtual path stands for what.
+/// Handles `/files/debug`: the map of virtual paths to real paths.
 pub(super) async fn debug(app: &Arc<Inner>, query: &Query) -> Result<Response, Refusal> {
     let known = known::look(app).await?;
     let mut shown = Map::new();
@@ -106,13 +107,13 @@ pub(super) async fn debug(app: &Arc<Inner>, query: &Query) -> Result<Response, R
     Ok(json(&shown.into(), query))
 }
 
-/// Returns a part of a file; less, or nothing, behind its end.
+/// Reads a range of a file. The result is shorter or empty past the end.
 pub(super) async fn part(app: &Arc<Inner>, path: &str, offset: u64, length: u64) -> Result<Part, Refusal> {
     let place = places::find(app, path).await?;
     blocking(move || within::read(&place, offset, length)).await
 }
 
-/// Returns what stands in a folder, under the name by which the client called it.
+/// Lists a directory. Entry paths start with the path that the client gave.
 pub(super) async fn list(app: &Arc<Inner>, path: &str) -> Result<Vec<Entry>, Refusal> {
     listed(app, path).await.map(|listed| listed.entries)
 }
@@ -123,14 +124,14 @@ async fn listed(app: &Arc<Inner>, path: &str) -> Result<Listed, Refusal> {
     blocking(move || within::list(&place, &name)).await
 }
 
-/// Does what may wait for a disk.
+/// Runs disk I/O on a blocking thread.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
 ) -> Result<T, Refusal> {
     tokio::task::spawn_blocking(work).await.map_err(|_| Refusal::unavailable())?
 }
 
-/// Returns a mode as `ls -l` shows it.
+/// Formats a file mode as `ls -l` does.
 fn mode_text(metadata: &Metadata) -> String {
     let kind = metadata.file_type();
     let kind = match () {

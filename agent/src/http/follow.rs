@@ -1,4 +1,5 @@
-//! What a container writes from now on, read from the files of its sandbox. Owns the reading until the container has ended.
+//! Follows a container's output, like `tail -f`: streams new data from `stdout` and `stderr` in its sandbox until it
+//! terminates.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,24 +16,24 @@ use crate::containerizer::{Lineage, Piece};
 
 const PIECE_BYTES: u64 = 64 << 10;
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
-/// Somebody may be typing, and wait for each letter.
+/// Poll interval after recent output: a user may be typing and waiting for each echo.
 const LOOK_SOON: Duration = Duration::from_millis(20);
-/// For so long after the last word.
+/// How long after the last output the short poll interval applies.
 const SOON: Duration = Duration::from_secs(2);
 
-/// One of its files, and how far it has been read.
+/// An output file and the offset read so far.
 struct Followed {
     place: Place,
     offset: u64,
     piece: fn(bytes::Bytes) -> Piece,
 }
 
-/// Returns what a container writes.
+/// Returns a container's output from now on.
 ///
 /// # Errors
-/// 404 if there is none.
+/// 404 if the container is unknown.
 pub(super) async fn follow(app: &Arc<Inner>, id: Lineage) -> Result<mpsc::Receiver<Piece>, Refusal> {
-    // Whether it runs is known before its files are looked at, so nothing that it wrote at last is missed.
+    // Check whether it is running before reading its files, so that its last output is not missed.
     let runs = is_running(app, &id).await?;
     let (root, sandbox) = sandboxes(app, &id).await?;
     let mut files = Vec::new();
@@ -50,10 +51,10 @@ pub(super) async fn follow(app: &Arc<Inner>, id: Lineage) -> Result<mpsc::Receiv
     Ok(pieces)
 }
 
-/// Returns the sandbox of the outermost container, and that of this one inside it.
+/// Returns the sandboxes of the top-level container and of this one.
 ///
 /// # Errors
-/// 404 if there is none.
+/// 404 if the container is unknown.
 pub(super) async fn sandboxes(app: &Arc<Inner>, id: &Lineage) -> Result<(PathBuf, PathBuf), Refusal> {
     if let Some(found) = app.nested()?.sandboxes(id).await {
         return Ok(found);

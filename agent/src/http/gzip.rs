@@ -1,4 +1,5 @@
-//! Compresses whole answers for clients that ask for it. Owns when: a long body of known length. Streams never are.
+//! Gzip compression of responses, for clients that accept it. Only long bodies of known length are compressed, never
+//! streams.
 
 use std::io::Write;
 
@@ -11,13 +12,13 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use tepui_proto::plain;
 
-/// Whether the client takes gzip.
+/// Returns whether the client accepts gzip.
 pub(super) fn is_wanted(headers: &HeaderMap) -> bool {
     let mut values = headers.get_all(ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
     values.any(|value| plain::accepts_gzip(Some(value)))
 }
 
-/// Compresses the body if that is worth it.
+/// Compresses the body of a successful response if it is long enough.
 pub(super) async fn compress(response: Response) -> Response {
     let is_long = response
         .body()
@@ -29,7 +30,7 @@ pub(super) async fn compress(response: Response) -> Response {
         return response;
     }
     let (mut parts, body) = response.into_parts();
-    // It is in memory as a whole: nothing can fail, nor take long.
+    // The body is already in memory, so this cannot fail or block.
     let bytes = to_bytes(body, usize::MAX).await.unwrap_or_default();
     let plain = bytes.clone();
     let body = match tokio::task::spawn_blocking(move || gzip(&plain)).await {

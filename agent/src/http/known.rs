@@ -1,5 +1,5 @@
-//! What the agent knows, copied out of its core at one instant: frameworks, their executors, their tasks. Every endpoint renders
-//! from this, so that they agree, and none of them keeps the event loop. Owns the shapes.
+//! Types for a point-in-time snapshot of the agent's state: frameworks, their executors and their tasks. All endpoints
+//! render from it, so that they are consistent and none of them blocks the event loop.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,18 +11,18 @@ use super::Inner;
 use super::copy::copy;
 use super::error::Refusal;
 
-/// The agent at one instant.
+/// A snapshot of the agent's state.
 #[derive(Clone, Debug)]
 pub(super) struct Known {
     pub(super) agent_id: String,
     pub(super) registered: bool,
-    /// With the id, if there is one; its resources are those that it registers with.
+    /// Includes the agent ID, if assigned. Its resources are those that the agent registers with.
     pub(super) info: v1::AgentInfo,
-    /// Reservations and volumes included.
+    /// Total resources, including reservations and volumes.
     pub(super) resources: Vec<v1::Resource>,
-    /// If it is being drained.
+    /// Set while the agent is being drained.
     pub(super) drain: Option<Drain>,
-    /// With an executor that is not completed.
+    /// Frameworks with an executor that is not completed.
     pub(super) frameworks: Vec<Framework>,
     pub(super) completed_frameworks: Vec<Framework>,
 }
@@ -40,9 +40,9 @@ pub(super) struct Framework {
 pub(super) struct Executor {
     pub(super) info: v1::ExecutorInfo,
     pub(super) container_id: String,
-    /// Its sandbox.
+    /// The executor's sandbox.
     pub(super) directory: PathBuf,
-    /// The process that stands by it.
+    /// PID of its shim.
     pub(super) pid: Option<u32>,
     pub(super) phase: Phase,
     pub(super) network_infos: Vec<v1::NetworkInfo>,
@@ -51,12 +51,12 @@ pub(super) struct Executor {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// It has not said anything yet.
+    /// It has not started or subscribed yet.
     Registering,
     Running,
-    /// It was told to end.
+    /// It was asked to terminate.
     Terminating,
-    /// Nothing of it runs.
+    /// It has no processes left.
     Terminated,
 }
 
@@ -66,13 +66,13 @@ pub(super) struct Task {
     pub(super) task: v1::Task,
 }
 
-/// Where a task is on its way through the agent.
+/// Stage of a task in the agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// Its executor does not have it yet.
+    /// Not yet sent to its executor.
     Queued,
     Launched,
-    /// It has ended, and its end is not acknowledged.
+    /// Its terminal update is not acknowledged yet.
     Terminated,
     Completed,
 }
@@ -82,14 +82,15 @@ impl Executor {
         self.info.executor_id.as_ref().and_then(|id| id.value.as_deref()).unwrap_or_default()
     }
 
-    /// What it and its tasks hold.
+    /// Returns the resources of the executor and its active tasks.
     pub(super) fn resources(&self) -> Vec<v1::Resource> {
         let held = self.tasks.iter().filter(|one| matches!(one.stage, Stage::Queued | Stage::Launched));
         let held = held.flat_map(|one| &one.task.resources);
         self.info.resources.iter().chain(held).cloned().collect()
     }
 
-    /// The most that it and its tasks may use: of a task with limits those count, even if they are infinite.
+    /// Returns the total limit of the executor and its active tasks. A task's explicit limit replaces its request, even
+    /// if it is infinite.
     pub(super) fn limit(&self, name: &str) -> f64 {
         let held = self.tasks.iter().filter(|one| matches!(one.stage, Stage::Queued | Stage::Launched));
         let own = amount(&self.info.resources, name);
@@ -104,25 +105,25 @@ impl Executor {
     }
 }
 
-/// The sum of a scalar resource.
+/// Returns the sum of a scalar resource.
 pub(super) fn amount(resources: &[v1::Resource], name: &str) -> f64 {
     let named = resources.iter().filter(|resource| resource.name() == name);
     named.filter_map(|resource| resource.scalar.as_ref()?.value).sum()
 }
 
-/// Asks the core.
+/// Takes a snapshot of the core's state.
 ///
 /// # Errors
-/// The agent is going down.
+/// The agent is stopping.
 pub(super) async fn look(app: &Arc<Inner>) -> Result<Known, Refusal> {
     let layout = app.facts.layout.clone();
     app.handle.look(move |agent| copy(&layout, agent)).await.ok_or_else(Refusal::unavailable)
 }
 
-/// Asks the core for the operations on this agent's resources that are not acknowledged.
+/// Returns the unacknowledged operations on this agent's resources.
 ///
 /// # Errors
-/// The agent is going down.
+/// The agent is stopping.
 pub(super) async fn operations(app: &Arc<Inner>) -> Result<Vec<v1::Operation>, Refusal> {
     let look = app.handle.look(|agent| agent.operations().cloned().collect::<Vec<_>>());
     let shared = look.await.ok_or_else(Refusal::unavailable)?;
@@ -130,26 +131,26 @@ pub(super) async fn operations(app: &Arc<Inner>) -> Result<Vec<v1::Operation>, R
 }
 
 impl Known {
-    /// When the drain began, in whole seconds since 1970, as Mesos counts here.
+    /// Returns the start of the drain in whole Unix seconds, as Mesos reports it.
     pub(super) fn drain_start_seconds(&self) -> Option<i64> {
         let start_ms = self.drain.as_ref()?.start_wall_ms;
         i64::try_from(start_ms / 1_000).ok()
     }
 
-    /// All executors that are not completed, with their frameworks.
+    /// Returns all executors that are not completed, with their frameworks.
     pub(super) fn executors(&self) -> impl Iterator<Item = (&Framework, &Executor)> {
         self.frameworks
             .iter()
             .flat_map(|framework| framework.executors.iter().map(move |one| (framework, one)))
     }
 
-    /// All executors that are completed.
+    /// Returns all completed executors, with their frameworks.
     pub(super) fn completed_executors(&self) -> impl Iterator<Item = (&Framework, &Executor)> {
         let all = self.frameworks.iter().chain(&self.completed_frameworks);
         all.flat_map(|framework| framework.completed_executors.iter().map(move |one| (framework, one)))
     }
 
-    /// All tasks, completed ones included.
+    /// Returns all tasks, including completed ones.
     pub(super) fn tasks(&self) -> impl Iterator<Item = &Task> {
         self.executors().chain(self.completed_executors()).flat_map(|(_, executor)| &executor.tasks)
     }

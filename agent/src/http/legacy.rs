@@ -1,4 +1,4 @@
-//! `/state`, `/flags` and `/version` with the names that old pages know. Owns those names.
+//! The legacy (v0) endpoints `/state`, `/flags` and `/version`, with the field names that existing web UIs expect.
 
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
@@ -130,7 +130,7 @@ fn executor(executor: &Executor) -> Value {
         "resources": resources(&held),
         "tasks": of(&[Stage::Launched]),
         "queued_tasks": of(&[Stage::Queued]),
-        // Those whose end is not acknowledged are among them, as in Mesos.
+        // As in Mesos, this includes tasks whose terminal update is unacknowledged.
         "completed_tasks": of(&[Stage::Completed, Stage::Terminated]),
     });
     add(&mut shown, "role", allocation_role(&all).map(|role| json!(role)));

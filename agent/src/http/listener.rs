@@ -1,7 +1,7 @@
-//! The accept loop: HTTP/1.1 and HTTP/2 without TLS on one port.
+//! HTTP accept loop: HTTP/1.1 and HTTP/2 without TLS on one port.
 //!
-//! Owns the connections: their number is bounded so that tasks can still be started, those that do nothing for too long are ended, small
-//! writes leave at once, and all end when the agent stops. Looks into no request.
+//! It limits the number of connections so that tasks can still be launched, closes idle ones, sets `TCP_NODELAY`, and
+//! shuts all connections down when the agent stops. It does not inspect requests.
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -20,12 +20,12 @@ use tokio_util::sync::CancellationToken;
 use super::{App, router};
 use crate::runtime::milliseconds;
 
-/// After a failed accept (mostly: no file handles left) the loop rests, or it would burn a core.
+/// Pause after a failed `accept` (usually out of file descriptors), so that the loop does not spin.
 const REST: Duration = Duration::from_millis(50);
-/// Whoever floods the port must not flood the log.
+/// Log rate limit, so that a connection flood does not flood the log.
 const LINES_PER_SECOND: u32 = 1;
 
-/// Answers requests until `stop`; open connections may finish what they have begun.
+/// Serves requests until `stop` is cancelled. Requests in progress may then finish.
 pub(crate) async fn serve(listener: TcpListener, app: App, bounds: Bounds, stop: CancellationToken) {
     let router = router(app);
     let bounds = Bounds { connections: affordable(bounds.connections), ..bounds };
@@ -49,30 +49,30 @@ pub(crate) async fn serve(listener: TcpListener, app: App, bounds: Bounds, stop:
             let now_ms = milliseconds(start.elapsed());
             let more = lines.left_out(now_ms).unwrap_or(0);
             if lines.pass(now_ms) {
-                tracing::warn!(open = connections.len(), more, "refused a connection: too many are open");
+                tracing::warn!(open = connections.len(), more, "rejected a connection: too many are open");
             }
             continue;
         }
         connections.spawn(connection(stream, router.clone(), bounds, stop.clone()));
     }
-    // The port is for the next agent, however long the last requests take.
+    // Free the port for the next agent now, however long the last requests take.
     drop(listener);
     while connections.join_next().await.is_some() {}
 }
 
-/// Half of the files that this process may open stays for tasks and the checkpoint.
+/// Caps connections at half of the file descriptor limit, leaving the rest for tasks and the checkpoint.
 fn affordable(connections: usize) -> usize {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     usize::try_from(files / 2).map_or(connections, |half| connections.min(half))
 }
 
 async fn connection(stream: TcpStream, router: Router, bounds: Bounds, stop: CancellationToken) {
-    // Events are small and must not wait for each other.
+    // Events are small and must not be delayed by Nagle's algorithm.
     if stream.set_nodelay(true).is_err() {
         return;
     }
     let mut builder = Builder::new(TokioExecutor::new());
-    // The watch tells a head that does not come from a connection that is not used; the timer of the library does not.
+    // `Watch` distinguishes slow request headers from an idle connection; hyper's timer does not.
     builder.http1().timer(TokioTimer::new()).header_read_timeout(None);
     builder.http2().timer(TokioTimer::new());
     let watch = Watch::new(bounds);
@@ -87,7 +87,7 @@ async fn connection(stream: TcpStream, router: Router, bounds: Bounds, stop: Can
     };
     match ended {
         Some(Ok(())) => {}
-        Some(Err(error)) => tracing::trace!(%error, "a connection ended early"),
-        None => tracing::trace!("a connection did nothing for too long"),
+        Some(Err(error)) => tracing::trace!(%error, "connection closed with an error"),
+        None => tracing::trace!("closed a connection after a timeout"),
     }
 }

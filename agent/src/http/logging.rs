@@ -1,4 +1,4 @@
-//! How much this process logs, as operators change it. Owns the return to the usual after the time that they name.
+//! Temporary log level changes by operators (SET_LOGGING_LEVEL). The level reverts after the requested duration.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use super::error::Refusal;
 use super::{Inner, empty};
 use crate::LogLevel;
 
-/// The level, and who sets it back.
+/// The current log level and the task that reverts it.
 pub(super) struct Logging {
     set: Option<LogLevel>,
     state: Mutex<State>,
@@ -21,7 +21,7 @@ pub(super) struct Logging {
 #[derive(Default)]
 struct State {
     level: u32,
-    /// Counts the changes: whoever sets back does so for one of them.
+    /// Change counter, so that a revert only applies to the change that scheduled it.
     change: u64,
     back: Option<JoinHandle<()>>,
 }
@@ -36,7 +36,7 @@ impl Logging {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Whole at any moment.
+        // The state is consistent even after a panic.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -45,15 +45,15 @@ impl Logging {
         if let (true, Some(set)) = (state.change == change, &self.set) {
             state.level = 0;
             set.set(0);
-            tracing::info!("as much is logged as before");
+            tracing::info!("log level reverted");
         }
     }
 }
 
-/// Sets the level for a time.
+/// Sets the log level for a limited time.
 ///
 /// # Errors
-/// 400 for a call that is not whole, 501 where the level cannot be changed.
+/// 400 for an invalid call, 501 if the level cannot be changed.
 pub(super) fn set(app: &Arc<Inner>, call: Option<SetLoggingLevel>) -> Result<Response, Refusal> {
     let call = call.ok_or_else(|| Refusal::bad_request("expecting 'set_logging_level' to be present"))?;
     let nanoseconds = call.duration.and_then(|duration| duration.nanoseconds).unwrap_or_default();
@@ -61,14 +61,14 @@ pub(super) fn set(app: &Arc<Inner>, call: Option<SetLoggingLevel>) -> Result<Res
         .map(Duration::from_nanos)
         .map_err(|_| Refusal::bad_request("'set_logging_level.duration' is negative"))?;
     let Some(set) = &app.logging.set else {
-        let reason = "SET_LOGGING_LEVEL is not possible: this process does not own its log";
+        let reason = "SET_LOGGING_LEVEL is not supported: the agent does not control this process' logger";
         return Err(Refusal::new(StatusCode::NOT_IMPLEMENTED, reason));
     };
     let mut state = app.logging.state();
     state.level = call.level();
     state.change += 1;
     set.set(state.level);
-    tracing::info!(level = state.level, ?duration, "an operator changed how much is logged");
+    tracing::info!(level = state.level, ?duration, "an operator changed the log level");
     let (later, change) = (app.clone(), state.change);
     let back = app.tracker.spawn(async move {
         tokio::select! {

@@ -1,5 +1,5 @@
-//! `/metrics` in Prometheus' text form, `/metrics/snapshot` and GET_METRICS with Mesos' names. Owns those names; what can be
-//! counted when it is asked for is.
+//! Metrics endpoints: `/metrics` in the Prometheus text format, and `/metrics/snapshot` and GET_METRICS with Mesos'
+//! names. Values are computed on request wherever possible.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -27,7 +27,7 @@ struct Numbers {
 
 fn count(agent: &Agent) -> Numbers {
     let mut tasks = BTreeMap::new();
-    // Every state has a line, so that a graph begins at zero.
+    // Emit every state, so that each series starts at zero.
     for number in 0..=i32::from(u8::MAX) {
         let Ok(state) = v1::TaskState::try_from(number) else { break };
         tasks.insert(state.as_str_name(), 0);
@@ -57,15 +57,20 @@ pub(super) async fn prometheus(app: &Arc<Inner>) -> Result<Response, Refusal> {
     line(
         "registered",
         "gauge",
-        "1 while a master holds this agent as registered",
+        "1 while this agent is registered with a master",
         &one(f64::from(numbers.registered)),
     );
-    line("uptime_seconds", "gauge", "seconds since the start", &one(app.observed.uptime().as_secs_f64()));
+    line(
+        "uptime_seconds",
+        "gauge",
+        "seconds since the agent started",
+        &one(app.observed.uptime().as_secs_f64()),
+    );
     line("epoch", "gauge", "highest epoch seen", &one(as_number(numbers.epoch)));
     line(
         "accepted_launch_seq",
         "counter",
-        "highest launch accepted",
+        "highest launch sequence number accepted",
         &one(as_number(numbers.accepted_launch_seq)),
     );
     let tasks: Vec<(String, f64)> = numbers
@@ -76,14 +81,14 @@ pub(super) async fn prometheus(app: &Arc<Inner>) -> Result<Response, Refusal> {
     line(
         "tasks",
         "gauge",
-        "tasks by their newest state, those included that wait for an acknowledgement",
+        "tasks by their latest state, including those awaiting an acknowledgement",
         &tasks,
     );
     Ok(answer(PROMETHEUS, text))
 }
 
 pub(super) async fn snapshot(app: &Arc<Inner>, query: &Query) -> Result<Response, Refusal> {
-    // Nothing is waited for, so that no time that is named can run out; but it must be one.
+    // Nothing here waits, so the timeout is validated but has no effect.
     if let Some(text) = query.get("timeout") {
         tepui_proto::duration::parse(text)
             .map_err(|error| Refusal::bad_request(format!("'timeout' is not a duration: {error}")))?;
@@ -93,7 +98,7 @@ pub(super) async fn snapshot(app: &Arc<Inner>, query: &Query) -> Result<Response
     Ok(json(&shown.into(), query))
 }
 
-/// Returns all numbers under Mesos' names.
+/// Returns all metrics under their Mesos names.
 pub(super) async fn all(app: &Arc<Inner>) -> Result<BTreeMap<String, f64>, Refusal> {
     let known = known::look(app).await?;
     let mut numbers = BTreeMap::new();
@@ -101,7 +106,7 @@ pub(super) async fn all(app: &Arc<Inner>) -> Result<BTreeMap<String, f64>, Refus
     put("registered", f64::from(known.registered));
     put("uptime_secs", app.observed.uptime().as_secs_f64());
     put("recovery_time_secs", app.observed.recovery().as_secs_f64());
-    // An agent that fails to recover does not run.
+    // An agent that fails to recover exits.
     put("recovery_errors", 0.0);
     put("frameworks_active", size(known.frameworks.len()));
     put("executor_directory_max_allowed_age_secs", app.facts.gc_delay.as_secs_f64());
@@ -176,7 +181,7 @@ fn resources(known: &Known, put: &mut impl FnMut(&str, f64) -> Option<f64>) {
     }
 }
 
-/// What the host tells about itself; what it does not tell is left out.
+/// Adds the host's metrics, omitting those that are unavailable.
 pub(super) fn host(numbers: &mut BTreeMap<String, f64>) {
     let mut put = |name: &str, number: Option<f64>| {
         if let Some(number) = number {

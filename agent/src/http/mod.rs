@@ -1,16 +1,17 @@
-//! The agent's own endpoints: what Mesos' agents answer, and a plain way to read a task's files.
+//! The agent's HTTP server: the endpoints of a Mesos agent, plus a simple way to read a task's files.
 //!
-//! | path | what |
+//! | Path | Purpose |
 //! |---|---|
-//! | `/health`, `/version`, `/flags`, `/state`, `/metrics`, `/metrics/snapshot` | the agent itself |
-//! | `/containers`, `/monitor/statistics` | containers and what they use |
-//! | `/files/read`, `/files/browse`, `/files/download`, `/files/debug` | sandboxes, by virtual path or by the directory that `/state` names |
-//! | `/system/stats.json`, `/logging/toggle`, `/help` | what every process of Mesos has |
-//! | `POST /api/v1` | the operator calls of Mesos' agents |
+//! | `/health`, `/version`, `/flags`, `/state`, `/metrics`, `/metrics/snapshot` | state of the agent |
+//! | `/containers`, `/monitor/statistics` | containers and their resource usage |
+//! | `/files/read`, `/files/browse`, `/files/download`, `/files/debug` | sandboxes, by virtual or real path |
+//! | `/system/stats.json`, `/logging/toggle`, `/help` | endpoints common to all Mesos processes |
+//! | `POST /api/v1` | the agent operator API |
 //! | `POST /api/v1/executor` | the executor API |
-//! | `/tepui/v1/sandbox` | a part of one file of a task |
+//! | `/tepui/v1/sandbox` | a byte range of a task's file |
 //!
-//! Owns the ways in: routes, what is answered during the recovery, compression. Decides nothing.
+//! This module dispatches requests, rejects most of them during recovery, and applies compression. It makes no
+//! decisions about tasks.
 
 mod admission;
 mod bodies;
@@ -67,25 +68,25 @@ use crate::runtime::{Handle, Observed};
 
 pub(crate) use self::listener::serve;
 
-/// What handlers work with.
+/// Shared state of the handlers.
 #[derive(Clone)]
 pub(crate) struct App {
     inner: Arc<Inner>,
 }
 
-/// What never changes while an agent runs.
+/// Settings that are fixed while the agent runs.
 pub(crate) struct Facts {
     pub(crate) layout: Layout,
-    /// Where others reach the agent.
+    /// The agent's advertised address.
     pub(crate) address: SocketAddr,
     pub(crate) flags: Vec<(String, String)>,
     pub(crate) origin: Origin,
     pub(crate) log_file: Option<PathBuf>,
     pub(crate) log_level: Option<LogLevel>,
     pub(crate) gc_delay: Duration,
-    /// How long the beginning of a body may take.
+    /// Timeout for the first bytes of a request body.
     pub(crate) body_timeout: Duration,
-    /// Checks what executors show, if they are asked.
+    /// Verifies executor tokens, if authentication is enabled.
     pub(crate) executor_tokens: Option<Tokens>,
 }
 
@@ -96,12 +97,12 @@ struct Inner {
     sampler: Sampler,
     logging: Logging,
     bodies: Bodies,
-    /// There once the agent knows what runs on it.
+    /// Set once recovery has finished.
     nested: OnceLock<Arc<NestedContainers>>,
     started_at: SystemTime,
-    /// Owns what goes on after an answer.
+    /// Owns the background tasks that outlive a response.
     tracker: TaskTracker,
-    /// The agent goes down: nobody waits any longer.
+    /// Cancelled when the agent stops, which ends all waiting requests.
     stop: CancellationToken,
 }
 
@@ -130,9 +131,9 @@ impl App {
         Self { inner: Arc::new(inner) }
     }
 
-    /// Lets operators start containers inside others from now on.
+    /// Enables the nested container calls.
     pub(crate) fn offer(&self, nested: Arc<NestedContainers>) {
-        // There is only one agent around it.
+        // The server calls this only once.
         let _first = self.inner.nested.set(nested);
     }
 }
@@ -144,7 +145,7 @@ impl Inner {
 }
 
 fn router(app: App) -> Router {
-    // One fallback instead of axum's routes: Mesos matches by the longest prefix, and what reads does not mind the method.
+    // One fallback instead of axum's routes: Mesos matches by longest prefix, and its read endpoints accept any method.
     Router::new().fallback(dispatch).with_state(app)
 }
 
@@ -158,11 +159,12 @@ async fn dispatch(State(app): State<App>, request: Request) -> Response {
 }
 
 async fn handle(app: &Arc<Inner>, request: Request) -> Result<Response, Refusal> {
-    // Clients may write the parentheses of the process' name in either way.
+    // Clients may or may not percent-encode the parentheses in `slave(1)`.
     let path = query::decoded_path(request.uri().path());
     let query = query::Query::new(request.uri().query());
-    let route = route::find(&path).ok_or_else(|| Refusal::not_found("there is nothing here"))?;
-    // As in Mesos before anything else is looked at: strangers do not even learn whether the agent recovers.
+    let route = route::find(&path).ok_or_else(|| Refusal::not_found("no such endpoint"))?;
+    // As in Mesos, authenticate first, so that unauthenticated clients do not even learn whether the agent is
+    // recovering.
     let claims = match route {
         Route::Executor => executor_auth::admit(app.facts.executor_tokens.as_ref(), request.headers())?,
         _ => None,
@@ -194,21 +196,21 @@ async fn handle(app: &Arc<Inner>, request: Request) -> Result<Response, Refusal>
     }
 }
 
-/// Returns an answer without a body and therefore without a type: some clients take that for a stream.
+/// Returns a response without a body and therefore without `Content-Type`, which some clients would take for a stream.
 fn empty(status: StatusCode) -> Response {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;
     response
 }
 
-/// Returns an answer with this type and body.
+/// Returns a 200 response with this content type and body.
 fn answer(content_type: &'static str, body: impl Into<Bytes>) -> Response {
     let mut response = Response::new(Body::from(body.into()));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 
-/// Returns JSON, or a call of the function that an old page wants around it.
+/// Returns a JSON response, or JSONP if the query names a callback.
 fn json(value: &serde_json::Value, query: &query::Query) -> Response {
     let bytes = tepui_proto::json::to_vec(value).unwrap_or_else(|_| b"{}".to_vec());
     match &query.callback {

@@ -1,4 +1,4 @@
-//! `POST /api/v1`: the operator calls of Mesos' agents. Owns which call needs what, and which wait for later: 501.
+//! The agent operator API, `POST /api/v1`: validates and dispatches calls. Unimplemented calls get 501.
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
@@ -17,10 +17,10 @@ use super::known::Known;
 use super::{Inner, answer, container_calls, containers, known, logging, metrics, tasks};
 use crate::{MESOS_VERSION, PRODUCT_VERSION};
 
-/// What a call gets.
+/// The result of a call.
 enum Reply {
     Message(Box<Answer>),
-    /// An answer without a message.
+    /// A response that is not a `Response` message.
     Plain(Response),
 }
 
@@ -50,7 +50,7 @@ pub(super) async fn handle(app: &Arc<Inner>, request: Request) -> Result<Respons
     }
 }
 
-/// Understands one call.
+/// Decodes one call.
 pub(super) fn read(media: MediaType, body: &[u8]) -> Result<Call, Refusal> {
     let call: Call = wire::decode(media, body)?;
     match call.r#type.is_none().then(|| wire::unknown_type(media, body)).flatten() {
@@ -63,7 +63,8 @@ fn whole(media: MediaType, message: &Answer) -> Response {
     answer(media.as_str(), wire::encode(media, message))
 }
 
-/// Only what is put into a container comes as a stream, and only what comes out of one goes as a stream.
+/// Checks the framing: only container input may be a streaming request, and only container I/O calls may get a
+/// streaming response.
 fn check_forms(call: &Call, content: Form, answer: Form) -> Result<(), Refusal> {
     use call::Type;
     let kind = call.r#type();
@@ -83,7 +84,7 @@ fn check_forms(call: &Call, content: Form, answer: Form) -> Result<(), Refusal> 
             Err(Refusal::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, reason))
         }
         (_, Form::Records(_)) if !has_output => {
-            let reason = format!("a streaming answer is not supported for {name}");
+            let reason = format!("a streaming response is not supported for {name}");
             Err(Refusal::new(StatusCode::NOT_ACCEPTABLE, reason))
         }
         _ => Ok(()),

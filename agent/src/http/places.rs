@@ -1,5 +1,5 @@
-//! What a virtual path means: a file or folder on this host, and what it must be inside of. Owns how paths are understood; whether
-//! there is something, and whether it is really inside, is found out when it is opened.
+//! Resolves a virtual path to a host path and the root that it must stay inside. Whether the file exists and really is
+//! inside that root is checked when it is opened.
 
 use std::fs;
 use std::path::{Component, Path, PathBuf};
@@ -15,14 +15,15 @@ use super::within::{Place, ShownVolume};
 use crate::layout::Layout;
 use crate::volumes;
 
-/// Segments of a sandbox below the folder of all sandboxes: agent, `frameworks`, its id, `executors`, its id, `runs`, container.
+/// Number of path segments from the sandbox root to a sandbox: agent ID, `frameworks`, framework ID, `executors`,
+/// executor ID, `runs`, container ID.
 const SANDBOX_SEGMENTS: usize = 7;
 const LATEST: &str = "latest";
 
-/// Finds what a virtual path means.
+/// Resolves a virtual path.
 ///
 /// # Errors
-/// 400 for an empty one, 404 for one that means nothing.
+/// 400 if it is empty, 404 if it does not resolve.
 pub(super) async fn find(app: &Arc<Inner>, path: &str) -> Result<Place, Refusal> {
     if path.is_empty() {
         return Err(Refusal::bad_request("expecting 'path' not to be empty"));
@@ -36,11 +37,11 @@ pub(super) async fn find(app: &Arc<Inner>, path: &str) -> Result<Place, Refusal>
         app.handle.look(|agent| agent.agent_id().to_owned()).await.ok_or_else(Refusal::unavailable)?;
     let root = app.facts.layout.sandboxes();
     let wanted = match path.strip_prefix("/frameworks/") {
-        // Joined with an empty name it would be the folder of all agents.
+        // With an empty agent ID, the path would start at the directory of all agents.
         Some(_) if agent_id.is_empty() => return Err(Refusal::not_found(format!("no such file: {path}"))),
         Some(rest) => root.join(agent_id).join("frameworks").join(rest.trim_start_matches('/')),
         None if path.starts_with('/') => PathBuf::from(path),
-        // Nothing depends on where the agent was started.
+        // Reject relative paths, which would depend on the agent's working directory.
         None => return Err(Refusal::not_found(format!("no such file: {path}"))),
     };
     let volumes = match sandbox_of(&root, &wanted) {
@@ -50,7 +51,7 @@ pub(super) async fn find(app: &Arc<Inner>, path: &str) -> Result<Place, Refusal>
     Ok(Place { root, wanted, volumes })
 }
 
-/// Returns the sandbox that something is inside of, in the words of its path; nothing for a sandbox itself.
+/// Returns the sandbox that lexically contains a path, or `None` for a sandbox itself.
 fn sandbox_of(root: &Path, wanted: &Path) -> Option<PathBuf> {
     let mut rest = wanted.strip_prefix(root).ok()?.components();
     let mut sandbox = root.to_owned();
@@ -61,7 +62,7 @@ fn sandbox_of(root: &Path, wanted: &Path) -> Option<PathBuf> {
     rest.next().map(|_| sandbox)
 }
 
-/// Returns the volumes that the agent shows in a sandbox.
+/// Returns the persistent volumes that the agent has linked into a sandbox.
 pub(super) async fn shown_in(app: &Arc<Inner>, sandbox: PathBuf) -> Result<Vec<ShownVolume>, Refusal> {
     let named = sandbox.clone();
     let container_id = blocking(move || {
@@ -77,7 +78,7 @@ pub(super) async fn shown_in(app: &Arc<Inner>, sandbox: PathBuf) -> Result<Vec<S
 fn volumes_of(layout: &Layout, agent: &Agent, container_id: &str, sandbox: &Path) -> Vec<ShownVolume> {
     let mut shown = Vec::new();
     let mut add = |resources: &[Resource]| {
-        // What could not be shown is not there.
+        // An invalid volume was never linked.
         let mounts = resources.iter().filter_map(|one| volumes::mount(one).ok().flatten());
         shown.extend(mounts.map(|mount| ShownVolume {
             link: sandbox.join(mount.place),

@@ -1,4 +1,4 @@
-//! The endpoints that every process of Mesos has beside its own: its host, how much it logs, and help.
+//! Endpoints common to all Mesos processes: host statistics, the log level toggle, and help.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,28 +16,28 @@ use super::{Inner, answer, empty, json, logging, metrics};
 
 const TEXT: &str = "text/plain";
 
-/// Those of `slave(1)` are reached without its name, too.
+/// Help entries. The endpoints of `slave(1)` are also reachable without that prefix.
 const PAGES: &[Page] = &[
-    ("files", "browse", "lists the folder ?path="),
-    ("files", "debug", "tells which path stands for what"),
-    ("files", "download", "sends the file ?path="),
-    ("files", "read", "reads a part of the file ?path= from ?offset= on, ?length= bytes long"),
-    ("logging", "toggle", "tells how much is logged; with ?level= and ?duration= changes it for that time"),
-    ("metrics", "", "tells the numbers in Prometheus' form"),
-    ("metrics", "snapshot", "tells the numbers under Mesos' names"),
-    ("slave(1)", "api/v1", "POST: calls of operators"),
-    ("slave(1)", "api/v1/executor", "POST: calls of executors"),
-    ("slave(1)", "containers", "lists containers with what they use"),
-    ("slave(1)", "flags", "tells the settings of this agent"),
-    ("slave(1)", "health", "answers 200 as long as this agent answers"),
-    ("slave(1)", "monitor/statistics", "tells what executors use"),
-    ("slave(1)", "state", "tells everything about this agent, its frameworks, executors and tasks"),
-    ("system", "stats.json", "tells load, processors and memory of the host"),
-    ("tepui", "v1/sandbox", "reads a part of a file of a task"),
-    ("version", "", "tells the versions"),
+    ("files", "browse", "lists the directory ?path="),
+    ("files", "debug", "returns the map of virtual paths to real paths"),
+    ("files", "download", "downloads the file ?path="),
+    ("files", "read", "reads ?length= bytes of the file ?path=, starting at ?offset="),
+    ("logging", "toggle", "returns the log level, or sets it to ?level= for ?duration="),
+    ("metrics", "", "returns metrics in the Prometheus text format"),
+    ("metrics", "snapshot", "returns metrics under their Mesos names"),
+    ("slave(1)", "api/v1", "POST: the operator API"),
+    ("slave(1)", "api/v1/executor", "POST: the executor API"),
+    ("slave(1)", "containers", "lists containers and their resource usage"),
+    ("slave(1)", "flags", "returns the flags of this agent"),
+    ("slave(1)", "health", "returns 200 while this agent is running"),
+    ("slave(1)", "monitor/statistics", "returns the resource usage of executors"),
+    ("slave(1)", "state", "returns the state of this agent and its frameworks, executors and tasks"),
+    ("system", "stats.json", "returns the host's load, CPU count and memory"),
+    ("tepui", "v1/sandbox", "reads a byte range of a task's file"),
+    ("version", "", "returns version information"),
 ];
 
-/// The host's numbers under the names of this endpoint, which are older than those of the metrics.
+/// Handles `/system/stats.json`: the host's metrics under this endpoint's older names.
 pub(super) fn system(query: &Query) -> Response {
     let mut numbers = BTreeMap::new();
     metrics::host(&mut numbers);
@@ -46,7 +46,7 @@ pub(super) fn system(query: &Query) -> Response {
     json(&json!(numbers), query)
 }
 
-/// Without a query the level, with `level` and `duration` another one for a while.
+/// Handles `/logging/toggle`: returns the log level, or changes it temporarily if `level` and `duration` are given.
 pub(super) fn toggle(app: &Arc<Inner>, query: &Query) -> Result<Response, Refusal> {
     let wanted = process::toggle(query.get("level"), query.get("duration"));
     let Some((level, duration)) = wanted.map_err(Refusal::bad_request)? else {
@@ -58,7 +58,7 @@ pub(super) fn toggle(app: &Arc<Inner>, query: &Query) -> Result<Response, Refusa
     Ok(empty(StatusCode::OK))
 }
 
-/// The page below `/help`: all, those of a process, or one.
+/// Handles `/help`: the help for all endpoints, for those of one process, or for one endpoint.
 pub(super) fn help(path: &str) -> Result<Response, Refusal> {
     let text = process::help(PAGES, "slave(1)", path)
         .map_err(|name| Refusal::not_found(format!("there is no help for '{name}'")))?;
@@ -71,7 +71,7 @@ mod unit {
     use crate::http::route;
 
     #[test]
-    fn every_page_is_about_something() {
+    fn every_help_page_has_a_route() {
         for page in PAGES {
             let path = process::url(page);
             assert!(route::find(&path).is_some(), "{path}");

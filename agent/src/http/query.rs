@@ -1,4 +1,5 @@
-//! The query part of a request. Owns what may be missing and what must be a number; the first of several pairs of one name counts.
+//! Query string parsing, with accessors for required and numeric parameters. If a parameter is repeated, the first
+//! value is used.
 
 use tepui_proto::plain;
 
@@ -6,7 +7,7 @@ use super::error::Refusal;
 
 pub(super) struct Query {
     pairs: Vec<(String, String)>,
-    /// The function that an old page wants around its answer.
+    /// The JSONP callback, if any.
     pub(super) callback: Option<String>,
 }
 
@@ -21,14 +22,14 @@ impl Query {
         self.pairs.iter().find(|(found, _)| found == name).map(|(_, value)| value.as_str())
     }
 
-    /// Refuses its absence.
+    /// Returns a parameter, or 400 if it is missing or empty.
     pub(super) fn required(&self, name: &str) -> Result<&str, Refusal> {
         self.get(name)
             .filter(|value| !value.is_empty())
             .ok_or_else(|| Refusal::bad_request(format!("expecting '{name}' in the query")))
     }
 
-    /// Refuses what is not a number.
+    /// Parses an optional numeric parameter. Returns 400 if it is not a number in range.
     pub(super) fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, Refusal> {
         let Some(text) = self.get(name).filter(|text| !text.is_empty()) else { return Ok(None) };
         text.parse()
@@ -37,7 +38,7 @@ impl Query {
     }
 }
 
-/// Returns a path without percent-encoding; a plus stands for itself there.
+/// Percent-decodes a path. Unlike in a query, `+` is literal.
 pub(super) fn decoded_path(path: &str) -> String {
     plain::decoded(&path.replace('+', "%2B")).into_owned()
 }
@@ -47,7 +48,7 @@ mod unit {
     use super::*;
 
     #[test]
-    fn numbers_and_what_must_be_there_are_checked() {
+    fn numeric_and_required_parameters_are_validated() {
         let query = Query::new(Some("path=%2Fa%20b+c&offset=-1&length=x&&flag"));
         assert_eq!(query.get("path"), Some("/a b c"));
         assert_eq!(query.number::<i64>("offset").unwrap(), Some(-1));

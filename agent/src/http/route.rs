@@ -1,9 +1,9 @@
-//! Which path leads where. A pure table: routes match by the longest prefix of whole path segments, as Mesos' do, because
-//! existing clients rely on it (`/api/v1/operator` reaches `/api/v1`). Looks at nothing but the path.
+//! Routing table. As in Mesos, routes match by the longest prefix of whole path segments, which existing clients rely
+//! on (`/api/v1/operator` reaches `/api/v1`). Only the path is considered.
 
 use tepui_proto::routes::{self, Table, Tail, trimmed};
 
-/// What answers a path.
+/// The handler for a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Route {
     Operator,
@@ -47,8 +47,8 @@ const TABLE: &Table<Route> = &[
     ("version", Tail::Any, Route::Version),
 ];
 
-/// Finds what answers `path`; `None` is a 404. The process' name in front (`/slave(1)/state`) makes no difference, nor does
-/// `.json` behind a whole route, as old tools ask.
+/// Returns the route for `path`; `None` means 404. A process name prefix (`/slave(1)/state`) and a `.json` suffix,
+/// which old tools send, are ignored.
 pub(super) fn find(path: &str) -> Option<Route> {
     let path = trimmed(path);
     let path = ["slave(1)", "slave"]

@@ -1,7 +1,10 @@
-//! `GET /tepui/v1/sandbox?framework_id=…&task_id=…[&executor_id=…][&path=stdout][&offset=0][&length=65536]`: raw bytes of one file of a task,
-//! with its size and whether the task has ended, so that a reader can follow it.
+//! The sandbox read endpoint: returns raw bytes of a task's file, with the file's size and whether the task has
+//! terminated, so that a client can follow the file.
 //!
-//! Also finds the newest sandbox of a task that the agent has forgotten, if it is told its executor. Owns nothing else.
+//! ```text
+//! GET /tepui/v1/sandbox?framework_id=…&task_id=…[&executor_id=…][&path=stdout][&offset=0][&length=65536]
+//! ```
+//! For a task that the agent has forgotten, it uses the latest sandbox of the given executor.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,17 +24,17 @@ use crate::GroupTask;
 const LENGTH_DEFAULT: u64 = 64 << 10;
 const LENGTH_MAX: u64 = 1 << 20;
 const FILE_SIZE: &str = "tepui-file-size";
-/// Where the answer begins: of a long output the beginning may be gone.
+/// Offset of the returned data. It can exceed the requested one if old output was trimmed.
 const FILE_OFFSET: &str = "tepui-file-offset";
 const TASK_ENDED: &str = "tepui-task-ended";
 
-/// What the agent knows of the task.
+/// The agent's information about the task.
 struct Known {
     agent_id: String,
-    /// Whose sandbox it is in: that of a command has its task's id.
+    /// The executor whose sandbox holds the task. For a command task this is the task ID.
     executor_id: String,
     container_id: Option<String>,
-    /// Its own part of that sandbox: a task of a group has one.
+    /// The task's subdirectory in that sandbox. Only a task of a task group has one.
     part: PathBuf,
     ended: bool,
 }
@@ -45,7 +48,7 @@ pub(super) async fn read(app: &Arc<Inner>, query: &Query) -> Result<Response, Re
     let executor_id = query.get("executor_id").filter(|id| !id.is_empty()).unwrap_or(&key.task_id).to_owned();
     let ids = [&key.framework_id, &key.task_id, &executor_id];
     if ids.iter().any(|id| id.contains(['/', '\0']) || [".", ".."].contains(&id.as_str())) {
-        return Err(Refusal::bad_request("an id is not a name"));
+        return Err(Refusal::bad_request("an ID must be a single path component"));
     }
     let offset: u64 = query.number("offset")?.unwrap_or(0);
     let length: u64 = query.number("length")?.unwrap_or(LENGTH_DEFAULT).min(LENGTH_MAX);
@@ -72,7 +75,7 @@ pub(super) async fn read(app: &Arc<Inner>, query: &Query) -> Result<Response, Re
     Ok(response)
 }
 
-/// Where the executor that agents bring along has the files of a task.
+/// Returns a task's subdirectory in its executor's sandbox. It is empty except for the default executor.
 pub(super) fn part(key: &TaskKey, info: &v1::TaskInfo) -> PathBuf {
     let is_default = |executor: &v1::ExecutorInfo| executor.r#type() == v1::executor_info::Type::Default;
     if info.executor.as_ref().is_some_and(is_default) {
@@ -96,7 +99,7 @@ fn know(agent: &Agent, key: &TaskKey) -> Known {
             ended: task.state.is_terminal(),
         };
     }
-    // The newest one of that name.
+    // Use the latest task with this ID.
     let done = agent.completed_tasks().filter(|task| task.key == *key).last();
     Known {
         agent_id,

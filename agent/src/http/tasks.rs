@@ -1,11 +1,11 @@
-//! Frameworks, executors and tasks as the operator API shows them. Owns the split into its lists.
+//! Renders frameworks, executors and tasks for the operator API, sorted into the lists of its responses.
 
 use tepui_proto::v1;
 use v1::agent::response::{GetExecutors, GetFrameworks, GetState, GetTasks, get_executors, get_frameworks};
 
 use super::known::{Executor, Framework, Known, Stage};
 
-/// No task is pending: one that was accepted has its executor at once.
+/// Lists tasks by stage. No task is ever pending, since an accepted task gets its executor immediately.
 pub(super) fn get_tasks(known: &Known) -> GetTasks {
     let mut all = GetTasks::default();
     for one in known.tasks() {

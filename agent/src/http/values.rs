@@ -1,4 +1,4 @@
-//! Resources, attributes and tasks in the plain endpoints' form, which does not follow the v1 messages. Owns that form.
+//! JSON forms of resources, attributes and tasks for the legacy (v0) endpoints, which differ from the v1 messages.
 
 use std::collections::BTreeMap;
 
@@ -6,12 +6,12 @@ use serde_json::{Map, Value, json};
 use tepui_proto::resources::{Resources, both_forms};
 use tepui_proto::v1;
 
-/// Returns amounts by name; the usual scalars are there even if they are nothing.
+/// Returns amounts by resource name. The standard scalars are present even if they are zero.
 pub(super) fn resources(list: &[v1::Resource]) -> Value {
     let (lent, list): (Vec<_>, Vec<_>) = list.iter().cloned().partition(|one| one.revocable.is_some());
     let mut shown: Map<String, Value> =
         ["cpus", "mem", "disk", "gpus"].map(|name| (name.to_owned(), json!(0.0))).into_iter().collect();
-    // What does not add up was refused before it came here.
+    // Invalid resources were rejected earlier.
     let all = Resources::from_proto(&list).unwrap_or_default();
     for (name, amount) in all.scalars() {
         shown.insert(name.to_string(), json!(amount.to_f64()));
@@ -38,8 +38,8 @@ pub(super) fn resources(list: &[v1::Resource]) -> Value {
     shown.into()
 }
 
-/// The agent's resources, by what they are reserved for: amounts, and the whole messages under names that end in `_full`, with their
-/// reservations in both forms.
+/// Splits the agent's resources by reservation role. Returns the amounts, and under names ending in `_full` the
+/// complete messages, with reservations in both the old and the refined format.
 pub(super) fn reserved_and_not(list: &[v1::Resource]) -> [(&'static str, Value); 4] {
     let mut reserved: BTreeMap<&str, Vec<v1::Resource>> = BTreeMap::new();
     let mut unreserved = Vec::new();
@@ -62,18 +62,18 @@ pub(super) fn reserved_and_not(list: &[v1::Resource]) -> [(&'static str, Value);
     ]
 }
 
-/// The role that a resource is reserved for, `*` if for none.
+/// Returns the role that a resource is reserved for, or `*` if it is unreserved.
 fn reserved_role(resource: &v1::Resource) -> &str {
     let refined = resource.reservations.last().and_then(|reservation| reservation.role.as_deref());
     refined.or(resource.role.as_deref()).unwrap_or("*")
 }
 
-/// The role that resources are allocated to.
+/// Returns the role that resources are allocated to.
 pub(super) fn allocation_role(list: &[v1::Resource]) -> Option<&str> {
     list.iter().find_map(|resource| resource.allocation_info.as_ref()?.role.as_deref())
 }
 
-/// The first of several attributes of one name is shown, as in Mesos.
+/// Returns attributes by name. As in Mesos, the first of several with the same name is used.
 pub(super) fn attributes(list: &[v1::Attribute]) -> Value {
     let mut shown = Map::new();
     for attribute in list {
@@ -127,7 +127,7 @@ fn status(status: &v1::TaskStatus) -> Value {
     shown
 }
 
-/// Adds a member unless there is nothing to show.
+/// Adds a field to a JSON object if it has a value.
 pub(super) fn add(object: &mut Value, name: &str, value: Option<Value>) {
     if let (Some(object), Some(value)) = (object.as_object_mut(), value) {
         object.insert(name.to_owned(), value);
@@ -164,7 +164,7 @@ mod unit {
     }
 
     #[test]
-    fn the_first_attribute_of_a_name_counts() {
+    fn the_first_attribute_with_a_name_is_used() {
         let list = tepui_proto::resources::parse_attributes("rack:a;rack:b;zone:3;ports:[1-2]").unwrap();
         assert_eq!(attributes(&list), json!({"rack": "a", "zone": 3.0, "ports": "[1-2]"}));
     }

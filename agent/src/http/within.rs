@@ -1,6 +1,9 @@
-//! Opens files and folders below a given one and nowhere else, whatever links tasks lay, and whenever. Owns that proof: what counts
-//! is where the opened file is, not where its name pointed to a moment ago. The one way out of a sandbox are the links by which the agent
-//! shows volumes there, and they lead to those volumes only. Everything here blocks.
+//! Path-confined file access: opens files and directories only under a given root, whatever symlinks a task creates and
+//! whenever it does so.
+//!
+//! The check applies to the location of the opened file, not to what its path pointed to earlier. The only way out of a
+//! sandbox is through the agent's own symlinks to persistent volumes, and access then stays inside that volume. All
+//! functions block.
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -12,29 +15,29 @@ use axum::http::StatusCode;
 
 use super::error::Refusal;
 
-/// Entries of a folder that are listed at most.
+/// Maximum number of directory entries to list.
 const ENTRIES_MAX: usize = 20_000;
 
-/// What is asked for, and what it must be inside of.
+/// A requested path and the root that it must stay inside.
 #[derive(Clone, Debug)]
 pub(super) struct Place {
     pub(super) root: PathBuf,
     pub(super) wanted: PathBuf,
-    /// The volumes of the sandbox.
+    /// The persistent volumes of the sandbox.
     pub(super) volumes: Vec<ShownVolume>,
 }
 
-/// A volume that the agent shows in a sandbox.
+/// A persistent volume that the agent has linked into a sandbox.
 #[derive(Clone, Debug)]
 pub(super) struct ShownVolume {
-    /// Where, in the words of `wanted`.
+    /// Path of the symlink, spelled as in `wanted`.
     pub(super) link: PathBuf,
     pub(super) folder: PathBuf,
 }
 
 impl Place {
-    /// Returns what to open, and what that must be inside of. A volume is entered by its own folder, never by what stands in the sandbox
-    /// in its place, and only while the agent's link stands there.
+    /// Returns the root and the path to open. A volume is entered through its real directory, never through the sandbox
+    /// entry, and only while the agent's symlink is still in place.
     fn real(&self) -> (PathBuf, PathBuf) {
         let entered = self.volumes.iter().find_map(|volume| {
             let rest = self.wanted.strip_prefix(&volume.link).ok()?;
@@ -54,60 +57,60 @@ pub(super) enum Kind {
 #[derive(Debug)]
 pub(super) struct Opened {
     pub(super) file: File,
-    /// Where it really is.
+    /// The real path of the opened file.
     pub(super) path: PathBuf,
     pub(super) metadata: Metadata,
 }
 
-/// A part of a file.
+/// A byte range of a file, with the file's size.
 #[derive(Debug)]
 pub(super) struct Part {
     pub(super) size: u64,
     pub(super) data: Vec<u8>,
 }
 
-/// What stands in a folder.
+/// A directory entry.
 #[derive(Debug)]
 pub(super) struct Entry {
-    /// As the client named the folder, with the name behind it.
+    /// The directory's path as the client gave it, joined with the entry's name.
     pub(super) path: String,
     pub(super) metadata: Metadata,
 }
 
 #[derive(Debug)]
 pub(super) struct Listed {
-    /// By name.
+    /// Sorted by name.
     pub(super) entries: Vec<Entry>,
-    /// Nothing was left out.
+    /// Whether the listing is complete.
     pub(super) all: bool,
 }
 
-/// Opens a file or a folder.
+/// Opens a file or a directory.
 ///
 /// # Errors
-/// 404 if it is not there or not inside, 400 if it is of another kind, 403 if the operating system refuses.
+/// 404 if it does not exist or is outside the root, 400 if it has the wrong type, 403 if permission is denied.
 pub(super) fn open(place: &Place, kind: Kind) -> Result<Opened, Refusal> {
     let shown = place.wanted.display();
     let (root, wanted) = place.real();
     let root = fs::canonicalize(root).map_err(|_| missing(place))?;
     let real = fs::canonicalize(wanted).map_err(|error| refusal(place, &error))?;
-    // Whether there is such a file outside is nobody's business.
+    // Do not reveal whether a file exists outside the root.
     if !real.starts_with(&root) {
         return Err(missing(place));
     }
     let wrong = || {
-        let what = if kind == Kind::File { "a file" } else { "a folder" };
+        let what = if kind == Kind::File { "a file" } else { "a directory" };
         Refusal::bad_request(format!("not {what}: {shown}"))
     };
     let fits = |metadata: &Metadata| match kind {
         Kind::File => metadata.is_file(),
         Kind::Folder => metadata.is_dir(),
     };
-    // To open a pipe or a device may have consequences.
+    // Check the type first: opening a FIFO or a device can have side effects.
     if !fits(&fs::metadata(&real).map_err(|error| refusal(place, &error))?) {
         return Err(wrong());
     }
-    // If a task replaces it by a pipe just now, opening must not wait for a writer.
+    // If a task swaps in a FIFO right now, opening must not wait for a writer.
     let flags = nix::fcntl::OFlag::O_NONBLOCK.bits();
     let file = OpenOptions::new().read(true).custom_flags(flags).open(&real);
     let file = file.map_err(|error| refusal(place, &error))?;
@@ -121,10 +124,10 @@ pub(super) fn open(place: &Place, kind: Kind) -> Result<Opened, Refusal> {
     }
 }
 
-/// Reads a part of a file; less, or nothing, behind its end.
+/// Reads a range of a file. The result is shorter or empty past the end.
 ///
 /// # Errors
-/// As of [`open`].
+/// Same as [`open`].
 pub(super) fn read(place: &Place, offset: u64, length: u64) -> Result<Part, Refusal> {
     let Opened { mut file, metadata, .. } = open(place, Kind::File)?;
     let size = metadata.len();
@@ -137,23 +140,23 @@ pub(super) fn read(place: &Place, offset: u64, length: u64) -> Result<Part, Refu
     Ok(Part { size, data })
 }
 
-/// Returns where something stands, from an offset on: that itself, unless what was there has been given back to the disk.
+/// Returns the first offset with data at or after `offset`, skipping a hole left by trimming.
 ///
 /// # Errors
-/// As of [`open`].
+/// Same as [`open`].
 pub(super) fn next_data(place: &Place, offset: u64) -> Result<u64, Refusal> {
     let opened = open(place, Kind::File)?;
-    // Behind the end there is nothing.
+    // Seeking fails past the end of the file.
     Ok(rustix::fs::seek(&opened.file, rustix::fs::SeekFrom::Data(offset)).unwrap_or(offset))
 }
 
-/// Lists a folder by name.
+/// Lists a directory, sorted by name.
 ///
 /// # Errors
-/// As of [`open`].
+/// Same as [`open`].
 pub(super) fn list(place: &Place, name: &str) -> Result<Listed, Refusal> {
     let opened = open(place, Kind::Folder)?;
-    // By the handle: its name may lead elsewhere by now.
+    // List through the file descriptor, since the path may point elsewhere by now.
     let folder = format!("/proc/self/fd/{}", opened.file.as_raw_fd());
     let mut entries = Vec::new();
     let mut all = true;
@@ -163,7 +166,7 @@ pub(super) fn list(place: &Place, name: &str) -> Result<Listed, Refusal> {
             all = false;
             break;
         }
-        // It may have gone meanwhile.
+        // The entry may have been deleted meanwhile.
         let Ok(metadata) = entry.metadata() else { continue };
         let path = format!("{}/{}", name.trim_end_matches('/'), entry.file_name().to_string_lossy());
         entries.push(Entry { path, metadata });
@@ -198,12 +201,12 @@ mod unit {
     }
 
     #[test]
-    fn nothing_outside_is_opened_by_whatever_name() {
+    fn no_path_opens_a_file_outside_the_root() {
         let folder = tempfile::tempdir().unwrap();
         let base = fs::canonicalize(folder.path()).unwrap();
         let root = base.join("in");
         fs::create_dir_all(root.join("sub")).unwrap();
-        // Shares the beginning of its name with the root.
+        // A sibling whose name has the root's name as a prefix.
         fs::create_dir_all(base.join("in-not")).unwrap();
         fs::write(base.join("in-not/secret"), "s").unwrap();
         fs::write(root.join("sub/file"), "hello").unwrap();
@@ -244,7 +247,7 @@ mod unit {
     }
 
     #[test]
-    fn a_part_ends_where_the_file_does() {
+    fn a_read_stops_at_the_end_of_the_file() {
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join("f"), "0123456789").unwrap();
         let (root, wanted) = (folder.path().to_owned(), folder.path().join("f"));
@@ -258,7 +261,7 @@ mod unit {
     }
 
     #[test]
-    fn the_agents_own_links_lead_to_its_volumes_and_no_further() {
+    fn only_the_agents_symlinks_are_followed_and_only_into_their_volumes() {
         let folder = tempfile::tempdir().unwrap();
         let base = fs::canonicalize(folder.path()).unwrap();
         let (root, mine, other) =
@@ -269,7 +272,8 @@ mod unit {
         fs::write(mine.join("sub/file"), "kept").unwrap();
         fs::write(other.join("secret"), "s").unwrap();
         symlink(&mine, root.join("deep/data")).unwrap();
-        // What a task may try: its own link to a foreign volume, to its own one by another name, and links out of its volume.
+        // What a task may try: a symlink to a foreign volume, an alias for its own volume, and symlinks out of its
+        // volume.
         symlink(&other, root.join("stolen")).unwrap();
         symlink(&mine, root.join("alias")).unwrap();
         symlink("/etc", mine.join("etc")).unwrap();
@@ -283,7 +287,7 @@ mod unit {
             |wanted: &str| Place { root: root.clone(), wanted: root.join(wanted), volumes: volumes.clone() };
         assert_eq!(read(&at("deep/data/sub/file"), 0, 9).unwrap().data, b"kept");
         let listed = list(&at("deep/data"), "x").unwrap();
-        assert_eq!(listed.entries.len(), 3, "sub, and the links, which are shown but not followed");
+        assert_eq!(listed.entries.len(), 3, "sub and the symlinks, which are listed but not followed");
         for bad in [
             "stolen/secret",
             "alias/sub/file",

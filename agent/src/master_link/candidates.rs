@@ -1,27 +1,27 @@
-//! Which master to ask next. Owns the list and the hint that the last redirect gave.
+//! Chooses the master to try next: round-robin over the known addresses, with priority for the last redirect.
 
-/// Masters in the order in which they are asked.
+/// Master addresses in the order in which they are tried.
 pub(crate) struct Candidates {
     addresses: Vec<String>,
     next: usize,
-    /// Where a master said that the leading one is; asked once, before the list goes on.
+    /// A redirect target that is not in the list. It is tried once before the list continues.
     hint: Option<String>,
 }
 
 impl Candidates {
-    /// The list must not be empty.
+    /// Starts at the first address. The list must not be empty.
     pub(crate) fn new(addresses: Vec<String>) -> Self {
         Self { addresses, next: 0, hint: None }
     }
 
-    /// Goes on with this list; must not be empty.
+    /// Replaces the list if it has changed. The list must not be empty.
     pub(crate) fn replace(&mut self, addresses: Vec<String>) {
         if addresses != self.addresses {
             *self = Self::new(addresses);
         }
     }
 
-    /// Returns the master to be asked now.
+    /// Returns the master to try now.
     pub(crate) fn current(&self) -> &str {
         match &self.hint {
             Some(hint) => hint,
@@ -29,7 +29,7 @@ impl Candidates {
         }
     }
 
-    /// The leading master is said to be there.
+    /// Makes the reported leader the next master to try.
     pub(crate) fn point_to(&mut self, address: String) {
         match self.addresses.iter().position(|known| *known == address) {
             Some(index) => {
@@ -40,7 +40,7 @@ impl Candidates {
         }
     }
 
-    /// Gives the current one up. Returns whether the whole list was asked since the first one.
+    /// Moves on to the next master. Returns whether the list wrapped around.
     pub(crate) fn advance(&mut self) -> bool {
         if self.hint.take().is_some() {
             return false;
@@ -50,7 +50,7 @@ impl Candidates {
     }
 }
 
-/// Returns `host:port` from the `Location` of a redirect: `//host:port/path` or with a scheme.
+/// Returns `host:port` from a redirect's `Location`, which is `//host:port/path` with or without a scheme.
 pub(crate) fn address_of(location: &str) -> Option<&str> {
     let rest = location.strip_prefix("http:").unwrap_or(location).strip_prefix("//")?;
     let address = rest.split(['/', '?']).next()?;
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_list_goes_round_and_a_hint_comes_first() {
+    fn the_list_wraps_around_and_a_redirect_comes_first() {
         let mut candidates = Candidates::new(vec!["a:1".to_owned(), "b:2".to_owned()]);
         assert_eq!(candidates.current(), "a:1");
         assert!(!candidates.advance());
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn locations_are_taken_apart() {
+    fn redirect_locations_are_parsed() {
         let cases = [
             ("//10.0.0.1:5050/tepui/v1/agent", Some("10.0.0.1:5050")),
             ("http://host:1/x?y", Some("host:1")),

@@ -1,10 +1,11 @@
-//! Who leads, as the masters themselves say: a stream at each of them, over the connection on which the agent would register there.
+//! Leader discovery: subscribes to every master's stream of leader updates, over the same connection that a
+//! registration there would use.
 //!
-//! Owns these streams and the choice between what they say: only a master's word about itself counts, and of two leading ones the
-//! higher epoch. Decides nothing about the link.
+//! Only a master's claim about itself counts, and if two claim to lead, the higher epoch wins. This module only reports
+//! the leader; it does not manage the link.
 //!
 //! ```text
-//!   flags, checkpoint, masters ─► Scouts ─► one task a master ─GET /tepui/v1/masters─► News ─► Sight (watched by the link)
+//! flags, checkpoint, masters ─► Scouts ─► one task per master ─GET /tepui/v1/masters─► News ─► Sight ─► the link
 //! ```
 
 use std::collections::BTreeMap;
@@ -23,40 +24,41 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 const PATH: &str = "/tepui/v1/masters";
-/// First and longest pause before a master that did not answer is asked again, unless another one names it as the leader.
+/// Initial and maximum backoff for an unresponsive master. The wait ends early if another master names it as the
+/// leader.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Pause where the master does not know the question.
+/// Retry delay for a master that does not have this endpoint.
 const PAUSE_UNKNOWN: Duration = Duration::from_secs(30);
-/// Masters repeat themselves; one that was silent for this long is gone.
+/// Masters resend their update periodically, so one that is silent for this long is considered gone.
 const SILENCE: Duration = Duration::from_secs(60);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 const RECORD_BYTES_MAX: usize = 1 << 20;
-/// Masters that are listened to; no cluster has as many.
+/// Maximum number of masters to watch; more than any cluster has.
 const SCOUTS_MAX: usize = 64;
 
-/// A master that says that it leads.
+/// A master that reports itself as the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Leader {
-    /// As it is reached from here.
+    /// Its address as reachable from this agent.
     pub(crate) address: String,
     pub(crate) epoch: u64,
-    /// Over how long agents should spread that come now.
+    /// Period over which agents should spread their reconnects.
     pub(crate) spread: Duration,
 }
 
-/// What the masters say at present.
+/// The current view of the masters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Sight {
     pub(crate) leader: Option<Leader>,
-    /// How many masters are being listened to.
+    /// Number of masters with an open stream.
     pub(crate) open: usize,
 }
 
-/// What one stream brought; `None` at its end.
+/// A master's address and an update from it, or `None` when its stream ends.
 type Heard = (String, Option<News>);
 
-/// Listens at all masters.
+/// Watches all masters for leader updates.
 pub(crate) struct Scouts {
     client: Client,
     heard: mpsc::Sender<Heard>,
@@ -68,10 +70,10 @@ pub(crate) struct Scouts {
 }
 
 struct Scout {
-    /// Ends the pause before the next attempt.
+    /// Cuts the backoff before the next attempt short.
     poke: Arc<Notify>,
     stop: CancellationToken,
-    /// The last that was heard on a stream that is open.
+    /// The latest update, while the stream is open.
     news: Option<News>,
 }
 
@@ -86,7 +88,7 @@ impl Scouts {
         (Self { client, heard, inbox, sight, addresses, scouts, tasks }, seen)
     }
 
-    /// Listens until `stop`.
+    /// Watches the masters until `stop` is cancelled.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         self.addresses.mark_changed();
         loop {
@@ -134,7 +136,7 @@ impl Scouts {
         let Some(scout) = self.scouts.get_mut(&address) else { return };
         scout.news.clone_from(&news);
         if let Some(leader) = news.filter(|news| !news.serving()).and_then(|news| news.leader) {
-            // Only hearsay, but a reason to ask that one.
+            // A claim about another master does not count, but it is a reason to contact that master.
             match self.scouts.get(&leader) {
                 Some(scout) if scout.news.is_none() => scout.poke.notify_one(),
                 Some(_) => {}
@@ -162,7 +164,7 @@ impl Scouts {
     }
 }
 
-/// Listens at one master, again and again.
+/// Watches one master, reconnecting with backoff.
 async fn listen(client: Client, address: String, heard: mpsc::Sender<Heard>, poke: Arc<Notify>) {
     let mut pause = PAUSE_MIN;
     loop {
@@ -180,7 +182,7 @@ async fn listen(client: Client, address: String, heard: mpsc::Sender<Heard>, pok
     }
 }
 
-/// Returns whether the master knows the question, as far as anybody can tell.
+/// Reads one stream until it ends. Returns `false` only if the master does not have the endpoint.
 async fn attempt(client: &Client, address: &str, heard: &mpsc::Sender<Heard>, pause: &mut Duration) -> bool {
     let request = client.get(format!("http://{address}{PATH}")).header(ACCEPT, MediaType::Protobuf.as_str());
     let Ok(Ok(mut response)) = tokio::time::timeout(ANSWER_TIMEOUT, request.send()).await else {
@@ -233,7 +235,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_what_a_master_says_of_itself_counts_and_the_highest_epoch_wins() {
+    async fn only_a_masters_own_claim_counts_and_the_highest_epoch_wins() {
         let (mut scouts, sight, _list) = scouts(&["127.0.0.1:1", "127.0.0.1:2"]);
         let hearsay = News { leader: Some("127.0.0.1:2".to_owned()), ..News::default() };
         scouts.take("127.0.0.1:1".to_owned(), Some(hearsay));
@@ -249,7 +251,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_leader_that_others_name_is_listened_to_and_the_list_decides_who_stays() {
+    async fn a_reported_leader_is_watched_and_masters_off_the_list_are_dropped() {
         let (mut scouts, _sight, list) = scouts(&["127.0.0.1:1"]);
         let hearsay = News { leader: Some("127.0.0.1:3".to_owned()), ..News::default() };
         scouts.take("127.0.0.1:1".to_owned(), Some(hearsay));
@@ -259,6 +261,6 @@ mod tests {
         scouts.follow_list();
         assert_eq!(listening(&scouts), ["127.0.0.1:3", "127.0.0.1:4"]);
         scouts.take("127.0.0.1:1".to_owned(), serving(9));
-        assert!(scouts.sight.borrow().leader.is_none(), "nobody listens there any more");
+        assert!(scouts.sight.borrow().leader.is_none(), "a removed master must be ignored");
     }
 }

@@ -1,12 +1,12 @@
-//! The link to the leading master: finding it, opening the stream of events, posting calls, and starting over.
+//! The link to the leading master: finds the leader, opens the event stream, posts calls, and reconnects.
 //!
 //! ```text
-//! masters say who leads ─┐
-//! pause (jitter) ────────┴─► that master ─► Open ─► POST REGISTER ─307─► POST there ─200─► events in, calls out ─► Closed ─► …
+//! leader update ────┐
+//! backoff (jitter) ─┴─► master ─► Open ─► POST REGISTER ─307─► POST there ─200─► events in, calls out ─► Closed ─► …
 //! ```
-//! Owns connections and pauses: one connection a master, over which the agent hears who leads, registers and calls. As long as some
-//! master can be heard, one that leads is waited for; else all are tried in turn. Whether to stay with a master is decided by the core,
-//! which closes the queue of calls.
+//! There is one connection per master, which carries leader updates, the registration and calls. While any master is
+//! reachable, the agent waits for one to become leader; otherwise it tries all of them in turn. The core decides
+//! whether to stay with a master, and leaves by closing the call queue.
 
 mod candidates;
 mod leaders;
@@ -28,16 +28,16 @@ use crate::runtime::{Handle, Observed};
 use crate::{Error, Secret};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// One launch may be large: with the small windows of the protocol it would wait for many acknowledgements.
+/// HTTP/2 flow control window. A launch can be large and would need many round trips with the default window.
 const WINDOW_BYTES: u32 = 4 << 20;
-/// While masters can be heard and none of them leads, the list is tried this seldom.
+/// Retry interval while masters are reachable but none is the leader.
 const LEADERLESS: Duration = Duration::from_secs(3);
 
 pub(crate) struct MasterLink {
     client: reqwest::Client,
-    /// As the agent was started with.
+    /// Master addresses from the configuration.
     given: Vec<String>,
-    /// As the masters said last.
+    /// Master addresses as last reported by a master.
     told: watch::Receiver<Vec<String>>,
     candidates: Candidates,
     secret: Option<Secret>,
@@ -48,10 +48,11 @@ pub(crate) struct MasterLink {
 }
 
 impl MasterLink {
-    /// `tasks_max` is how many tasks the agent may hold, `told` where masters said that they are, now and later.
+    /// Creates the link. `tasks_max` is the maximum number of tasks on the agent, and `told` tracks the master
+    /// addresses that masters report.
     ///
     /// # Errors
-    /// There is no HTTP client to be had, or no master to be asked.
+    /// The HTTP client cannot be created, or no masters are configured.
     pub(crate) fn new(
         config: &Config,
         tasks_max: usize,
@@ -60,14 +61,14 @@ impl MasterLink {
         told: watch::Receiver<Vec<String>>,
     ) -> Result<Self, Error> {
         if config.masters.is_empty() {
-            return Err(Error::Config("no masters are given".to_owned()));
+            return Err(Error::Config("no masters are configured".to_owned()));
         }
         // Another part of the process may have installed it already.
         drop(rustls::crypto::ring::default_provider().install_default());
         let client = reqwest::Client::builder()
             .tls_certs_only([])
             .no_proxy()
-            // One connection to each master carries everything, and is open before it is needed.
+            // A single connection to each master carries everything and is already open when it is needed.
             .http2_prior_knowledge()
             .http2_initial_stream_window_size(WINDOW_BYTES)
             .http2_initial_connection_window_size(2 * WINDOW_BYTES)
@@ -89,7 +90,7 @@ impl MasterLink {
         })
     }
 
-    /// Keeps a link up until `stop`.
+    /// Maintains the link until `stop` is cancelled.
     pub(crate) async fn run(self, stop: CancellationToken) {
         let (addresses, list) = watch::channel(union(&self.given, &self.told.borrow()));
         let (scouts, sight) = Scouts::new(self.client.clone(), list);
@@ -110,7 +111,7 @@ impl MasterLink {
     async fn keep(mut self, mut sight: watch::Receiver<Sight>, stop: CancellationToken) {
         let mut pause = self.timers.reconnect_min;
         let mut attempt = 0;
-        // The highest epoch with which this agent was linked.
+        // The highest epoch seen on any link so far.
         let mut served = 0;
         let mut last_failure = String::new();
         loop {
@@ -136,7 +137,7 @@ impl MasterLink {
                 ended = session.run(&mut self.candidates) => ended,
                 () = stop.cancelled() => return,
             };
-            // Who is sent to the leader each time never comes to the end of its list.
+            // An agent that is always pointed to the leader never wraps around its list, so back off in this case too.
             let leader_said_no = matches!(ended, Ended::Failed { .. })
                 && sight.borrow().leader.as_ref().is_some_and(|leader| leader.address == address);
             match ended {
@@ -148,13 +149,13 @@ impl MasterLink {
                     last_failure.clear();
                 }
                 Ended::Failed { reason } => {
-                    // The same failure again and again is worth one line. Most go away by themselves; a refusal does not.
+                    // Log a repeated failure only once. Most failures are transient, but a 403 is not.
                     if reason == last_failure {
-                        tracing::debug!(address, reason, "no registration");
+                        tracing::debug!(address, reason, "failed to register");
                     } else if reason.contains(session::FORBIDDEN) {
-                        tracing::warn!(address, reason, "no registration");
+                        tracing::warn!(address, reason, "failed to register");
                     } else {
-                        tracing::info!(address, reason, "no registration");
+                        tracing::info!(address, reason, "failed to register");
                     }
                     last_failure = reason;
                 }
@@ -170,8 +171,8 @@ impl MasterLink {
     }
 }
 
-/// Waits until the next attempt is worth it: a new leader was heard of, or `pause` is over. Agents that have all lost the same master do
-/// not come back in step.
+/// Waits until a new leader is reported or the backoff expires. Both delays have jitter, so that agents that lost the
+/// same master do not all reconnect at once.
 async fn wait(sight: &mut watch::Receiver<Sight>, served: u64, pause: Duration) {
     let is_new = |leader: &Leader| leader.epoch > served;
     let pause = match &*sight.borrow() {
@@ -180,7 +181,7 @@ async fn wait(sight: &mut watch::Receiver<Sight>, served: u64, pause: Duration) 
     };
     let patience = tokio::time::sleep(draw(pause));
     let news = async {
-        // What is known already was known to the attempt that failed, unless it came since.
+        // The failed attempt already knew the current leader, unless the value has changed since.
         let mut known = sight.has_changed().unwrap_or(false);
         loop {
             let leader = sight.borrow_and_update().leader.clone().filter(|leader| known && is_new(leader));
@@ -203,7 +204,7 @@ fn draw(longest: Duration) -> Duration {
     rand::rng().random_range(Duration::ZERO..=longest)
 }
 
-/// What the masters said last comes first; what the agent was started with helps where that is out of date.
+/// Merges the address lists. Reported addresses come first; the configured ones help if those are stale.
 fn union(given: &[String], told: &[String]) -> Vec<String> {
     let mut all: Vec<String> = Vec::new();
     for address in told.iter().chain(given) {
@@ -224,7 +225,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_new_leader_ends_the_pause_and_an_old_one_does_not() {
+    async fn a_new_leader_ends_the_backoff_and_a_known_one_does_not() {
         let hour = Duration::from_secs(3_600);
         let (sender, mut sight) = watch::channel(led(4));
         sight.mark_unchanged();
@@ -235,12 +236,12 @@ mod tests {
                 sender.send_replace(led(5));
             })
         };
-        tokio::time::timeout(Duration::from_secs(20), both).await.expect("the new leader ends the pause");
-        // What came while the attempt was under way counts at once.
+        tokio::time::timeout(Duration::from_secs(20), both).await.expect("the new leader ends the backoff");
+        // An update that arrived during the attempt ends the wait immediately.
         sender.send_replace(led(6));
         let waited = wait(&mut sight, 5, hour);
-        tokio::time::timeout(Duration::from_secs(20), waited).await.expect("it is known already");
-        // The attempt knew of this one, and it failed: only the pause ends the wait.
+        tokio::time::timeout(Duration::from_secs(20), waited).await.expect("the new leader is already known");
+        // The failed attempt already knew this leader, so only the backoff ends the wait.
         sender.send_replace(led(6));
         sight.mark_unchanged();
         let waited = wait(&mut sight, 5, hour);
@@ -248,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn what_masters_said_comes_before_what_was_given_and_both_count() {
+    fn reported_addresses_come_before_configured_ones() {
         let list = |one: &[&str]| one.iter().map(|one| (*one).to_owned()).collect::<Vec<_>>();
         assert_eq!(union(&list(&["a", "b"]), &list(&["c", "b"])), ["c", "b", "a"]);
     }

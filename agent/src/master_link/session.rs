@@ -1,4 +1,4 @@
-//! One attempt with one master: from REGISTER to the end of its stream. Owns what goes over the wire.
+//! One session with one master, from REGISTER until the event stream ends. Implements the wire protocol.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -22,21 +22,21 @@ use crate::runtime::{Handle, LinkNews, Observed, Outgoing};
 const PATH: &str = "/tepui/v1/agent";
 const STREAM_ID: &str = "tepui-agent-stream-id";
 const SECRET: &str = "tepui-cluster-secret";
-/// Calls that may wait for the master beside updates: answers to its pings and launches, for the most part.
+/// Queue capacity for calls other than status updates, mostly responses to pings and launches.
 const OTHER_CALLS: usize = 4096;
-/// Updates that may wait for the master, for each task that the agent may hold: the task's own and an answer about another,
-/// each a second time if its repetition is due before the first attempt has left.
+/// Queue capacity for status updates, per task that the agent may hold: the task's own update and a response about
+/// another task, each twice in case a retry is due before the first attempt is sent.
 const UPDATES_PER_TASK: usize = 4;
-/// One launch may carry an executor's data of 50 MB and more.
+/// A launch can carry 50 MB or more of executor data.
 const RECORD_BYTES_MAX: usize = 128 << 20;
 const REDIRECTS_MAX: usize = 4;
-/// Calls that are longer in sum do not share a request.
+/// Maximum total size of the calls in a batched request.
 const TOGETHER_BYTES: usize = 1 << 20;
-/// A registration that takes longer is given up for a leader that is known to be another master.
+/// After this long, a pending registration is abandoned if another master is known to be the leader.
 const OPEN_PATIENCE: Duration = Duration::from_secs(1);
-/// Stands in the reason of a failure that no repetition mends.
+/// Marks a failure that retrying will not fix, when it appears in the reason.
 pub(super) const FORBIDDEN: &str = "403";
-/// How much of a refusal's text is worth reading.
+/// Maximum length of a rejection's text that is kept.
 const REASON_BYTES: usize = 300;
 
 pub(super) struct Session<'a> {
@@ -46,22 +46,22 @@ pub(super) struct Session<'a> {
     pub(super) handle: &'a Handle,
     pub(super) observed: &'a Observed,
     pub(super) attempt: u64,
-    /// How many tasks the agent may hold.
+    /// Maximum number of tasks on the agent.
     pub(super) tasks_max: usize,
-    /// Who leads, as the masters say.
+    /// The leader as reported by the masters.
     pub(super) sight: watch::Receiver<Sight>,
-    /// Of the newest event on this link; 0 before the first.
+    /// Highest epoch seen on this link; 0 before the first event.
     pub(super) epoch: std::sync::atomic::AtomicU64,
-    /// How many calls the master takes in one request; 0 before it said so.
+    /// Maximum number of calls that the master accepts per request; 0 until it has reported one.
     pub(super) together: std::sync::atomic::AtomicU32,
 }
 
-/// How an attempt ended.
+/// How a session ended.
 pub(super) enum Ended {
-    /// There was a stream, and something on it.
+    /// The stream was opened and delivered at least one event.
     Served {
         reason: String,
-        /// The highest that was seen.
+        /// The highest epoch seen.
         epoch: u64,
     },
     Failed {
@@ -77,7 +77,7 @@ struct Stream {
 }
 
 impl Session<'_> {
-    /// Tries the current candidate until the stream ends or there is none.
+    /// Registers with the current candidate and runs until the stream ends or the attempt fails.
     pub(super) async fn run(self, candidates: &mut Candidates) -> Ended {
         let (sender, mut calls) = mpsc::channel(calls_max(self.tasks_max));
         if !self.handle.link(self.attempt, LinkNews::Open { calls: sender }).await {
@@ -86,7 +86,7 @@ impl Session<'_> {
         let here = candidates.current().to_owned();
         let opened = tokio::select! {
             opened = self.open(candidates, &mut calls) => opened,
-            leader = self.outranked_later(&here) => Err(format!("{leader} leads now")),
+            leader = self.outranked_later(&here) => Err(format!("{leader} is the new leader")),
         };
         let ended = match opened {
             Ok(stream) => {
@@ -94,14 +94,14 @@ impl Session<'_> {
                 self.observed.set_master(Some(here.clone()));
                 let reason = tokio::select! {
                     reason = self.serve(stream, &mut calls) => reason,
-                    leader = self.outranked(&here) => format!("{leader} leads now"),
+                    leader = self.outranked(&here) => format!("{leader} is the new leader"),
                 };
                 self.observed.set_master(None);
                 match self.epoch.load(Ordering::Relaxed) {
-                    // That is how a master refuses an agent, and it will do so again.
+                    // This is how a master rejects an agent, and it will do so again.
                     0 => Ended::Failed {
                         reason: format!(
-                            "{reason} before any event; if it refused this agent, its log says why"
+                            "{reason} before any event; if it rejected this agent, see the master's log"
                         ),
                     },
                     epoch => Ended::Served { reason, epoch },
@@ -113,14 +113,14 @@ impl Session<'_> {
         ended
     }
 
-    /// Likewise, for an attempt that may be about to succeed, and be somewhere else by now.
+    /// Like `outranked`, after a delay: the registration may be about to succeed, possibly at a redirect target.
     async fn outranked_later(&self, here: &str) -> String {
         tokio::time::sleep(OPEN_PATIENCE).await;
         self.outranked(here).await
     }
 
-    /// Returns who leads, once that is another master with a higher epoch than was seen on this link. A leader that is frozen or cut
-    /// off ends no stream.
+    /// Waits until another master leads with a higher epoch than this link has seen, and returns its address. This is
+    /// needed because a frozen or partitioned leader never closes the stream.
     async fn outranked(&self, here: &str) -> String {
         let mut sight = self.sight.clone();
         let is_higher =
@@ -150,12 +150,12 @@ impl Session<'_> {
             match response.status() {
                 StatusCode::OK => {
                     let id = response.headers().get(STREAM_ID).and_then(|value| value.to_str().ok());
-                    let id = id.ok_or("the stream has no id")?.to_owned();
+                    let id = id.ok_or("the response has no stream ID header")?.to_owned();
                     return Ok(Stream { url, id, response });
                 }
                 StatusCode::TEMPORARY_REDIRECT => {
                     let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
-                    let leader = location.and_then(address_of).ok_or("a redirect leads nowhere")?;
+                    let leader = location.and_then(address_of).ok_or("a redirect has no valid location")?;
                     if leader == address {
                         return Err("a master redirects to itself".to_owned());
                     }
@@ -168,10 +168,10 @@ impl Session<'_> {
                 _ => return Err(refusal(response).await),
             }
         }
-        Err("masters redirect in circles".to_owned())
+        Err("too many redirects".to_owned())
     }
 
-    /// Carries events in and calls out until either ends; says why.
+    /// Receives events and sends calls until either direction ends. Returns the reason.
     async fn serve(&self, stream: Stream, calls: &mut mpsc::Receiver<Outgoing>) -> String {
         let Stream { url, id, mut response } = stream;
         tokio::select! {
@@ -186,30 +186,31 @@ impl Session<'_> {
             match response.chunk().await {
                 Ok(Some(chunk)) => decoder.push(&chunk),
                 Ok(None) => return "the master closed the stream".to_owned(),
-                Err(error) => return format!("read the stream: {}", with_sources(&error)),
+                Err(error) => return format!("failed to read the stream: {}", with_sources(&error)),
             }
             loop {
                 let record = match decoder.next_record() {
                     Ok(Some(record)) => record,
                     Ok(None) => break,
-                    Err(error) => return format!("read the stream: {error}"),
+                    Err(error) => return format!("failed to read the stream: {error}"),
                 };
                 let event: Event = match wire::decode(MediaType::Protobuf, &record) {
                     Ok(event) => event,
-                    Err(error) => return format!("read an event: {error}"),
+                    Err(error) => return format!("failed to decode an event: {error}"),
                 };
                 self.epoch.fetch_max(event.epoch(), Ordering::Relaxed);
                 if let Some(registered) = &event.registered {
                     self.together.store(registered.calls_together(), Ordering::Relaxed);
                 }
                 if !self.handle.link(self.attempt, LinkNews::Event(Box::new(event))).await {
-                    return "the agent stops".to_owned();
+                    return "the agent is stopping".to_owned();
                 }
             }
         }
     }
 
-    /// Calls go one after the other, so that the master sees them in their order; those that wait when one leaves go with it.
+    /// Sends one request at a time, so that the master sees calls in order. Calls that are already queued are batched
+    /// into the request.
     async fn write(&self, url: &str, stream_id: &str, calls: &mut mpsc::Receiver<Outgoing>) -> String {
         let mut held = None;
         loop {
@@ -220,7 +221,7 @@ impl Session<'_> {
                     None => return "the agent left the master".to_owned(),
                 },
             };
-            // What a call takes of the room is free again when it has arrived.
+            // Hold the message budget of each call until it has been delivered.
             let Outgoing { mut call, _room } = first;
             let mut rooms = vec![_room];
             let most = self.together.load(Ordering::Relaxed) as usize;
@@ -239,7 +240,7 @@ impl Session<'_> {
             match self.post(url, Some(stream_id), body, self.timers.call_timeout).await {
                 Ok(response) if response.status() == StatusCode::ACCEPTED => {
                     if !self.handle.link(self.attempt, LinkNews::Taken(Box::new(call))).await {
-                        return "the agent stops".to_owned();
+                        return "the agent is stopping".to_owned();
                     }
                 }
                 Ok(response) => return refusal(response).await,
@@ -265,18 +266,18 @@ impl Session<'_> {
         match tokio::time::timeout(timeout, request.body(body).send()).await {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(error)) => Err(with_sources(&error)),
-            Err(_) => Err(format!("no answer within {timeout:?}")),
+            Err(_) => Err(format!("no response within {timeout:?}")),
         }
     }
 }
 
-/// Whether a call may share a request with others.
+/// Returns whether a call may be batched with others.
 fn travels(call: &Call) -> bool {
     !matches!(call.r#type(), call::Type::Register | call::Type::Attach | call::Type::Tell)
 }
 
-/// Returns how many calls may wait for the master before the link is given up. A registration is followed by an update of
-/// every task at once: were there no room for them, the link would be given up, and the next registration would end alike.
+/// Returns the capacity of the call queue; the link is dropped when it is full. A registration is followed by an update
+/// for every task at once. If those did not fit, every registration would end in a dropped link.
 fn calls_max(tasks_max: usize) -> usize {
     let calls = tasks_max.saturating_mul(UPDATES_PER_TASK).saturating_add(OTHER_CALLS);
     calls.min(tokio::sync::Semaphore::MAX_PERMITS)
@@ -286,10 +287,10 @@ async fn refusal(response: Response) -> String {
     let status = response.status();
     let text = tokio::time::timeout(Duration::from_secs(1), response.text()).await;
     let text = text.ok().and_then(Result::ok).unwrap_or_default();
-    format!("refused with {status}: {}", text.chars().take(REASON_BYTES).collect::<String>())
+    format!("rejected with {status}: {}", text.chars().take(REASON_BYTES).collect::<String>())
 }
 
-/// The text of an HTTP error says little without what caused it.
+/// Formats an HTTP error with its chain of causes, since the top-level message says little.
 fn with_sources(error: &reqwest::Error) -> String {
     let mut text = error.to_string();
     let mut source = std::error::Error::source(error);
@@ -311,7 +312,7 @@ mod tests {
 
     use super::*;
 
-    /// An agent that holds as many tasks as it may, each with an update that nobody has acknowledged.
+    /// Returns an agent with the maximum number of tasks, each with an unacknowledged update.
     fn full_agent(config: &Config) -> Agent {
         let status = v1::TaskStatus {
             state: Some(v1::TaskState::TaskFinished.into()),
@@ -333,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_a_registration_and_a_repetition_bring_finds_room() {
+    fn the_call_queue_fits_all_updates_of_a_registration_and_one_retry() {
         let config = Config::new(v1::AgentInfo::default(), "10.0.0.1", [0; 32]);
         let mut agent = full_agent(&config);
         let (sender, _calls) = mpsc::channel(calls_max(config.tasks_max));

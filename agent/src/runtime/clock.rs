@@ -1,10 +1,10 @@
-//! Reads the clocks. Nothing else in the agent does so on behalf of the core.
+//! The monotonic and wall clocks. This is the core's only source of time.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tepui_agent_core::Now;
 
-/// Monotonic milliseconds count from its making.
+/// A clock whose monotonic milliseconds count from its creation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
     start: Instant,
@@ -20,13 +20,13 @@ impl Clock {
         Now { mono_ms: milliseconds(self.start.elapsed()), wall_ms: milliseconds(wall) }
     }
 
-    /// Returns the instant at which `mono_ms` is reached; `None` if it never is.
+    /// Returns the instant of `mono_ms`, or `None` if it overflows.
     pub(crate) fn instant(&self, mono_ms: u64) -> Option<Instant> {
         self.start.checked_add(Duration::from_millis(mono_ms))
     }
 }
 
-/// Returns whole milliseconds.
+/// Converts a duration to whole milliseconds, saturating.
 pub(crate) fn milliseconds(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -1,4 +1,4 @@
-//! Carries out what the core wants. One arm per effect; the work itself is done elsewhere.
+//! Effect dispatch: hands each effect of the core to the component that performs it.
 
 use tepui_agent_core::Effect;
 use tepui_proto::tepui::agent_link::Call;
@@ -10,7 +10,7 @@ use super::observed::Count;
 use crate::containerizer::Owner;
 use crate::fail_point;
 
-/// What a message takes of the room at least, so that the number of those that wait is bounded as well.
+/// Minimum budget that a framework message takes, so that the number of queued messages is bounded too.
 const MESSAGE_KIB_MIN: usize = 64;
 
 impl EventLoop {
@@ -27,7 +27,7 @@ impl EventLoop {
             }
             Effect::Reconnect { reason } => {
                 tracing::info!(reason, "left the master");
-                // The attempt sees that nobody wants to send any more.
+                // Closing the call queue ends the session.
                 self.calls = None;
             }
             Effect::FollowMasters(masters) => {
@@ -82,7 +82,8 @@ impl EventLoop {
         let room = match &call.message {
             None => None,
             Some(message) => {
-                // Executors may say more than the master takes: what is only best effort must not cost the link.
+                // Executors can send faster than the master accepts. Drop best-effort messages rather than lose the
+                // link.
                 let kib = message.data().len().div_ceil(1024).max(MESSAGE_KIB_MIN);
                 let room = u32::try_from(kib).ok();
                 let room = room.and_then(|kib| self.message_room.clone().try_acquire_many_owned(kib).ok());
@@ -96,8 +97,10 @@ impl EventLoop {
         };
         match calls.try_send(Outgoing { call, _room: room }) {
             Ok(()) => return,
-            // A master that does not take calls as fast as they come is left: the next registration tells it everything.
-            Err(TrySendError::Full(_)) => tracing::warn!("the master does not take calls fast enough"),
+            // Disconnect from a master that cannot keep up. The next registration sends it the full state.
+            Err(TrySendError::Full(_)) => {
+                tracing::warn!("the call queue to the master is full; reconnecting")
+            }
             Err(TrySendError::Closed(_)) => {}
         }
         self.calls = None;

@@ -1,4 +1,5 @@
-//! The only owner of the core. Owns the order: one input at a time, its effects carried out before the next.
+//! The agent's event loop, which is the only owner of the core. It handles one input at a time and dispatches its
+//! effects before taking the next.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -17,10 +18,10 @@ use crate::checkpoint::Journal;
 use crate::containerizer::Containerizer;
 use crate::fail_point;
 
-/// Messages of executors that may wait for the master.
+/// Memory budget for executor messages that are queued for the master.
 const MESSAGE_ROOM_KIB: usize = 64 << 10;
 
-/// What the loop works with.
+/// The components that the event loop is built from.
 pub(crate) struct Parts {
     pub(crate) agent: Agent,
     pub(crate) messages: mpsc::Receiver<Message>,
@@ -29,7 +30,7 @@ pub(crate) struct Parts {
     pub(crate) containers: Containerizer,
     pub(crate) observed: Arc<Observed>,
     pub(crate) executors: ExecutorStreams,
-    /// Where the masters are, as they said last.
+    /// Master addresses as last reported by a master.
     pub(crate) masters: watch::Sender<Vec<String>>,
     pub(crate) stop: CancellationToken,
 }
@@ -47,14 +48,14 @@ pub(crate) struct EventLoop {
     pub(super) clock: Clock,
     pub(super) notes: Notes,
     pub(super) wake_at: Option<Instant>,
-    /// The latest attempt of the link, and where calls go while it lasts.
+    /// Number of the link's latest attempt; `calls` is its call queue while it lasts.
     attempt: u64,
     pub(super) calls: Option<mpsc::Sender<Outgoing>>,
-    /// For messages of executors that wait for the master, in KiB.
+    /// Remaining budget for executor messages queued for the master, in KiB.
     pub(super) message_room: Arc<Semaphore>,
-    /// It ended on this side, which the core has not heard yet.
+    /// The link was dropped on this side and the core has not been notified yet.
     pub(super) link_lost: bool,
-    /// The core asked to leave, with this message.
+    /// Set when the core requests a shutdown, with its message.
     pub(super) leaving: Option<String>,
 }
 
@@ -83,7 +84,7 @@ impl EventLoop {
         }
     }
 
-    /// Runs until it is told to stop or the core wants to leave; returns the core's message then.
+    /// Runs until it is stopped or the core requests a shutdown. In the latter case returns the core's message.
     ///
     /// # Errors
     /// The checkpoint can no longer be written.
@@ -137,7 +138,7 @@ impl EventLoop {
                 fail_point::pass("master-reached");
                 self.handle(Input::LinkUp).await
             }
-            // The attempt was given up meanwhile, or another has begun.
+            // The attempt has been abandoned or superseded.
             Message::Link { attempt, .. } if attempt != self.attempt || self.calls.is_none() => Ok(()),
             Message::Link { news: LinkNews::Event(event), .. } => {
                 fail_point::pass_event(&event);

@@ -1,5 +1,5 @@
-//! The open streams of executors: a number, a bounded queue and an encoding each. Owns the way from an event of the core to
-//! the body of an HTTP answer. An executor that lets its queue run full is disconnected, never waited for.
+//! Event streams to executors. Each has an ID, a bounded queue and an encoding, and feeds the core's events into an
+//! HTTP response body. An executor whose queue fills up is disconnected rather than waited for.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -18,15 +18,15 @@ use tokio_util::sync::CancellationToken;
 
 use super::Handle;
 
-/// What may wait for one executor. A launch can carry 50 MB of an executor's data.
+/// Queue limits per executor. A launch can carry 50 MB of executor data.
 const RECORDS_MAX: usize = 16_384;
 const BYTES_MAX: usize = 512 << 20;
 
-/// Access to all streams.
+/// Shared table of all executor streams.
 #[derive(Clone)]
 pub(crate) struct ExecutorStreams {
     table: Arc<Mutex<Table>>,
-    /// Each stream sends its number here once, so the number of streams bounds the queue.
+    /// Each stream sends its ID here once, so the number of streams bounds the queue.
     gone: mpsc::UnboundedSender<u64>,
 }
 
@@ -43,7 +43,7 @@ struct Outlet {
     media: MediaType,
 }
 
-/// The reading end of a stream: one record an item. Dropping it tells that the executor went away.
+/// The reading end of a stream, with one record per item. Dropping it reports that the executor disconnected.
 pub(crate) struct Inlet {
     id: u64,
     records: mpsc::Receiver<Bytes>,
@@ -52,13 +52,13 @@ pub(crate) struct Inlet {
 }
 
 impl ExecutorStreams {
-    /// Returns no streams yet, and where the numbers of those that ended come out.
+    /// Returns an empty table and a receiver for the IDs of streams that have ended.
     pub(super) fn new() -> (Self, mpsc::UnboundedReceiver<u64>) {
         let (gone, ended) = mpsc::unbounded_channel();
         (Self { table: Arc::default(), gone }, ended)
     }
 
-    /// Opens a stream whose events are written in `media`.
+    /// Opens a stream whose events are encoded as `media`.
     pub(crate) fn open(&self, executor: ExecutorKey, media: MediaType) -> (u64, Inlet) {
         let (sender, records) = mpsc::channel(RECORDS_MAX);
         let waiting = Arc::new(AtomicUsize::new(0));
@@ -70,27 +70,27 @@ impl ExecutorStreams {
         (id, Inlet { id, records, waiting, gone: self.gone.clone() })
     }
 
-    /// Queues an event; a stream that cannot take it is closed, which is told like any other end.
+    /// Queues an event. If the queue is full, closes the stream, which is reported like any other disconnect.
     pub(crate) fn push(&self, id: u64, event: &Event) {
         let mut table = self.table();
         let Some(outlet) = table.open.get(&id) else { return };
         let record = wire::encode_record(outlet.media, event);
-        // One that is too long for the queue may pass if nothing else waits.
+        // An event above the byte limit is allowed if the queue is empty.
         let (bytes, waiting) = (record.len(), outlet.waiting.load(Ordering::Relaxed));
         let fits = waiting == 0 || waiting.saturating_add(bytes) <= BYTES_MAX;
         outlet.waiting.fetch_add(bytes, Ordering::Relaxed);
         if !fits || outlet.records.try_send(record).is_err() {
-            tracing::warn!(connection = id, "an executor does not take its events");
+            tracing::warn!(connection = id, "disconnecting an executor that does not read its events");
             table.open.remove(&id);
         }
     }
 
-    /// Ends a stream after what was queued.
+    /// Closes a stream after its queued events.
     pub(crate) fn close(&self, id: u64) {
         self.table().open.remove(&id);
     }
 
-    /// Tells the core of every stream that ends, until `stop`; then ends all.
+    /// Reports every ended stream to the core until `stop` is cancelled, then closes all streams.
     pub(crate) async fn watch(
         self,
         mut ended: mpsc::UnboundedReceiver<u64>,
@@ -116,7 +116,7 @@ impl ExecutorStreams {
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        // Nothing panics while it is held, and the table would be whole even then.
+        // Nothing panics while the lock is held, and the table would be consistent even then.
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -135,7 +135,7 @@ impl Stream for Inlet {
 
 impl Drop for Inlet {
     fn drop(&mut self) {
-        // Nobody listens only if the agent stops.
+        // The receiver is only gone when the agent is stopping.
         let _unheard = self.gone.send(self.id);
     }
 }
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn events_come_in_order_and_the_end_behind_them() {
+    async fn queued_events_are_delivered_before_the_stream_closes() {
         let (streams, mut ended) = ExecutorStreams::new();
         let (id, mut inlet) = streams.open(ExecutorKey::new("f", "e"), MediaType::Json);
         streams.push(id, &event());
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_does_not_read_is_cut_off() {
+    fn an_executor_that_does_not_read_is_disconnected() {
         let (streams, mut ended) = ExecutorStreams::new();
         let (id, inlet) = streams.open(ExecutorKey::new("f", "e"), MediaType::Json);
         for _ in 0..=RECORDS_MAX {

@@ -1,4 +1,4 @@
-//! The way into the event loop. Owns the queue; a full one makes callers wait.
+//! Handle for sending messages to the event loop. Its bounded queue applies back-pressure to callers.
 
 use tepui_agent_core::{Agent, Input};
 use tepui_proto::tepui::agent_link::{Call, Event};
@@ -6,13 +6,13 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use super::ExecutorStreams;
 
-/// Messages that wait for the event loop before their senders wait.
+/// Capacity of the event loop's queue.
 const QUEUE: usize = 1024;
 
-/// What the event loop takes.
+/// A message to the event loop.
 pub(crate) enum Message {
     Input(Input),
-    /// Something happened on a link; news of an attempt that is no longer the latest is dropped.
+    /// An event on the master link. It is dropped unless it is from the latest attempt.
     Link {
         attempt: u64,
         news: LinkNews,
@@ -20,37 +20,37 @@ pub(crate) enum Message {
     Look(Box<dyn FnOnce(&Agent) + Send>),
 }
 
-/// A call on its way to the master, with its share of the room for messages, if it is one.
+/// A call queued for the master. An executor message also holds its share of the message budget.
 pub(crate) struct Outgoing {
     pub(crate) call: Call,
     pub(crate) _room: Option<OwnedSemaphorePermit>,
 }
 
-/// What happens on a link.
+/// An event on the master link.
 pub(crate) enum LinkNews {
-    /// A master can be tried; calls go out this way, the first one must be REGISTER or ATTACH.
+    /// A new attempt has started. Calls go into this queue, and the first must be REGISTER or ATTACH.
     Open {
         calls: mpsc::Sender<Outgoing>,
     },
     Event(Box<Event>),
-    /// The master has answered this call, which may have others with it.
+    /// The master has accepted this call and any calls batched with it.
     Taken(Box<Call>),
-    /// The master does not take ATTACH.
+    /// The master rejected re-registration by ATTACH.
     AttachRefused,
     Closed,
 }
 
-/// Gives others access to the event loop.
+/// Cloneable handle to the event loop.
 #[derive(Clone)]
 pub(crate) struct Handle {
     messages: mpsc::Sender<Message>,
     executors: ExecutorStreams,
 }
 
-/// What comes out of a handle's queues; whoever made it has to empty them.
+/// The receiving ends of a handle's queues. The creator of the handle must drain them.
 pub(crate) struct Queues {
     pub(crate) messages: mpsc::Receiver<Message>,
-    /// Numbers of executors' streams that ended.
+    /// IDs of executor streams that have ended.
     pub(crate) ended_streams: mpsc::UnboundedReceiver<u64>,
 }
 
@@ -61,29 +61,30 @@ impl Handle {
         (Self { messages, executors }, Queues { messages: receiver, ended_streams })
     }
 
-    /// Returns the streams on which executors listen.
+    /// Returns the executor event streams.
     pub(crate) fn executors(&self) -> &ExecutorStreams {
         &self.executors
     }
 
-    /// Hands an input over; lost if the agent stops.
+    /// Sends an input to the core. It is dropped if the agent is stopping.
     pub(crate) async fn input(&self, input: Input) {
         self.send(Message::Input(input)).await;
     }
 
-    /// Returns `false` if the agent stops.
+    /// Sends a link event. Returns `false` if the agent is stopping.
     pub(crate) async fn link(&self, attempt: u64, news: LinkNews) -> bool {
         self.send(Message::Link { attempt, news }).await
     }
 
-    /// Returns what `look` sees, or `None` if the agent stops. It runs in the event loop and must be quick.
+    /// Runs `look` on the core and returns its result, or `None` if the agent is stopping. It runs in the event loop
+    /// and must be quick.
     pub(crate) async fn look<T: Send + 'static>(
         &self,
         look: impl FnOnce(&Agent) -> T + Send + 'static,
     ) -> Option<T> {
         let (sender, receiver) = oneshot::channel();
         let message = Message::Look(Box::new(move |agent: &Agent| {
-            // The asker may have given up.
+            // The caller may have stopped waiting.
             let _unheard = sender.send(look(agent));
         }));
         self.send(message).await;

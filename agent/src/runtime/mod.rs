@@ -1,4 +1,4 @@
-//! What makes the core run: the event loop that owns it, the way into that loop, the clock, and what was seen on the way.
+//! Runtime around the core: the event loop that owns it, the handle to that loop, the clock, logging and counters.
 
 mod clock;
 mod effects;

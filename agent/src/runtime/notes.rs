@@ -1,10 +1,10 @@
-//! What the core notes, in the log. Owns that executors and frameworks cannot fill it: of notes that they cause as often as they like a
-//! few lines a second are written, and the number of the others.
+//! Logs the core's notes. Notes that executors and frameworks can trigger at any rate are limited to a few lines per
+//! second, plus a count of those suppressed, so that they cannot flood the log.
 
 use tepui_agent_core::Note;
 use tepui_proto::lines::Lines;
 
-/// Enough to see who it is.
+/// Enough to identify the source of a flood.
 const LINES_PER_SECOND: u32 = 10;
 
 pub(super) struct Notes {
@@ -17,7 +17,7 @@ impl Notes {
         Self { updates: Lines::new(LINES_PER_SECOND), messages: Lines::new(LINES_PER_SECOND) }
     }
 
-    /// Writes a note, if there is room for one of its kind.
+    /// Logs a note, unless its kind is over the rate limit.
     pub(super) fn write(&mut self, note: &Note, now_ms: u64) {
         self.catch_up(now_ms);
         if self.lines(note).is_none_or(|lines| lines.pass(now_ms)) {
@@ -25,20 +25,20 @@ impl Notes {
         }
     }
 
-    /// Tells how many were left out in a second that is over.
+    /// Logs how many notes were suppressed in a second that has ended.
     pub(super) fn catch_up(&mut self, now_ms: u64) {
         if let Some(more) = self.updates.left_out(now_ms) {
             tracing::warn!(
                 more,
-                "executors report of tasks that they do not run, more often than is written here"
+                "suppressed log lines about executor updates for tasks that they do not run"
             );
         }
         if let Some(more) = self.messages.left_out(now_ms) {
-            tracing::warn!(more, "messages are dropped, more often than is written here");
+            tracing::warn!(more, "suppressed log lines about dropped messages");
         }
     }
 
-    /// Only of what peers can bring about at any pace.
+    /// Returns the rate limiter for a note. Only notes that peers can trigger at any rate have one.
     fn lines(&mut self, note: &Note) -> Option<&mut Lines> {
         match note {
             Note::UpdateRefused { .. } => Some(&mut self.updates),
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_refused_updates_is_a_few_lines_and_a_count() {
+    fn a_flood_of_rejected_updates_logs_a_few_lines_and_a_count() {
         let log = Log::default();
         let writer = log.clone();
         let subscriber =

@@ -1,5 +1,5 @@
-//! What a running agent sees and its core does not keep: what happened so far in numbers, the master that it is with, whether
-//! the recovery is over. Written by the runtime, read by the endpoints. Decides nothing.
+//! Runtime state that the core does not keep: event counters, the current master, and whether recovery has finished.
+//! The runtime writes it and the HTTP endpoints read it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,7 +10,7 @@ use tepui_agent_core::{Effect, Input, Note};
 use tepui_proto::v1::TaskState;
 use tokio::sync::watch;
 
-/// What is counted since the start of this process.
+/// Counters since the start of this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Count {
     TasksFinished,
@@ -21,11 +21,11 @@ pub(crate) enum Count {
     TasksDropped,
     TasksGone,
     StatusUpdates,
-    /// Of executors: refused, or about tasks that they do not run.
+    /// Executor updates that were rejected or were about tasks that the executor does not run.
     InvalidUpdates,
-    /// Between frameworks and executors, passed on.
+    /// Messages forwarded between frameworks and executors.
     Messages,
-    /// Nobody was there to take them.
+    /// Messages that could not be delivered.
     DroppedMessages,
     LaunchErrors,
     ExecutorsTerminated,
@@ -34,7 +34,7 @@ pub(crate) enum Count {
 }
 
 impl Count {
-    /// All of them, in the order of their places.
+    /// All counters, in index order.
     pub(crate) const ALL: [Self; 15] = [
         Self::TasksFinished,
         Self::TasksFailed,
@@ -67,14 +67,14 @@ impl Count {
     }
 }
 
-/// Shared by all parts of one agent.
+/// Counters and status shared by all components of an agent.
 pub(crate) struct Observed {
     counts: [AtomicU64; Count::ALL.len()],
     recovered: AtomicBool,
     recovery_ms: AtomicU64,
     started: Instant,
     master: ArcSwapOption<String>,
-    /// Rises whenever a task changes its state, or an executor does.
+    /// Incremented whenever a task or an executor changes state.
     changes: watch::Sender<u64>,
 }
 
@@ -102,7 +102,7 @@ impl Observed {
         self.counts[what as usize].fetch_add(number, Ordering::Relaxed);
     }
 
-    /// The tasks of an earlier run are known: the agent can be asked about them.
+    /// Marks recovery as finished, so that endpoints can serve requests about tasks.
     pub(crate) fn set_recovered(&self) {
         self.recovery_ms.store(super::milliseconds(self.started.elapsed()), Ordering::Relaxed);
         self.recovered.store(true, Ordering::Release);
@@ -112,12 +112,12 @@ impl Observed {
         self.recovered.load(Ordering::Acquire)
     }
 
-    /// How long the recovery took.
+    /// Returns how long recovery took.
     pub(crate) fn recovery(&self) -> Duration {
         Duration::from_millis(self.recovery_ms.load(Ordering::Relaxed))
     }
 
-    /// `host:port` of the master that took the registration; `None` while there is none.
+    /// Sets the `host:port` of the master that accepted the registration, or `None` while there is none.
     pub(crate) fn set_master(&self, address: Option<String>) {
         self.master.store(address.map(Arc::new));
     }
@@ -126,7 +126,7 @@ impl Observed {
         self.master.load_full()
     }
 
-    /// Wakes with every change of the state of a task or an executor.
+    /// Returns a watch that fires on every state change of a task or an executor.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
@@ -142,7 +142,7 @@ impl Observed {
     }
 
     pub(super) fn see_effect(&self, effect: &Effect) {
-        // Those to the master are counted where they find room or not.
+        // Messages to the master are counted where they are queued or dropped.
         if let Effect::ToExecutor { event, .. } = effect
             && event.message.is_some()
         {
@@ -178,14 +178,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_count_has_its_own_place() {
+    fn every_counter_has_its_own_index() {
         for (place, count) in Count::ALL.into_iter().enumerate() {
             assert_eq!(count as usize, place);
         }
     }
 
     #[test]
-    fn ends_of_tasks_are_counted_and_announced() {
+    fn terminal_task_states_are_counted_and_notify_watchers() {
         let observed = Observed::new();
         let mut changes = observed.changes();
         let note = |state| Note::TaskState { task: TaskKey::new("f", "t"), state };

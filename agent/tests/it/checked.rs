@@ -1,4 +1,4 @@
-//! Checks and health checks of commands that run.
+//! Tests of checks and health checks of running commands.
 
 use std::fs;
 
@@ -25,12 +25,12 @@ fn quick() -> v1::HealthCheck {
 }
 
 #[tokio::test]
-async fn a_command_looks_from_inside_the_container() {
+async fn a_check_command_runs_inside_the_container() {
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
     master.registration(1).await;
     let mut task = shell("t", "sleep 1000");
-    // It sees the sandbox and the variables of the task.
+    // The check sees the task's sandbox and environment.
     task.health_check = Some(v1::HealthCheck { command: Some(command("test -e $MESOS_TASK_ID")), ..quick() });
     let status = v1::check_info::Command { command: Some(command("exit $(cat code)")) };
     let check = v1::CheckInfo {
@@ -64,7 +64,7 @@ async fn a_command_looks_from_inside_the_container() {
 }
 
 #[tokio::test]
-async fn who_does_not_answer_is_killed() {
+async fn a_task_that_fails_its_health_check_is_killed() {
     let port = u32::from(tepui_testkit::reserve_port());
     let master = Master::start().await;
     let _rig = Rig::start(&master).await;

@@ -1,4 +1,4 @@
-//! Commands from launch to end.
+//! Tests of command tasks, from launch to termination.
 
 use std::fs;
 use std::time::{Duration, SystemTime};
@@ -12,7 +12,7 @@ use crate::master::{Master, PATIENCE, shell};
 use crate::rig::{Rig, wait_for};
 
 #[tokio::test]
-async fn a_command_runs_in_its_sandbox_and_its_end_is_told() {
+async fn a_command_runs_in_its_sandbox_and_its_exit_is_reported() {
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
     let register = master.registration(1).await;
@@ -91,7 +91,7 @@ async fn the_arguments_are_the_whole_of_argv() {
     let command = task.command.as_mut().unwrap();
     command.shell = Some(false);
     command.arguments = ["my name", "-c", "echo $0 $1", "$HOME"].map(str::to_owned).to_vec();
-    // With -c the word behind the line is the name that the line sees.
+    // With `-c`, the first argument after the script becomes `$0` and the next one `$1`.
     command.arguments.push("second word".to_owned());
     master.run(task, 1).await;
     master.update("t1", State::TaskFinished).await;
@@ -99,7 +99,7 @@ async fn the_arguments_are_the_whole_of_argv() {
 }
 
 #[tokio::test]
-async fn failures_are_told_with_their_reason() {
+async fn failures_are_reported_with_their_reason() {
     let master = Master::start().await;
     let _rig = Rig::start(&master).await;
     master.registration(1).await;
@@ -126,11 +126,11 @@ async fn failures_are_told_with_their_reason() {
 }
 
 #[tokio::test]
-async fn a_command_that_dies_of_a_real_time_signal_has_ended() {
+async fn death_by_a_real_time_signal_is_reported() {
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
     master.registration(1).await;
-    // By number, as not every shell knows the names: the first, and the last.
+    // The first and last real-time signal, by number because not every shell knows their names.
     for (seq, signal) in [(1, 34), (2, 64)] {
         let task = format!("t{signal}");
         master.run(shell(&task, &format!("kill -{signal} $$")), seq).await;
@@ -151,24 +151,24 @@ async fn the_age_of_a_sandbox_begins_with_the_end_of_its_command() {
     assert!(fs::metadata(rig.sandbox("t1").join("stdout")).unwrap().modified().unwrap() < old());
 }
 
-/// An instant after those that a test gives to files, and before the test.
+/// Returns a time after the mtimes that the tests set, but before the test run.
 fn old() -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(2000)
 }
 
 #[tokio::test]
-async fn what_a_command_leaves_behind_ends_with_it() {
+async fn leftover_processes_are_killed_when_a_command_exits() {
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
     master.registration(1).await;
-    // One child stays in the group, another goes into a session of its own.
+    // One child stays in the process group, and another starts its own session.
     master.run(shell("t1", "sleep 1000 & setsid sleep 1000 & sleep 0.1; exit 0"), 1).await;
     master.update("t1", State::TaskFinished).await;
-    assert!(rig.processes().is_empty(), "all of it is gone when the end is told");
+    assert!(rig.processes().is_empty(), "no process is left when the terminal update is sent");
 }
 
 #[tokio::test]
-async fn many_commands_at_once_all_end() {
+async fn many_concurrent_commands_all_finish() {
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
     master.registration(1).await;

@@ -1,4 +1,5 @@
-//! Those who connect and do nothing, or too often: they are turned away, and nobody else notices.
+//! Tests of connection limits and timeouts: slow, idle and excess connections are closed without affecting other
+//! clients.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -15,7 +16,7 @@ use crate::rig::Rig;
 
 const HEALTH: &[u8] = b"GET /health HTTP/1.1\r\nhost: x\r\n\r\n";
 
-/// An agent with an executor that has subscribed, so that its stream is open.
+/// Starts an agent with a subscribed executor, whose event stream is open.
 async fn with_executor(change: impl FnOnce(&mut Config)) -> (Master, Rig, Executor) {
     let master = Master::start().await;
     let rig = Rig::start_with(vec![master.address.clone()], change).await;
@@ -33,7 +34,7 @@ fn connect(address: &str) -> TcpStream {
     stream
 }
 
-/// Returns whether a request over this connection is answered; it stays open.
+/// Returns whether a request on this connection gets a response. The connection stays open.
 fn is_answered(stream: &mut TcpStream) -> bool {
     let mut head = Vec::new();
     let _cut = stream.write_all(HEALTH);
@@ -43,7 +44,11 @@ fn is_answered(stream: &mut TcpStream) -> bool {
             Ok(1) => head.extend_from_slice(&byte),
             Ok(_) => return false,
             Err(error) => {
-                assert_ne!(error.kind(), std::io::ErrorKind::WouldBlock, "no answer, and no end");
+                assert_ne!(
+                    error.kind(),
+                    std::io::ErrorKind::WouldBlock,
+                    "the agent neither responded nor closed"
+                );
                 return false;
             }
         }
@@ -52,26 +57,26 @@ fn is_answered(stream: &mut TcpStream) -> bool {
     true
 }
 
-/// Waits for the other side to end the connection; returns how long that took.
+/// Waits for the peer to close the connection and returns how long that took.
 fn ends(mut stream: TcpStream) -> Duration {
     let start = Instant::now();
     let mut rest = Vec::new();
     if let Err(error) = stream.read_to_end(&mut rest) {
-        assert_ne!(error.kind(), std::io::ErrorKind::WouldBlock, "it is never ended");
+        assert_ne!(error.kind(), std::io::ErrorKind::WouldBlock, "the connection was never closed");
     }
     start.elapsed()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flood_of_connections_harms_nobody_who_is_there() {
+async fn a_connection_flood_does_not_affect_existing_connections() {
     let (_master, rig, mut executor) = with_executor(|config| config.connections_max = 12).await;
     let address = rig.address.clone();
-    // Over a connection of its own, which stays.
+    // This uses its own connection, which stays open.
     executor.report("t1", State::TaskRunning).await;
     let mut early = connect(&address);
     assert!(is_answered(&mut early));
     let flood: Vec<TcpStream> = (0..100).map(|_| connect(&address)).collect();
-    // The first that come too late are ended without an answer; the others hold what is free.
+    // Connections over the limit are closed without a response; the others take the free slots.
     let mut refused = 0;
     let mut held = Vec::new();
     for mut stream in flood {
@@ -81,26 +86,27 @@ async fn a_flood_of_connections_harms_nobody_who_is_there() {
             refused += 1;
         }
     }
-    assert!((1..12).contains(&held.len()) && refused >= 88, "{} held, {refused} refused", held.len());
-    // Who was there goes on, over what was open.
+    assert!((1..12).contains(&held.len()) && refused >= 88, "{} held, {refused} rejected", held.len());
+    // Existing connections keep working.
     assert!(is_answered(&mut early));
     executor.report("t1", State::TaskRunning).await;
-    // There is room again as soon as somebody leaves.
+    // New connections are accepted as soon as others close.
     drop(held);
     let deadline = Instant::now() + PATIENCE;
     while !is_answered(&mut connect(&address)) {
-        assert!(Instant::now() < deadline, "no room");
+        assert!(Instant::now() < deadline, "new connections are still rejected");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn half_a_head_is_cut_off_and_an_idle_connection_is_not() {
+async fn the_header_timeout_closes_partial_requests_but_not_idle_connections() {
     let head = Duration::from_millis(400);
     let (_master, rig, mut executor) = with_executor(|config| config.timers.head_timeout = head).await;
     let address = rig.address.clone();
     let mut idle = connect(&address);
     assert!(is_answered(&mut idle));
-    // Nothing at all; a part of a head, of the first bytes that tell the protocol, and of one that never ends.
+    // Send nothing, a partial request line, unterminated headers, and only the HTTP/2 preface. Then a partial second
+    // request, and headers that never end.
     let mut cut = vec![connect(&address)];
     for part in [&b"GET"[..], &HEALTH[..HEALTH.len() - 2], b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"] {
         let mut stream = connect(&address);
@@ -124,22 +130,22 @@ async fn half_a_head_is_cut_off_and_an_idle_connection_is_not() {
         ends(stream);
     }
     let mut end = [0];
-    assert!(!matches!(dripping.read(&mut end), Ok(1)), "bytes that are no head win no time");
+    assert!(!matches!(dripping.read(&mut end), Ok(1)), "trickled bytes must not extend the timeout");
     drop(dripping);
     assert!(dripper.join().unwrap() < PATIENCE);
-    // All of them took longer than a head may; what is open and whole does not mind.
+    // More than the header timeout has passed, but connections without a partial request are unaffected.
     assert!(is_answered(&mut idle), "an idle connection has another timer");
     executor.report("t1", State::TaskRunning).await;
     assert_eq!(rig.get("/health").await.0, 200);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_that_is_not_used_any_more_ends_and_a_stream_does_not() {
+async fn the_idle_timeout_closes_idle_connections_but_not_streams() {
     let (_master, rig, mut executor) =
         with_executor(|config| config.timers.idle_timeout = Duration::from_millis(300)).await;
     let mut idle = connect(&rig.address);
     assert!(is_answered(&mut idle));
     ends(idle);
-    // The executor's stream was silent for longer than that.
+    // The executor's stream has been silent for longer than the idle timeout.
     executor.report("t1", State::TaskRunning).await;
 }

@@ -1,4 +1,4 @@
-//! The agent's own endpoints.
+//! Tests of the agent's HTTP endpoints.
 
 use std::os::unix::fs::symlink;
 
@@ -8,7 +8,7 @@ use tepui_proto::v1::TaskState as State;
 use crate::master::{Master, shell};
 use crate::rig::{Rig, lines, wait_for};
 
-/// An agent with one task that has said `hello` and runs on.
+/// Starts an agent with one task that has printed `hello` and keeps running.
 async fn with_task() -> (Master, Rig) {
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
@@ -56,7 +56,7 @@ async fn the_agent_describes_itself() {
 }
 
 #[tokio::test]
-async fn a_refused_call_is_told_what_is_not_known() {
+async fn a_rejection_names_the_unknown_type_or_framework() {
     let (_master, rig) = with_task().await;
     let ids = r#""framework_id":{"value":"f-9"},"executor_id":{"value":"e"}"#;
     for (path, body, named) in [
@@ -73,7 +73,7 @@ async fn a_refused_call_is_told_what_is_not_known() {
 }
 
 #[tokio::test]
-async fn the_process_tells_of_its_host_and_its_log_and_gives_help() {
+async fn host_statistics_log_level_and_help_are_served() {
     let (_master, rig) = with_task().await;
     let host = rig.get_json("/system/stats.json").await;
     for name in ["cpus_total", "avg_load_1min", "avg_load_5min", "avg_load_15min", "mem_total_bytes"] {
@@ -91,7 +91,7 @@ async fn the_process_tells_of_its_host_and_its_log_and_gives_help() {
 }
 
 #[tokio::test]
-async fn sandboxes_are_read_and_nothing_else() {
+async fn only_files_in_sandboxes_can_be_read() {
     let (_master, rig) = with_task().await;
     let run = "/frameworks/fw/executors/t1/runs/latest";
     let read = |rest: &str| format!("/files/read?path={run}/{rest}");
@@ -137,14 +137,14 @@ async fn sandboxes_are_read_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn old_pages_get_their_forms() {
+async fn legacy_endpoints_support_jsonp_and_any_method() {
     let (_master, rig) = with_task().await;
     let (status, headers, body) = rig.get("/state?jsonp=angular.callbacks._0").await;
     assert_eq!((status, headers["content-type"].as_bytes()), (200, &b"text/javascript"[..]));
     let inner = body.strip_prefix(b"angular.callbacks._0(").and_then(|rest| rest.strip_suffix(b");"));
     assert!(serde_json::from_slice::<serde_json::Value>(inner.unwrap()).is_ok());
     assert_eq!(rig.get("/state?jsonp=alert(1)").await.1["content-type"], "application/json");
-    // Reads do not mind how they are asked.
+    // Read endpoints accept any method.
     for method in [reqwest::Method::POST, reqwest::Method::PUT, reqwest::Method::DELETE] {
         let request = rig.client.request(method, format!("http://{}/flags", rig.address));
         let flags: serde_json::Value = request.send().await.unwrap().json().await.unwrap();
@@ -163,7 +163,7 @@ async fn old_pages_get_their_forms() {
 }
 
 #[tokio::test]
-async fn long_answers_are_compressed_for_those_who_ask() {
+async fn long_responses_are_compressed_if_the_client_accepts_gzip() {
     use std::io::Read;
     let (_master, rig) = with_task().await;
     let zeros = rig.sandbox("t1").join("zeros");
@@ -193,7 +193,7 @@ async fn long_answers_are_compressed_for_those_who_ask() {
 }
 
 #[tokio::test]
-async fn the_agents_log_is_read_where_it_has_a_file() {
+async fn the_agents_log_file_is_served() {
     let master = Master::start().await;
     let folder = tempfile::tempdir().unwrap();
     let log = folder.path().join("agent.log");

@@ -1,4 +1,4 @@
-//! An executor as the agent sees it: a process that does nothing, and this test, which speaks for it.
+//! Test executor: the agent launches an idle process, and the test makes the executor API calls on its behalf.
 
 use std::collections::VecDeque;
 
@@ -11,7 +11,7 @@ use v1::task_status::Source;
 
 use crate::master::{PATIENCE, framework};
 
-/// The task `task` of the executor `executor`, whose process runs a shell line.
+/// Returns a task for a custom executor whose process runs the shell command `line`.
 pub(crate) fn task(task: &str, executor: &str, line: &str) -> v1::TaskInfo {
     v1::TaskInfo {
         name: Some(task.to_owned()),
@@ -37,7 +37,7 @@ pub(crate) struct Executor {
     decoder: Decoder,
     waiting: VecDeque<Event>,
     uuids: u8,
-    /// Shown with every call.
+    /// Bearer token sent with every call.
     pub(crate) token: Option<String>,
 }
 
@@ -77,12 +77,12 @@ impl Executor {
         request.body(call.encode_to_vec()).send().await.unwrap()
     }
 
-    /// Sends a call; returns the status of the answer.
+    /// Sends a call and returns the response status.
     pub(crate) async fn post(&self, call: &Call) -> u16 {
         self.send(call).await.status().as_u16()
     }
 
-    /// Subscribes as soon as the agent knows the executor; takes the SUBSCRIBED.
+    /// Subscribes as soon as the agent knows the executor, and returns the SUBSCRIBED event.
     pub(crate) async fn subscribe(&mut self, subscribe: call::Subscribe) -> event::Subscribed {
         self.open(subscribe).await;
         self.next(event::Type::Subscribed).await.subscribed.unwrap()
@@ -100,7 +100,9 @@ impl Executor {
                 tokio::time::sleep(std::time::Duration::from_millis(5)).await;
             }
         };
-        let response = tokio::time::timeout(PATIENCE, opening).await.expect("the executor is known");
+        let response = tokio::time::timeout(PATIENCE, opening)
+            .await
+            .expect("the agent should know the executor in time");
         assert_eq!(response.headers()["content-type"], "application/x-protobuf");
         assert!(!response.headers().contains_key("mesos-stream-id"));
         self.response = Some(response);
@@ -122,12 +124,12 @@ impl Executor {
                 }
             }
         };
-        tokio::time::timeout(PATIENCE, reading).await.expect("the agent says what is waited for")
+        tokio::time::timeout(PATIENCE, reading).await.expect("the agent should send an event in time")
     }
 
-    /// Returns the next event, which must be of this kind.
+    /// Returns the next event, which must be of this type.
     pub(crate) async fn next(&mut self, kind: event::Type) -> Event {
-        let event = self.event().await.expect("the stream goes on");
+        let event = self.event().await.expect("the stream should still be open");
         assert_eq!(event.r#type(), kind, "{event:?}");
         event
     }
@@ -150,7 +152,7 @@ impl Executor {
         assert_eq!(self.post(&call).await, 202);
     }
 
-    /// Reports a state, and waits until that is acknowledged.
+    /// Reports a task state and waits for the acknowledgement.
     pub(crate) async fn report(&mut self, task: &str, state: v1::TaskState) {
         let status = self.status(task, state);
         let uuid = status.uuid.clone();

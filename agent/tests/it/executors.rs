@@ -1,4 +1,4 @@
-//! Custom executors with real processes.
+//! Tests of custom executors, with real processes.
 
 use std::fs;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::executor::{Executor, task};
 use crate::master::{Master, framework};
 use crate::rig::{Rig, lines, wait_for};
 
-/// Lives until it is told to end by a file, or killed.
+/// Runs until the file `go` exists or it is killed.
 const LINGER: &str = "env > env.txt; echo started > started; until [ -e go ]; do sleep 0.02; done; exit 3";
 
 fn executor_id(executor: &str) -> Option<v1::ExecutorId> {
@@ -22,7 +22,7 @@ fn executor_id(executor: &str) -> Option<v1::ExecutorId> {
 }
 
 #[tokio::test]
-async fn an_executor_runs_tasks_and_its_end_is_told() {
+async fn an_executor_runs_tasks_and_its_exit_is_reported() {
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
     master.registration(1).await;
@@ -30,7 +30,7 @@ async fn an_executor_runs_tasks_and_its_end_is_told() {
     master.run(wanted.clone(), 1).await;
     let mut executor = Executor::new(&rig.address, "e");
     let subscribed = executor.subscribe(call::Subscribe::default()).await;
-    assert_eq!(subscribed.executor_info, wanted.executor, "as the framework gave it, data and all");
+    assert_eq!(subscribed.executor_info, wanted.executor, "unchanged, including its data");
     assert_eq!(subscribed.framework_info.unwrap().id, framework().id);
     assert_eq!(subscribed.agent_info.unwrap().id.unwrap().value(), "master-S0");
     let launched = executor.next(event::Type::Launch).await.launch.unwrap();
@@ -45,14 +45,14 @@ async fn an_executor_runs_tasks_and_its_end_is_told() {
     assert_eq!(container.container_id, subscribed.container_id);
     assert_eq!(container.network_infos.len(), 1);
 
-    // A second task of the same executor: one process.
+    // A second task of the same executor uses the same process.
     master.run(task("t2", "e", LINGER), 2).await;
     executor.next(event::Type::Launch).await;
     executor.report("t2", State::TaskRunning).await;
     executor.report("t2", State::TaskFinished).await;
     master.update("t2", State::TaskFinished).await;
 
-    // It is still there without a task of its own to do, and so is t1.
+    // The executor and t1 are still running. Now let the executor exit.
     fs::write(rig.sandbox("e").join("go"), "").unwrap();
     let failed = master.update("t1", State::TaskFailed).await;
     assert_eq!((failed.source(), failed.reason()), (Source::Agent, Reason::ExecutorTerminated));
@@ -121,7 +121,7 @@ async fn messages_kills_and_shutdown_reach_an_executor() {
     executor.report("t1", State::TaskKilled).await;
     master.update("t1", State::TaskKilled).await;
 
-    // Without a task it goes on, until it is told to end; one that does not listen is forced.
+    // An executor without tasks runs until it is shut down. One that ignores the shutdown is killed.
     let mut wanted = task("t2", "quick", "trap '' TERM; echo > deaf; while :; do sleep 0.1; done");
     let period = v1::DurationInfo { nanoseconds: Some(50_000_000) };
     wanted.executor.as_mut().unwrap().shutdown_grace_period = Some(period);
@@ -137,12 +137,12 @@ async fn messages_kills_and_shutdown_reach_an_executor() {
     assert_eq!(master.update("t2", State::TaskFailed).await.reason(), Reason::ExecutorTerminated);
     let exited = master.call(link_call::Type::ExecutorExited).await.executor_exited.unwrap();
     assert_eq!((exited.status(), exited.executor_id), (9, executor_id("quick")));
-    // The other one has not heard of it.
+    // The other executor is unaffected.
     assert_eq!(executor.post(&executor.call(call::Type::Heartbeat)).await, 202);
 }
 
 #[tokio::test]
-async fn one_that_never_subscribes_is_destroyed() {
+async fn an_executor_that_never_subscribes_is_destroyed() {
     let master = Master::start().await;
     let rig = Rig::start_with(vec![master.address.clone()], |config| {
         config.timers.executor_registration_timeout = Duration::from_millis(300);
@@ -153,7 +153,7 @@ async fn one_that_never_subscribes_is_destroyed() {
     let failed = master.update("t1", State::TaskFailed).await;
     assert_eq!(failed.reason(), Reason::ExecutorRegistrationTimeout);
     assert!(rig.processes().is_empty());
-    // One that cannot even be started.
+    // An executor that cannot be started at all.
     let mut wanted = task("t2", "none", "/no/such/program");
     wanted.executor.as_mut().unwrap().command.as_mut().unwrap().shell = Some(false);
     master.run(wanted, 2).await;
@@ -162,13 +162,13 @@ async fn one_that_never_subscribes_is_destroyed() {
 }
 
 #[tokio::test]
-async fn calls_are_refused_in_the_order_of_the_protocol() {
+async fn calls_are_validated_in_the_order_of_the_protocol() {
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
     master.registration(1).await;
     let mut executor = Executor::new(&rig.address, "e");
     let message = executor.call(call::Type::Message);
-    assert_eq!(executor.post(&message).await, 400, "no message in it");
+    assert_eq!(executor.post(&message).await, 400, "missing message field");
     let update = executor.status("t1", State::TaskRunning);
     let update = v1::executor::Call {
         update: Some(call::Update { status: Some(update) }),
@@ -189,7 +189,7 @@ async fn calls_are_refused_in_the_order_of_the_protocol() {
 
     let url = format!("http://{}/slave(1)/api/v1/executor", rig.address);
     assert_eq!(rig.client.get(&url).send().await.unwrap().status(), 405);
-    assert_eq!(rig.client.post(&url).body("{}").send().await.unwrap().status(), 400, "no type of content");
+    assert_eq!(rig.client.post(&url).body("{}").send().await.unwrap().status(), 400, "no content type");
     let json = |accept: &'static str, body: String| {
         let request =
             rig.client.post(&url).header("content-type", "application/json").header("accept", accept);
@@ -199,7 +199,7 @@ async fn calls_are_refused_in_the_order_of_the_protocol() {
     let subscribe =
         r#"{"type":"SUBSCRIBE","framework_id":{"value":"fw"},"executor_id":{"value":"e"}}"#.to_owned();
     assert_eq!(json("text/html", subscribe.clone()).await.unwrap().status(), 406);
-    // What a call says comes before the answer that is wanted, and that before whom it speaks for.
+    // The call is validated before `Accept`, and `Accept` before the framework and executor IDs.
     let nameless = r#"{"type":"SUBSCRIBE","framework_id":{"value":"fw"}}"#.to_owned();
     assert_eq!(json("text/html", nameless).await.unwrap().status(), 400);
     let stranger = subscribe.replace("\"fw\"", "\"nobody\"");
@@ -209,22 +209,22 @@ async fn calls_are_refused_in_the_order_of_the_protocol() {
     assert_eq!(
         json("text/html", heartbeat).await.unwrap().status(),
         202,
-        "of anybody, and no answer is wanted"
+        "a heartbeat is accepted from any executor and with any Accept header"
     );
     let plain = rig.client.post(&url).header("content-type", "text/plain").body("x").send();
     assert_eq!(plain.await.unwrap().status(), 415);
-    // Without the member `subscribe`, as one client does; and in JSON, because that is what nobody asks for.
+    // Omit the `subscribe` field, as one client does. The default response encoding is JSON.
     let response = json("*/*", subscribe).await.unwrap();
     assert_eq!(
         (response.status().as_u16(), &response.headers()["content-type"]),
         (200, &"application/json".parse().unwrap())
     );
 
-    // A second stream ends the first.
+    // A second subscription closes the first stream.
     executor.subscribe(call::Subscribe::default()).await;
     let rest = tokio::time::timeout(crate::master::PATIENCE, response.text()).await.unwrap().unwrap();
     assert!(rest.contains("\"type\":\"LAUNCH\""), "{rest}");
-    // Some clients compare ids with what they know, member by member.
+    // Some clients compare IDs field by field with their own.
     let mut decoder = tepui_proto::recordio::Decoder::new(1 << 20);
     decoder.push(rest.as_bytes());
     let first = decoder.next_record().unwrap().unwrap();
@@ -257,7 +257,7 @@ async fn a_checkpointing_executor_survives_its_agent() {
 
     rig.start_agent(|config| config.timers.executor_reregistration_timeout = Duration::from_secs(15)).await;
     let registered = master.registration(2).await;
-    assert!(processes.iter().any(|pid| rig.processes().contains(pid)), "the same ones");
+    assert!(processes.iter().any(|pid| rig.processes().contains(pid)), "the same processes still run");
     assert_eq!((registered.tasks.len(), registered.executors.len()), (1, 1));
     assert!(registered.executors[0].executor.as_ref().unwrap().data.is_none());
     let mut again = Executor::new(&rig.address, "e");
@@ -267,7 +267,7 @@ async fn a_checkpointing_executor_survives_its_agent() {
         ..again.call(call::Type::Update)
     };
     assert_eq!(again.post(&early).await, 503, "it has not subscribed to the new agent");
-    // Until all are back, nobody who is not known hears a last word.
+    // Until all executors have resubscribed, other calls from unknown executors get a retryable status.
     let other = Executor::new(&rig.address, "other");
     let message = call::Message { data: Some(Bytes::from_static(b"x")) };
     let unknown = v1::executor::Call { message: Some(message), ..other.call(call::Type::Message) };
@@ -282,7 +282,7 @@ async fn a_checkpointing_executor_survives_its_agent() {
     let resubscribed = again.subscribe(unacknowledged).await;
     assert_eq!(resubscribed.container_id, subscribed.container_id);
     assert_eq!(resubscribed.executor_info, subscribed.executor_info, "with its data");
-    assert_eq!(other.post(&unknown).await, 400, "all are back");
+    assert_eq!(other.post(&unknown).await, 400, "all executors have resubscribed");
     assert_eq!(master.update("t1", State::TaskFinished).await.uuid(), &[200; 16][..]);
     again.next(event::Type::Acknowledged).await;
     fs::write(rig.sandbox("e").join("go"), "").unwrap();
@@ -291,7 +291,7 @@ async fn a_checkpointing_executor_survives_its_agent() {
 }
 
 #[tokio::test]
-async fn one_that_does_not_come_back_is_lost() {
+async fn tasks_of_an_executor_that_does_not_resubscribe_are_lost() {
     let master = Master::start().await;
     let mut rig = Rig::start(&master).await;
     master.registration(1).await;
@@ -311,7 +311,7 @@ async fn one_that_does_not_come_back_is_lost() {
 }
 
 #[tokio::test]
-async fn without_checkpointing_it_ends_with_its_agent() {
+async fn an_executor_without_checkpointing_terminates_with_its_agent() {
     let master = Master::start().await;
     let mut rig = Rig::start(&master).await;
     master.registration(1).await;
@@ -334,9 +334,9 @@ async fn without_checkpointing_it_ends_with_its_agent() {
     assert!(registered.tasks.is_empty() && registered.executors.is_empty(), "{registered:?}");
 }
 
-/// Some frameworks ship their whole environment that way.
+/// Some frameworks ship their whole environment in the executor's `data`.
 #[tokio::test]
-async fn fifty_megabytes_of_an_executors_data_come_back_as_they_were() {
+async fn fifty_megabytes_of_executor_data_are_delivered_unchanged() {
     let master = Master::start().await;
     let mut rig = Rig::start(&master).await;
     master.registration(1).await;
@@ -347,7 +347,7 @@ async fn fifty_megabytes_of_an_executors_data_come_back_as_they_were() {
     master.run(wanted, 1).await;
     let mut executor = Executor::new(&rig.address, "e");
     let subscribed = executor.subscribe(call::Subscribe::default()).await;
-    // Compared without printing them.
+    // Use `assert!`, so that a failure does not print the data.
     assert!(subscribed.executor_info.unwrap().data() == data);
     let launched = executor.next(event::Type::Launch).await.launch.unwrap().task.unwrap();
     assert!(launched.executor.as_ref().unwrap().data() == data);

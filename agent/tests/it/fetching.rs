@@ -1,4 +1,4 @@
-//! Files that tasks bring along, and what becomes of tasks whose files cannot be had.
+//! Tests of the fetcher and its cache, and of tasks whose files cannot be fetched.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -22,10 +22,10 @@ use crate::executor::task;
 use crate::master::{Master, PATIENCE, shell};
 use crate::rig::{Rig, lines, wait_for};
 
-/// Of a source that a test plays by hand.
+/// Raw HTTP response for tests that act as the server themselves.
 pub(crate) const ANSWER: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-length: 6\r\n\r\nhello\n";
 
-/// A server with some files; counts requests. `/slow` never ends.
+/// A file server that counts requests. `/slow` never responds.
 struct Files {
     address: String,
     requests: Arc<AtomicUsize>,
@@ -82,7 +82,7 @@ pub(crate) fn uri(value: String) -> Uri {
 }
 
 #[tokio::test]
-async fn files_are_there_before_the_command_starts() {
+async fn files_are_fetched_before_the_command_starts() {
     let files = Files::start(archive()).await;
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
@@ -107,7 +107,7 @@ async fn files_are_there_before_the_command_starts() {
 }
 
 #[tokio::test]
-async fn a_file_that_cannot_be_had_fails_its_task_with_the_reason() {
+async fn a_failed_fetch_fails_its_task_with_the_reason() {
     let files = Files::start(Vec::new()).await;
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
@@ -141,7 +141,7 @@ async fn a_file_that_cannot_be_had_fails_its_task_with_the_reason() {
 }
 
 #[tokio::test]
-async fn a_kill_breaks_fetching_off() {
+async fn a_kill_aborts_fetching() {
     let files = Files::start(Vec::new()).await;
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
@@ -155,7 +155,7 @@ async fn a_kill_breaks_fetching_off() {
 }
 
 #[tokio::test]
-async fn a_source_that_says_nothing_is_given_up() {
+async fn a_stalled_download_is_aborted() {
     let files = Files::start(Vec::new()).await;
     let master = Master::start().await;
     let _rig = Rig::start_with(vec![master.address.clone()], |config| {
@@ -170,7 +170,7 @@ async fn a_source_that_says_nothing_is_given_up() {
 }
 
 #[tokio::test]
-async fn the_time_of_an_executor_to_subscribe_begins_when_its_files_are_there() {
+async fn the_executor_registration_timeout_starts_after_fetching() {
     let source = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let master = Master::start().await;
     let timeout = Duration::from_millis(300);
@@ -186,7 +186,7 @@ async fn the_time_of_an_executor_to_subscribe_begins_when_its_files_are_there() 
     let (asking, _) = tokio::time::timeout(PATIENCE, source.accept()).await.unwrap().unwrap();
     let mut request = BufReader::new(asking).lines();
     while !request.next_line().await.unwrap().unwrap().is_empty() {}
-    // One that came later, and has no files, shows that the time would be over.
+    // A later executor without files times out, which shows that the timeout would have expired.
     master.run(task("bare", "e2", "sleep 1000"), 2).await;
     assert_eq!(master.update("bare", State::TaskFailed).await.reason(), Reason::ExecutorRegistrationTimeout);
 
@@ -198,7 +198,7 @@ async fn the_time_of_an_executor_to_subscribe_begins_when_its_files_are_there() 
 }
 
 #[tokio::test]
-async fn a_cached_file_is_fetched_once_for_all_who_want_it() {
+async fn a_cached_file_is_downloaded_once_for_all_tasks() {
     let files = Files::start(archive()).await;
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
@@ -220,22 +220,22 @@ async fn a_cached_file_is_fetched_once_for_all_who_want_it() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_larger_than_the_cache_goes_past_it() {
+async fn a_file_larger_than_the_cache_bypasses_it() {
     let files = Files::start(archive()).await;
     let master = Master::start().await;
     let rig = Rig::start_with(vec![master.address.clone()], |config| config.fetcher_cache_bytes = 10).await;
     master.registration(1).await;
     let cached = vec![Uri { cache: Some(true), ..uri(format!("{}/a.tar.gz", files.address)) }];
-    // Of an archive in the cache only the contents come into the sandbox.
+    // From a cached archive only the contents reach the sandbox, so the archive itself proves the bypass.
     master.run(with(shell("t", "cat in/file a.tar.gz"), cached), 1).await;
     master.update("t", State::TaskFinished).await;
     let users = fs::read_dir(rig.work_dir().join("cache")).unwrap();
     assert_eq!(users.flat_map(|user| fs::read_dir(user.unwrap().path()).unwrap()).count(), 0);
 }
 
-/// A task writes with its own rights, also when something lies in the place of its output before it starts.
+/// Output files are opened with the task's privileges, even if an archive put a symlink there before the start.
 #[tokio::test]
-async fn a_link_in_place_of_the_output_opens_no_file_of_others() {
+async fn a_symlink_at_stdout_cannot_open_another_users_file() {
     if !nix::unistd::Uid::effective().is_root() {
         return;
     }

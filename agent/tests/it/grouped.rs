@@ -1,6 +1,6 @@
-//! Tasks of a group with the root of an image, or with limits of their own, which the agent makes for their executor: over a restart of the
-//! agent, and beyond the end of the executor. This test speaks for the executor, whose process does nothing. Needs root; says so where that is
-//! missing.
+//! Tests of task group tasks with an image or their own limits, which the agent launches for their executor, including
+//! agent restarts and executor death. The test acts as the executor, whose process is idle. The tests need root and
+//! print a skip message without it.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -25,7 +25,7 @@ use crate::nested::call;
 use crate::rig::{Rig, lines, wait_for};
 use crate::views::{is_root, of_image, programs, save_image, volume};
 
-/// An executor that runs as `nobody`, and the agent that has started it.
+/// An executor that runs as `nobody`, and the agent that launched it.
 struct Pod {
     master: Master,
     rig: Rig,
@@ -34,7 +34,7 @@ struct Pod {
     sandbox: PathBuf,
 }
 
-/// A task of its group while it runs.
+/// A running task of the task group.
 struct Member {
     kills: mpsc::Sender<Option<Duration>>,
     heard: mpsc::Receiver<v1::TaskStatus>,
@@ -42,7 +42,7 @@ struct Member {
 
 impl Pod {
     async fn start() -> Self {
-        // The agent knows by this which folders of the host there may be.
+        // This task's volumes tell the agent which host paths are allowed.
         let container = Some(of_image("tool:1", programs()));
         Box::pin(Self::start_for(v1::TaskInfo {
             container,
@@ -67,7 +67,7 @@ impl Pod {
         Self { master, rig, images, container, sandbox }
     }
 
-    /// Starts the agent over what the last one left, at the same address.
+    /// Restarts the agent with the same work directory and address.
     async fn start_agent(&mut self) {
         let port = self.rig.address.rsplit(':').next().unwrap().parse().unwrap();
         let folder = self.images.path().to_owned();
@@ -84,7 +84,7 @@ impl Pod {
         v1::ContainerId { value: Some(format!("of-{task}")), parent: Some(Box::new(outer)) }
     }
 
-    /// The agent's records of the container of a task.
+    /// Returns the runtime directory of a task's container.
     fn records(&self, task: &str) -> PathBuf {
         let own = self.rig.work_dir().join("meta/containers").join(&self.container);
         own.join("nested").join(format!("of-{task}"))
@@ -114,7 +114,7 @@ impl Pod {
     }
 
     fn run_task(&self, mut info: v1::TaskInfo) -> Member {
-        // This test runs as root, as no executor of this framework would.
+        // The test runs as root, unlike a real executor of this framework.
         info.command.as_mut().unwrap().user = Some("nobody".to_owned());
         let id = info.task_id.as_ref().unwrap().value().to_owned();
         let task = GroupTask {
@@ -140,16 +140,16 @@ impl Pod {
 
 fn configure(config: &mut Config, images: &Path) {
     config.image_dir = Some(images.to_owned());
-    // The executor never answers.
+    // The executor never resubscribes.
     config.timers.executor_reregistration_timeout = Duration::from_secs(60);
 }
 
 impl Member {
-    /// Waits for an update that fits; one that is terminal must.
+    /// Waits for a matching update. Fails on a terminal update that does not match.
     async fn hear(&mut self, fits: impl Fn(&v1::TaskStatus) -> bool) -> v1::TaskStatus {
         let hear = async {
             loop {
-                let status = self.heard.recv().await.expect("it goes on");
+                let status = self.heard.recv().await.expect("the task should send more updates");
                 if fits(&status) {
                     return status;
                 }
@@ -164,7 +164,7 @@ impl Member {
     }
 }
 
-/// A folder of the executor's sandbox, at a place of the task's own or of its image.
+/// Returns a volume that mounts `shared` from the executor's sandbox into the task's sandbox or image.
 fn shared(at: &str, mode: Mode) -> v1::Volume {
     let kind = Some(sandbox_path::Type::Parent.into());
     let path = source::SandboxPath { r#type: kind, path: Some("shared".to_owned()) };
@@ -178,7 +178,7 @@ fn shown(id: &v1::ContainerId) -> Value {
 }
 
 #[tokio::test]
-async fn a_task_of_a_group_has_an_image_and_shared_folders_and_its_agent_may_restart() {
+async fn a_group_task_with_an_image_and_shared_volumes_survives_an_agent_restart() {
     if !is_root() {
         return;
     }
@@ -199,10 +199,10 @@ async fn a_task_of_a_group_has_an_image_and_shared_folders_and_its_agent_may_res
     let own = "/mnt/mesos/sandbox";
     let variables = format!("yes {own} t");
     assert_eq!(said[..7], ["firstsecond", "shared", "shared", variables.as_str(), own, "65534", "refused"]);
-    assert!(said[7].parse::<u32>().unwrap() < 10, "it sees others: {said:?}");
+    assert!(said[7].parse::<u32>().unwrap() < 10, "it sees foreign processes: {said:?}");
     assert_eq!(fs::read_to_string(folder.join("new")).unwrap(), "back\n");
 
-    // What is started in there sees the same, as long as it wants no image of its own.
+    // A container nested in the task shares its file system, unless it has its own image.
     let inner = json!({"value": "inner", "parent": shown(&pod.id("t"))});
     let line = "cat /etc/first; echo; test -e ../../ready && echo beside";
     let launch = json!({"container_id": inner, "command": {"value": line}});
@@ -218,13 +218,13 @@ async fn a_task_of_a_group_has_an_image_and_shared_folders_and_its_agent_may_res
     let failed = task.reaches(State::TaskFailed).await;
     assert!(failed.message().contains("status 3"), "{failed:?}");
     assert!(!pod.records("t").exists(), "the agent has forgotten it");
-    assert!(pod.said("t").exists(), "its files stay with its executor's");
+    assert!(pod.said("t").exists(), "its files stay in the executor's sandbox");
     let mounts = fs::read_to_string("/proc/mounts").unwrap();
     assert!(!mounts.contains(&pod.rig.work_dir().display().to_string()), "{mounts}");
 }
 
 #[tokio::test]
-async fn a_task_of_a_group_with_an_image_is_killed_or_refused_like_others() {
+async fn a_group_task_with_an_image_is_killed_or_rejected_like_any_other() {
     if !is_root() {
         return;
     }
@@ -233,7 +233,7 @@ async fn a_task_of_a_group_with_an_image_is_killed_or_refused_like_others() {
     polite.reaches(State::TaskRunning).await;
     polite.hear(|status| status.healthy == Some(true)).await;
     polite.kills.send(None).await.unwrap();
-    // A nearer end does not take the word back that it is to end.
+    // A second kill with an earlier deadline does not cancel the pending SIGTERM.
     let _ended = polite.kills.send(Some(Duration::from_secs(50))).await;
     let killed = polite.reaches(State::TaskKilled).await;
     assert!(killed.message().contains("SIGTERM"), "{killed:?}");
@@ -261,7 +261,7 @@ async fn a_task_of_a_group_with_an_image_is_killed_or_refused_like_others() {
 }
 
 #[tokio::test]
-async fn a_check_that_ends_with_its_task_is_no_failure() {
+async fn a_check_that_dies_with_its_task_is_not_a_failure() {
     if !is_root() {
         return;
     }
@@ -273,7 +273,7 @@ async fn a_check_that_ends_with_its_task_is_no_failure() {
 }
 
 #[tokio::test]
-async fn a_task_of_a_group_cannot_write_to_a_volume_that_it_may_only_read() {
+async fn a_group_task_cannot_write_to_a_read_only_volume() {
     if !is_root() {
         return;
     }
@@ -283,7 +283,7 @@ async fn a_task_of_a_group_cannot_write_to_a_volume_that_it_may_only_read() {
         fs::create_dir(folder).unwrap();
         fs::set_permissions(folder, fs::Permissions::from_mode(0o777)).unwrap();
     }
-    // As the agent shows a persistent volume to an executor that has subscribed.
+    // Link the volume as the agent would for a subscribed executor.
     std::os::unix::fs::symlink(&kept, pod.sandbox.join("data")).unwrap();
     let writes = "echo word > in/file && echo word > data/file";
     let reads =
@@ -303,7 +303,7 @@ async fn a_task_of_a_group_cannot_write_to_a_volume_that_it_may_only_read() {
     pod.run_task(v1::TaskInfo { container, ..shell("both", "touch out/file") })
         .reaches(State::TaskFinished)
         .await;
-    // Other executors lay no links.
+    // Other executors do not create the symlinks themselves.
     let container = crate::views::container(vec![shared("deep/in", Mode::Ro)]);
     let command = json!({"value": "grep word deep/in/file && ! touch deep/in/file"});
     std::os::unix::fs::chown(pod.sandbox.join("containers"), Some(65534), Some(65534)).unwrap();
@@ -314,9 +314,9 @@ async fn a_task_of_a_group_cannot_write_to_a_volume_that_it_may_only_read() {
     assert_eq!(ended["wait_container"]["exit_status"], 0, "{ended}");
 }
 
-/// Who lays it sees the root of an image, and who would follow it sees the host.
+/// The task that creates the symlink sees the image's root, but the shim that would follow it sees the host.
 #[tokio::test]
-async fn no_link_leads_what_is_said_in_an_image_out_of_it() {
+async fn a_symlink_cannot_redirect_output_out_of_an_image() {
     if !is_root() {
         return;
     }
@@ -335,7 +335,7 @@ async fn no_link_leads_what_is_said_in_an_image_out_of_it() {
 }
 
 #[tokio::test]
-async fn of_an_executor_that_died_with_its_agent_no_image_stays() {
+async fn nested_containers_are_removed_if_their_executor_died_while_the_agent_was_down() {
     if !is_root() {
         return;
     }
@@ -359,9 +359,10 @@ async fn of_an_executor_that_died_with_its_agent_no_image_stays() {
     task.reaches(State::TaskFailed).await;
 }
 
-/// Executors outlive their agents: one of an earlier build passes on what its task says of control groups, and not what that asks for.
+/// Executors outlive agent upgrades. One of an older version forwards its task's `share_cgroups`, but not its
+/// resources.
 #[tokio::test]
-async fn an_executor_of_an_earlier_build_still_gets_its_images() {
+async fn an_executor_of_an_older_version_can_launch_tasks_with_images() {
     if !is_root() {
         return;
     }
@@ -375,7 +376,7 @@ async fn an_executor_of_an_earlier_build_still_gets_its_images() {
     assert_eq!(ended["wait_container"]["exit_status"], 5 << 8, "{ended}");
 }
 
-/// A task that does not want to share the limits of its executor.
+/// Returns a task that does not share its executor's limits.
 fn apart(task: v1::TaskInfo, mem: f64) -> v1::TaskInfo {
     let linux_info = Some(v1::LinuxInfo { share_cgroups: Some(false), ..Default::default() });
     let kind = Some(v1::container_info::Type::Mesos.into());
@@ -384,7 +385,7 @@ fn apart(task: v1::TaskInfo, mem: f64) -> v1::TaskInfo {
 }
 
 #[tokio::test]
-async fn a_task_of_a_group_that_takes_more_memory_than_its_own_ends_alone() {
+async fn only_the_group_task_that_exceeds_its_memory_limit_is_killed() {
     if !has("memory limits") {
         return;
     }
@@ -395,20 +396,20 @@ async fn a_task_of_a_group_that_takes_more_memory_than_its_own_ends_alone() {
     let failed = pod.run_task(apart(shell("greedy", line), 16.0)).reaches(State::TaskFailed).await;
     assert_eq!(failed.reason(), Reason::ContainerLimitationMemory, "{failed:?}");
     assert_eq!(failed.limitation.as_ref().unwrap().resources[0].name(), "mem");
-    // Within the limits of the executor, and only as long as it runs.
+    // A task's cgroup is inside the executor's and exists only while the task runs.
     let agents = fs::read_dir(place_of("memory limits").unwrap()).unwrap();
     let mut around = agents.map(|agent| agent.unwrap().path().join(&pod.container));
     let around = around.find(|group| group.exists()).unwrap();
     assert!(around.join("in-of-calm").exists() && !around.join("in-of-greedy").exists());
     assert_eq!(fs::read_to_string(pod.said("calm")).unwrap().lines().count(), 2);
-    // What it uses counts for the whole: two programs, each with its supervising process.
+    // Its usage counts towards the executor's: two programs, each with a shim.
     let (_, found) = call(&pod.rig, "get_containers", json!({})).await;
     let used = &found["get_containers"]["containers"][0]["resource_statistics"];
     assert_eq!(used["processes"], 4, "{found}");
     calm.kills.send(None).await.unwrap();
     calm.reaches(State::TaskKilled).await;
 
-    // This test has made the folder, as its user.
+    // The test created this directory as root.
     std::os::unix::fs::chown(pod.sandbox.join("containers"), Some(65534), Some(65534)).unwrap();
     let inner = json!({"value": "inner", "parent": {"value": pod.container}});
     let launch = |more: Value| {

@@ -1,4 +1,4 @@
-//! Users who want to harm: what they get for it, and that the agent goes on for everybody else.
+//! Tests with malicious clients: their requests are rejected, and the agent keeps serving other clients.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -17,7 +17,7 @@ use crate::rig::{Rig, lines};
 
 const LINGER: &str = "echo started > started; while :; do sleep 0.05; done";
 
-/// An agent that is impatient, with an executor that has subscribed.
+/// Starts an agent with a short body timeout and a subscribed executor.
 async fn with_executor(id: &str) -> (Master, Rig, Executor) {
     let master = Master::start().await;
     let rig = Rig::start_with(vec![master.address.clone()], |config| {
@@ -32,17 +32,21 @@ async fn with_executor(id: &str) -> (Master, Rig, Executor) {
     (master, rig, executor)
 }
 
-/// Sends bytes as they are, and returns the status of the answer; 0 if the connection ends without one.
+/// Sends raw bytes and returns the response status, or 0 if the connection closes without a response.
 fn raw(address: &str, bytes: &[u8]) -> u16 {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
-    // It may be cut off in the middle.
+    // The agent may close the connection mid-write.
     let _cut = stream.write_all(bytes);
     let mut head = [0; 12];
     match stream.read_exact(&mut head) {
         Ok(()) => std::str::from_utf8(&head[9..]).unwrap().parse().unwrap(),
         Err(error) => {
-            assert_ne!(error.kind(), std::io::ErrorKind::WouldBlock, "no answer, and no end");
+            assert_ne!(
+                error.kind(),
+                std::io::ErrorKind::WouldBlock,
+                "the agent neither responded nor closed"
+            );
             0
         }
     }
@@ -54,9 +58,9 @@ async fn raw_in_thread(address: &str, bytes: Vec<u8>) -> u16 {
 }
 
 #[tokio::test]
-async fn nobody_speaks_for_an_executor_that_it_is_not() {
+async fn an_executor_cannot_use_foreign_ids_or_report_foreign_tasks() {
     let (master, rig, executor) = with_executor("e").await;
-    // Known to the framework, but as a command.
+    // This ID exists in the framework, but it is a command task.
     master.run(shell("cmd", "echo up; sleep 1000"), 2).await;
     lines(&rig.sandbox("cmd").join("stdout")).await;
     let ids = |framework: &str, id: &str, kind| Call {
@@ -81,7 +85,7 @@ async fn nobody_speaks_for_an_executor_that_it_is_not() {
             assert_eq!(executor.post(&call).await, 400, "{framework:.20} {id}");
         }
     }
-    // What it says about tasks of others is not believed: acknowledged, so that it does not come again, and no more.
+    // Updates about foreign tasks are acknowledged, so that they are not retried, and otherwise ignored.
     let mut status = v1::TaskStatus {
         task_id: Some(v1::TaskId { value: Some("cmd".to_owned()) }),
         state: Some(State::TaskFailed.into()),
@@ -105,7 +109,7 @@ async fn nobody_speaks_for_an_executor_that_it_is_not() {
 }
 
 #[tokio::test]
-async fn bodies_that_are_too_long_too_slow_or_broken_get_their_answer() {
+async fn oversized_slow_and_malformed_bodies_are_rejected() {
     let (_master, rig, mut executor) = with_executor("e").await;
     for path in ["/api/v1/executor", "/api/v1"] {
         let head = |length: usize| {
@@ -113,11 +117,11 @@ async fn bodies_that_are_too_long_too_slow_or_broken_get_their_answer() {
             format!("POST {path} HTTP/1.1\r\nhost: {host}\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n\r\n")
                 .into_bytes()
         };
-        assert_eq!(raw_in_thread(&rig.address, head(10)).await, 408, "{path}: nothing comes");
+        assert_eq!(raw_in_thread(&rig.address, head(10)).await, 408, "{path}: no body");
         assert_eq!(
             raw_in_thread(&rig.address, [head(10), b"{".to_vec()].concat()).await,
             408,
-            "{path}: too little"
+            "{path}: partial body"
         );
         let mut nested = b"[".repeat(100_000);
         assert_eq!(
@@ -160,12 +164,12 @@ async fn bodies_that_are_too_long_too_slow_or_broken_get_their_answer() {
     let head = format!("GET /state HTTP/1.1\r\nhost: x\r\n{head}\r\n").into_bytes();
     let refused = raw_in_thread(&rig.address, head).await;
     assert!([0, 400, 431].contains(&refused), "{refused}");
-    // Everybody else is served as before.
+    // Other clients are served as before.
     executor.report("t1", State::TaskRunning).await;
 }
 
 #[tokio::test]
-async fn what_an_executor_says_cannot_cost_the_agent_its_master() {
+async fn an_executor_cannot_break_the_link_to_the_master() {
     let (master, rig, mut executor) = with_executor("e").await;
     let refused = |update: v1::TaskStatus, executor: &Executor| Call {
         update: Some(call::Update { status: Some(update) }),
@@ -177,7 +181,7 @@ async fn what_an_executor_says_cannot_cost_the_agent_its_master() {
     let data = Some(Bytes::from(vec![0; 20 << 20]));
     let message = Call { message: Some(call::Message { data }), ..executor.call(call::Type::Message) };
     assert_eq!(executor.post(&message).await, 400);
-    // Data of this size in all updates of many tasks would make a registration that no master takes.
+    // If the registration included this much data for many tasks, no master would accept it.
     let mut status = executor.status("t1", State::TaskRunning);
     status.data = Some(vec![0; 3 << 20].into());
     executor.update(status).await;
@@ -185,7 +189,7 @@ async fn what_an_executor_says_cannot_cost_the_agent_its_master() {
     assert_eq!(
         master.update("t1", State::TaskRunning).await.data().len(),
         3 << 20,
-        "the framework gets it whole"
+        "the framework gets all of the data"
     );
     master.close_stream();
     let registered = master.registration(2).await;
@@ -193,7 +197,7 @@ async fn what_an_executor_says_cannot_cost_the_agent_its_master() {
     let told = registered.tasks[0].latest_status.as_ref().unwrap();
     assert_eq!((told.state(), told.data.clone()), (State::TaskRunning, None));
 
-    // A scheduler that acknowledges nothing: there is a bound, and the end of the task still gets through.
+    // If the scheduler acknowledges nothing, updates are limited, but the terminal update is still accepted.
     master.hold_acknowledgements();
     let mut statuses = Vec::new();
     let busy = loop {
@@ -204,15 +208,15 @@ async fn what_an_executor_says_cannot_cost_the_agent_its_master() {
         status.data = None;
         statuses.push(status.clone());
         match executor.post(&refused(status, &executor)).await {
-            202 => assert!(statuses.len() <= 1_010, "no bound"),
+            202 => assert!(statuses.len() <= 1_010, "updates are not limited"),
             other => break other,
         }
     };
     assert_eq!((busy, statuses.len()), (429, 1_001));
-    assert_eq!(executor.post(&refused(statuses[0].clone(), &executor)).await, 202, "it came before");
+    assert_eq!(executor.post(&refused(statuses[0].clone(), &executor)).await, 202, "a duplicate is accepted");
     let finished = executor.status("t1", State::TaskFinished);
     assert_eq!(executor.post(&refused(finished, &executor)).await, 202);
-    // Messages that nobody takes are dropped, and cost nothing else.
+    // Messages that cannot be delivered are dropped without other effects.
     let small = Call {
         message: Some(call::Message { data: Some(vec![1; 1 << 20].into()) }),
         ..executor.call(call::Type::Message)
@@ -221,12 +225,12 @@ async fn what_an_executor_says_cannot_cost_the_agent_its_master() {
         assert_eq!(executor.post(&small).await, 202);
     }
     master.call(link_call::Type::Message).await;
-    assert_eq!(master.registrations().len(), 2, "the link is the same");
+    assert_eq!(master.registrations().len(), 2, "the link was not dropped");
     assert_eq!(rig.get("/health").await.0, 200);
 }
 
 #[tokio::test]
-async fn paths_lead_to_sandboxes_only() {
+async fn paths_cannot_escape_the_sandboxes() {
     let (_master, rig, _executor) = with_executor("e").await;
     lines(&rig.sandbox("e").join("started")).await;
     let run = "/frameworks/fw/executors/e/runs/latest";

@@ -1,4 +1,5 @@
-//! Files from sources that have to prove who they are. Keys are made for each run, by `openssl`; says so where that is missing.
+//! Tests of fetching over HTTPS with certificate verification. Keys are generated for each run by `openssl`; without it
+//! the test prints a skip message.
 
 use std::fs::{self, Permissions};
 use std::io::{BufRead, BufReader, Write};
@@ -17,7 +18,7 @@ use crate::isolation::skipped;
 use crate::master::{Master, shell};
 use crate::rig::{Rig, lines, supervise_after};
 
-/// Returns a key, and a certificate for this address that is signed with it, as PEM.
+/// Returns a key and a self-signed certificate for this IP address, as PEM.
 fn identity(name: &str, ip: &str) -> Option<Vec<u8>> {
     let words = format!(
         "req -x509 -newkey ed25519 -nodes -keyout - -subj /CN={name} \
@@ -28,7 +29,7 @@ fn identity(name: &str, ip: &str) -> Option<Vec<u8>> {
     Some(made.stdout)
 }
 
-/// Returns the address of a file that is served once.
+/// Serves one request for a file and returns its URL.
 fn serve(identity: &[u8]) -> String {
     let chain = vec![CertificateDer::from_pem_slice(identity).unwrap()];
     let key = PrivateKeyDer::from_pem_slice(identity).unwrap();
@@ -46,14 +47,14 @@ fn serve(identity: &[u8]) -> String {
 }
 
 #[tokio::test]
-async fn files_come_only_from_sources_that_the_host_trusts() {
+async fn files_are_fetched_only_from_servers_with_trusted_certificates() {
     let all = [("good", "127.0.0.1"), ("unknown", "127.0.0.1"), ("other", "192.0.2.1")];
     let [Some(good), Some(unknown), Some(other)] = all.map(|(name, ip)| identity(name, ip)) else {
         return skipped("needs openssl");
     };
     let trusted = tempfile::NamedTempFile::new().unwrap();
     fs::write(&trusted, [&good[..], &other].concat()).unwrap();
-    // The task's user fetches.
+    // The fetch helper runs as the task's user.
     fs::set_permissions(&trusted, Permissions::from_mode(0o644)).unwrap();
     let line = format!("export SSL_CERT_FILE={} NO_PROXY=127.0.0.1", trusted.path().display());
     let master = Master::start().await;

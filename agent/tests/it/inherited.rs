@@ -1,4 +1,4 @@
-//! What commands do not inherit from the agent: its secrets, the files that its caller left open, and signals that it ignores.
+//! Tests that commands do not inherit the agent's secrets, its inherited file descriptors or its ignored signals.
 
 use std::fs;
 use std::process::Command;
@@ -9,10 +9,11 @@ use v1::TaskState as State;
 use crate::master::{Master, shell};
 use crate::rig::Rig;
 
-/// Tells the second run, whose process has the surroundings that are under test, from the first.
+/// Set in the re-executed process, which has the environment under test.
 const INSIDE: &str = "TEPUI_TEST_INSIDE";
 
-/// An agent takes its environment and open files from its process, so the test runs itself in another one.
+/// Re-executes the test in a new process, because the agent takes its environment and file descriptors from its
+/// process.
 fn run_again(name: &str) {
     let line = r#"trap "" HUP INT QUIT; exec 9</etc/passwd; exec "$0" "$@""#;
     let this = std::env::current_exe().unwrap();
@@ -53,7 +54,7 @@ async fn a_command_inherits_no_secret_and_no_open_file() {
     master.update("t", State::TaskFinished).await;
     let out = fs::read_to_string(rig.sandbox("t").join("stdout")).unwrap();
     let (environment, files) = out.split_once("files\n").unwrap();
-    // Those above belong to the C library.
+    // The higher signal numbers are reserved by libc.
     let ignored = environment.lines().next().and_then(|line| line.strip_prefix("SigIgn:\t")).unwrap();
     assert_eq!(u64::from_str_radix(ignored, 16).unwrap() & 0x7fff_ffff, 0, "{ignored}");
     for secret in ["hunter2", "TEPUI_PRINCIPAL", INSIDE] {

@@ -1,5 +1,5 @@
-//! What containers may use, as whom they run, and that nothing of them is left. Needs root and the host's control groups; says so where
-//! they are missing, and fails there if `TEPUI_CGROUPS_REQUIRED` is set.
+//! Tests of resource limits, users and cleanup of containers. Most need root and the host's cgroups. Without them they
+//! print a skip message, or fail if `TEPUI_CGROUPS_REQUIRED` is set.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -19,9 +19,10 @@ use crate::master::{Master, shell};
 use crate::rig::{Rig, lines, wait_for};
 use crate::trouble::runs;
 
-/// Returns the folder, named as `tepui doctor` names it, below which agents make the groups of one controller, whatever its version.
+/// Returns the directory under which agents create the cgroups of one controller, in either cgroup version. `limits` is
+/// the name of the `tepui doctor` check.
 pub(crate) fn place_of(limits: &str) -> Option<PathBuf> {
-    // Once: two looks of one process at the same time would remove each other's groups.
+    // Examine once: two concurrent checks in one process would remove each other's cgroups.
     static HOST: LazyLock<Vec<Finding>> =
         LazyLock::new(|| examine(&std::env::temp_dir().join("tepui-isolation")));
     let found = HOST.iter().find(|one| one.what == limits && one.fitness == Fitness::Good)?;
@@ -29,7 +30,7 @@ pub(crate) fn place_of(limits: &str) -> Option<PathBuf> {
     Path::new(own).parent().map(Path::to_path_buf)
 }
 
-/// Returns whether something can be limited here; else says that a test is skipped.
+/// Returns whether this kind of limit is available. If not, prints that the test is skipped.
 pub(crate) fn has(limits: &str) -> bool {
     let found = is_root() && place_of(limits).is_some();
     if !found {
@@ -58,7 +59,7 @@ pub(crate) fn sized(task: v1::TaskInfo, name: &str, value: f64) -> v1::TaskInfo 
     v1::TaskInfo { resources: vec![resource], ..task }
 }
 
-/// Groups of containers that this agent has, in the memory hierarchy.
+/// Returns the memory cgroups of this agent's containers.
 fn groups(rig: &Rig) -> Vec<String> {
     let root = place_of("memory limits").unwrap();
     let containers: Vec<String> = fs::read_dir(rig.work_dir().join("meta/containers"))
@@ -74,7 +75,7 @@ fn groups(rig: &Rig) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn who_takes_more_memory_than_allowed_ends_as_a_whole_and_alone() {
+async fn exceeding_the_memory_limit_kills_the_whole_container_and_no_other() {
     if !has("memory limits") {
         return;
     }
@@ -83,7 +84,7 @@ async fn who_takes_more_memory_than_allowed_ends_as_a_whole_and_alone() {
     master.registration(1).await;
     master.run(shell("calm", "echo up; sleep 1000"), 1).await;
     master.update("calm", State::TaskRunning).await;
-    // The shell itself stays small and would go on, with a child that left its session.
+    // The shell itself stays small and would keep running, as would a child that left its session.
     let line = "setsid sleep 1000 & head -c 300000000 /dev/zero | tail; sleep 1000";
     master.run(sized(shell("greedy", line), "mem", 16.0), 2).await;
     let failed = loop {
@@ -100,7 +101,7 @@ async fn who_takes_more_memory_than_allowed_ends_as_a_whole_and_alone() {
     let limitation = &failed.limitation.as_ref().unwrap().resources[0];
     assert_eq!(limitation.name(), "mem");
     assert!(limitation.scalar.as_ref().unwrap().value() > 30.0, "{failed:?}");
-    wait_for("one group", || (groups(&rig).len() == 1).then_some(())).await;
+    wait_for("one cgroup", || (groups(&rig).len() == 1).then_some(())).await;
     master.kill("calm", 0).await;
     master.update("calm", State::TaskKilled).await;
     wait_for("no process", || rig.processes().is_empty().then_some(())).await;
@@ -111,7 +112,7 @@ async fn a_busy_task_has_its_share_and_is_throttled_only_by_a_hard_quota() {
     if !has("cpu limits") {
         return;
     }
-    // A command has a tenth of a processor more than it asks for. The quota is so small that it is reached on a busy host, too.
+    // A command gets 0.1 CPUs more than it requests. The quota is small enough to be reached even on a busy host.
     for (hard, cpus, version_1, version_2) in
         [(false, 1.9, "2048 -1 100000", "79 max 100000"), (true, 0.01, "112 11000 100000", "5 11000 100000")]
     {
@@ -135,18 +136,18 @@ async fn a_busy_task_has_its_share_and_is_throttled_only_by_a_hard_quota() {
                 version_1
             );
         }
-        assert_eq!(read("cgroup.procs").lines().count(), 1, "the loop, without its supervising process");
+        assert_eq!(read("cgroup.procs").lines().count(), 1, "the loop, without its shim");
         let throttled = || {
             read("cpu.stat").lines().find_map(|line| line.strip_prefix("nr_throttled ")?.parse::<u64>().ok())
         };
         if hard {
-            wait_for("the kernel to hold it back", || throttled().filter(|times| *times > 0)).await;
+            wait_for("the kernel to throttle it", || throttled().filter(|times| *times > 0)).await;
         } else {
             assert_eq!(throttled(), Some(0));
         }
         master.kill("busy", 0).await;
         master.update("busy", State::TaskKilled).await;
-        wait_for("no group", || (!group.exists()).then_some(())).await;
+        wait_for("no cgroup", || (!group.exists()).then_some(())).await;
     }
 }
 
@@ -159,7 +160,7 @@ async fn a_fork_bomb_fills_its_container_only_and_is_killed_at_once() {
     let rig =
         Rig::start_with(vec![master.address.clone()], |config| config.isolation.bounds.pids_max = 40).await;
     master.registration(1).await;
-    // Each of them starts others without end, apart from its group and session.
+    // Each process forks endlessly, into new process groups and sessions.
     let bomb = rig.work_dir().join("bomb");
     fs::write(&bomb, "while :; do setsid sh \"$0\" & sleep 0.01; done\n").unwrap();
     master.run(shell("bomb", &format!("sh {} & sleep 1000", bomb.display())), 1).await;
@@ -167,7 +168,7 @@ async fn a_fork_bomb_fills_its_container_only_and_is_killed_at_once() {
     let complaints = rig.sandbox("bomb").join("stderr");
     wait_for("a full container", || fs::read_to_string(&complaints).ok()?.contains("fork").then_some(()))
         .await;
-    assert!(rig.processes().len() <= 41, "and its supervising process");
+    assert!(rig.processes().len() <= 41, "40 plus the shim");
     master.run(shell("other", "true"), 2).await;
     master.update("other", State::TaskFinished).await;
     master.kill("bomb", 0).await;
@@ -175,9 +176,9 @@ async fn a_fork_bomb_fills_its_container_only_and_is_killed_at_once() {
     assert!(rig.processes().is_empty());
 }
 
-/// Its supervising process is gone, and it has neither the session nor the environment of its task.
+/// The shim is gone, and the process has neither the task's session nor its environment.
 #[tokio::test]
-async fn who_hides_from_the_agent_is_found_by_its_group() {
+async fn a_detached_process_is_found_through_its_cgroup() {
     if !has("process limits") {
         return;
     }
@@ -187,11 +188,11 @@ async fn who_hides_from_the_agent_is_found_by_its_group() {
     let own = format!("98764.{}", std::process::id());
     master.run(shell("t", &format!("setsid env -i sh -c 'exec sleep {own}' & wait")), 1).await;
     let running = master.update("t", State::TaskRunning).await;
-    wait_for("who hides", || runs(&own).then_some(())).await;
+    wait_for("the detached process", || runs(&own).then_some(())).await;
     let supervisor = running.container_status.unwrap().executor_pid.unwrap().cast_signed();
     kill(Pid::from_raw(supervisor), Signal::SIGKILL).unwrap();
     master.update("t", State::TaskFailed).await;
-    wait_for("its end", || (!runs(&own)).then_some(())).await;
+    wait_for("its exit", || (!runs(&own)).then_some(())).await;
     assert!(rig.processes().is_empty());
 }
 
@@ -239,7 +240,7 @@ async fn a_command_runs_as_its_user_with_its_limits() {
 }
 
 #[tokio::test]
-async fn groups_that_an_agent_left_behind_go_when_it_starts() {
+async fn cgroups_survive_an_agent_restart_and_are_removed_with_their_task() {
     if !has("memory limits") {
         return;
     }
@@ -253,14 +254,14 @@ async fn groups_that_an_agent_left_behind_go_when_it_starts() {
     rig.stop_agent().await;
     rig.start_agent(|_| {}).await;
     master.registration(2).await;
-    assert_eq!(groups(&rig), groups_of, "the task has its limits still");
+    assert_eq!(groups(&rig), groups_of, "the task still has its limits");
     master.kill("t", 0).await;
     master.update("t", State::TaskKilled).await;
-    wait_for("no group", || groups(&rig).is_empty().then_some(())).await;
+    wait_for("no cgroup", || groups(&rig).is_empty().then_some(())).await;
 }
 
 #[tokio::test]
-async fn who_fills_the_disk_is_ended_for_it() {
+async fn a_task_that_exceeds_its_disk_quota_is_killed() {
     let master = Master::start().await;
     let _rig = Rig::start_with(vec![master.address.clone()], |config| {
         config.isolation.enforce_disk = true;
@@ -292,7 +293,7 @@ async fn who_fills_the_disk_is_ended_for_it() {
 }
 
 #[tokio::test]
-async fn who_deletes_its_sandbox_or_writes_without_end_harms_nobody() {
+async fn a_deleted_sandbox_or_endless_output_does_not_affect_other_tasks() {
     let master = Master::start().await;
     let rig = Rig::start_with(vec![master.address.clone()], |config| {
         config.isolation.output_bytes_max = Some(1 << 20);
@@ -303,24 +304,24 @@ async fn who_deletes_its_sandbox_or_writes_without_end_harms_nobody() {
     master.run(shell("loud", "exec yes"), 1).await;
     master.update("loud", State::TaskRunning).await;
     let written = rig.sandbox("loud").join("stdout");
-    wait_for("output that is long and takes little room", || {
+    wait_for("long output that uses little disk space", || {
         let found = fs::metadata(&written).ok()?;
         (found.len() > 64 << 20 && found.blocks() * 512 < found.len() / 2).then_some(())
     })
     .await;
-    // Whose user may, removes the folder itself, too.
+    // The task also deletes the sandbox directory itself, if its user is allowed to.
     let line = "rm -rf \"$MESOS_SANDBOX\"/* \"$MESOS_SANDBOX\" 2> /dev/null; ls; exit 3";
     master.run(shell("gone", line), 2).await;
     let ended = master.update("gone", State::TaskFailed).await;
     assert!(ended.message().contains("status 3"), "{ended:?}");
     master.run(shell("calm", "true"), 3).await;
     master.update("calm", State::TaskFinished).await;
-    // Who removes its output goes on writing to it.
+    // The task keeps writing to its output file after the file is deleted.
     let file = fs::File::open(&written).unwrap();
     fs::remove_file(&written).unwrap();
     fs::write(&written, "").unwrap();
     let before = file.metadata().unwrap().len();
-    wait_for("removed output that takes little room", || {
+    wait_for("deleted output that uses little disk space", || {
         let found = file.metadata().ok()?;
         let added = found.len() - before;
         (added > 64 << 20 && found.blocks() * 512 < added / 2).then_some(())
@@ -332,7 +333,7 @@ async fn who_deletes_its_sandbox_or_writes_without_end_harms_nobody() {
 }
 
 #[tokio::test]
-async fn who_listens_on_a_port_of_others_is_ended() {
+async fn a_task_that_listens_on_an_unallocated_port_is_killed() {
     if std::process::Command::new("python3").arg("--version").output().is_err() {
         skipped("needs python3");
         return;
@@ -347,7 +348,7 @@ async fn who_listens_on_a_port_of_others_is_ended() {
     })
     .await;
     master.registration(1).await;
-    // Each listens on one that the kernel chooses, too, as drivers of streams do.
+    // Each also listens on an ephemeral port, as streaming drivers do.
     let listen = |port: u16| {
         format!(
             "exec python3 -c 'import socket, time; s = [socket.create_server((\"127.0.0.1\", p)) for p in ({port}, 0)]; print(1, flush=True); time.sleep(1000)'"
@@ -376,7 +377,7 @@ async fn who_listens_on_a_port_of_others_is_ended() {
         assert_eq!(limitation.ranges.as_ref().unwrap().range[0].begin(), u64::from(port));
     }
     for port in [own, of_task] {
-        std::net::TcpStream::connect(("127.0.0.1", port)).expect("who has the port goes on");
+        std::net::TcpStream::connect(("127.0.0.1", port)).expect("the owner of the port should keep running");
     }
     master.kill("good", 0).await;
     master.update("good", State::TaskKilled).await;

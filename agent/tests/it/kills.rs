@@ -1,4 +1,4 @@
-//! How commands are ended: asked first, then by force, and always with everything below them.
+//! Tests of killing commands: SIGTERM first, then SIGKILL, always including all descendants.
 
 use tepui_proto::tepui::agent_link::event;
 use tepui_proto::v1::TaskState as State;
@@ -7,7 +7,7 @@ use crate::master::{Master, framework, shell};
 use crate::rig::{Rig, lines, wait_for};
 
 #[tokio::test]
-async fn a_command_may_end_in_its_own_way_within_the_grace() {
+async fn a_command_can_handle_sigterm_within_the_grace_period() {
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
     master.registration(1).await;
@@ -22,11 +22,11 @@ async fn a_command_may_end_in_its_own_way_within_the_grace() {
 }
 
 #[tokio::test]
-async fn a_command_that_does_nothing_about_it_ends_when_it_is_asked() {
+async fn a_command_without_a_handler_terminates_on_sigterm() {
     let master = Master::start().await;
     let _rig = Rig::start(&master).await;
     master.registration(1).await;
-    // The shell is replaced, so nothing stands between the signal and the program.
+    // `exec` replaces the shell, so the program receives the signal directly.
     master.run(shell("t1", "exec sleep 1000"), 1).await;
     master.update("t1", State::TaskRunning).await;
     master.kill("t1", 600_000).await;
@@ -35,11 +35,11 @@ async fn a_command_that_does_nothing_about_it_ends_when_it_is_asked() {
 }
 
 #[tokio::test]
-async fn who_does_not_listen_is_killed_with_all_its_descendants() {
+async fn a_command_that_ignores_sigterm_is_killed_with_all_its_descendants() {
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
     master.registration(1).await;
-    // A child in the group, a grandchild, and one that fled into its own session: none of them listens.
+    // A child in the process group, a grandchild, and a child in its own session. All ignore SIGTERM.
     let line = "trap '' TERM; \
         sh -c 'trap \"\" TERM; sleep 1000 & wait; sleep 1000' & \
         setsid sh -c 'trap \"\" TERM; while :; do sleep 1000; done' & \
@@ -55,7 +55,7 @@ async fn who_does_not_listen_is_killed_with_all_its_descendants() {
 }
 
 #[tokio::test]
-async fn a_shorter_grace_overtakes_a_longer_one() {
+async fn a_shorter_grace_period_overrides_a_longer_one() {
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
     master.registration(1).await;
@@ -68,7 +68,7 @@ async fn a_shorter_grace_overtakes_a_longer_one() {
 }
 
 #[tokio::test]
-async fn a_removed_framework_takes_its_tasks_along() {
+async fn removing_a_framework_kills_its_tasks() {
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
     master.registration(1).await;
@@ -81,7 +81,7 @@ async fn a_removed_framework_takes_its_tasks_along() {
 }
 
 #[tokio::test]
-async fn an_agent_that_is_told_to_leave_ends_its_tasks_first() {
+async fn an_agent_that_is_told_to_shut_down_kills_its_tasks_first() {
     let master = Master::start().await;
     let mut rig = Rig::start(&master).await;
     master.registration(1).await;

@@ -1,4 +1,4 @@
-//! Which master an agent follows, and which it refuses.
+//! Tests of the master link: which masters an agent registers with and which it rejects.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::master::{Master, shell};
 use crate::rig::{Rig, wait_for};
 
 #[tokio::test]
-async fn a_redirect_is_followed_and_the_secret_shown() {
+async fn a_redirect_is_followed_and_the_secret_is_sent() {
     let (standby, leader) = (Master::start().await, Master::start().await);
     standby.redirect_to(&leader.address);
     let masters = vec!["127.0.0.1:1".to_owned(), standby.address.clone()];
@@ -35,12 +35,12 @@ async fn a_broken_stream_leads_to_a_new_registration_with_another_master() {
 }
 
 #[tokio::test]
-async fn a_past_epoch_and_a_foreign_cluster_are_refused() {
+async fn a_stale_epoch_and_a_foreign_cluster_are_rejected() {
     let (current, stale) = (Master::start().await, Master::start().await);
     current.set_epoch(7);
     let rig = Rig::start_with(vec![current.address.clone(), stale.address.clone()], |_| {}).await;
     current.registration(1).await;
-    // The agent goes to the other one, refuses it, and comes back.
+    // The agent tries the other master, rejects it, and returns.
     current.close_stream();
     stale.attachment(1).await;
     assert_eq!(current.registration(2).await.epoch(), 7);
@@ -49,12 +49,12 @@ async fn a_past_epoch_and_a_foreign_cluster_are_refused() {
     current.close_stream();
     stale.registration(1).await;
     let again = current.registration(3).await;
-    assert_eq!((again.epoch(), again.cluster_id()), (7, "cluster"), "a foreign epoch is not taken over");
+    assert_eq!((again.epoch(), again.cluster_id()), (7, "cluster"), "a foreign epoch is not adopted");
     assert_eq!(rig.get_json("/state").await["id"], "master-S0");
 }
 
 #[tokio::test]
-async fn orders_of_a_past_epoch_on_a_live_stream_start_nothing() {
+async fn a_launch_with_a_stale_epoch_on_a_live_stream_starts_nothing() {
     let master = Master::start().await;
     master.set_epoch(5);
     let rig = Rig::start(&master).await;
@@ -68,7 +68,7 @@ async fn orders_of_a_past_epoch_on_a_live_stream_start_nothing() {
 }
 
 #[tokio::test]
-async fn an_agent_that_comes_back_says_how_it_stands_and_tells_all_only_if_asked() {
+async fn reregistration_sends_a_digest_and_the_full_state_only_on_request() {
     let (first, second) = (Master::start().await, Master::start().await);
     second.set_epoch(2);
     let _rig = Rig::start_with(vec![first.address.clone(), second.address.clone()], |_| {}).await;
@@ -76,8 +76,8 @@ async fn an_agent_that_comes_back_says_how_it_stands_and_tells_all_only_if_asked
     drop(first);
     let attach = second.attachment(1).await;
     assert_eq!((attach.cluster_id(), attach.standing().len()), ("cluster", 32));
-    // This one wants to know.
-    assert_eq!(second.registration(1).await.epoch(), 1, "it has been registered by the first one only");
+    // This master requests the full state.
+    assert_eq!(second.registration(1).await.epoch(), 1, "it was only registered with the first master");
     second.believe();
     second.close_stream();
     let again = second.attachment(2).await;
@@ -88,7 +88,7 @@ async fn an_agent_that_comes_back_says_how_it_stands_and_tells_all_only_if_asked
 }
 
 #[tokio::test]
-async fn an_agent_leaves_a_leader_that_says_nothing_for_one_that_says_that_it_leads() {
+async fn an_agent_switches_from_a_frozen_leader_to_a_new_one() {
     let (frozen, next) = (Master::start().await, Master::start().await);
     frozen.lead(4);
     next.say(Default::default());
@@ -96,13 +96,13 @@ async fn an_agent_leaves_a_leader_that_says_nothing_for_one_that_says_that_it_le
     let _rig =
         Rig::start_with(masters, |config| config.timers.reconnect_max = Duration::from_secs(3_600)).await;
     frozen.registration(1).await;
-    // Its stream stays open, as that of a process that is stopped.
+    // The old leader's stream stays open, as it would for a frozen process.
     next.lead(5);
     assert_eq!(next.attachment(1).await.epoch(), 4);
 }
 
 #[tokio::test]
-async fn an_agent_waits_for_a_leader_instead_of_asking_again_and_again() {
+async fn an_agent_waits_for_a_leader_instead_of_polling() {
     let (first, second) = (Master::start().await, Master::start().await);
     first.lead(1);
     second.say(Default::default());
@@ -113,7 +113,7 @@ async fn an_agent_waits_for_a_leader_instead_of_asking_again_and_again() {
     drop(first);
     second.lead(2);
     second.attachment(1).await;
-    assert_eq!(second.headers().len(), 1, "not before it led");
+    assert_eq!(second.headers().len(), 1, "no registration before it became leader");
 }
 
 #[tokio::test]
@@ -125,18 +125,18 @@ async fn an_agent_finds_masters_that_it_was_not_started_with() {
     new.set_epoch(2);
     drop(old);
     new.registration(1).await;
-    // Once it has answered, it has taken in that it is registered there.
+    // The pong proves that the agent has processed its registration there.
     new.send(event::Type::Ping, |_| {}).await;
     new.call(call::Type::Pong).await;
-    // So does its next run, which is started with the old list.
+    // After a restart with the old list, the agent still finds the new master.
     rig.stop_agent().await;
     rig.start_agent(|_| {}).await;
     assert_eq!(new.registration(2).await.epoch(), 2);
 }
 
-/// What an agent has to say while a request is on its way leaves together, if the master takes that.
+/// Calls that queue up while a request is in flight are batched, if the master supports that.
 #[tokio::test]
-async fn calls_that_wait_for_one_another_travel_together() {
+async fn queued_calls_are_batched() {
     for (together, largest) in [(4, 4), (0, 1)] {
         let master = Master::start().await;
         master.take_together(together);
@@ -146,7 +146,7 @@ async fn calls_that_wait_for_one_another_travel_together() {
         for _ in 0..10 {
             master.send(event::Type::Ping, |_| {}).await;
         }
-        // Orders are taken one after the other: when this one is carried out, the answers to those before it wait.
+        // Events are handled in order, so once this launch has started, the pongs for the earlier pings are queued.
         master.run(shell("t", "true"), 1).await;
         wait_for("a container", || (rig.containers() == 1).then_some(())).await;
         master.wait(false);
@@ -161,7 +161,7 @@ async fn calls_that_wait_for_one_another_travel_together() {
 }
 
 #[tokio::test]
-async fn an_agent_that_is_refused_asks_less_and_less_often() {
+async fn a_rejected_agent_backs_off() {
     let master = Master::start().await;
     master.refuse();
     let began = std::time::Instant::now();
@@ -171,12 +171,12 @@ async fn an_agent_that_is_refused_asks_less_and_less_often() {
     })
     .await;
     wait_for("many attempts", || (master.registrations().len() >= 40).then_some(())).await;
-    // More than thirty pauses are drawn from up to 128 ms: 2 s, give or take 0.2. A slow machine only adds to that.
+    // More than thirty random delays of up to 128 ms add up to 2 ± 0.2 s. A slow machine only adds to that.
     assert!(began.elapsed() > Duration::from_millis(800), "{:?}", began.elapsed());
 }
 
 #[tokio::test]
-async fn so_does_one_that_is_refused_by_a_leader_which_is_not_the_last_on_its_list() {
+async fn an_agent_rejected_by_a_leader_that_is_not_last_in_its_list_backs_off() {
     let (leader, standby) = (Master::start().await, Master::start().await);
     leader.refuse();
     standby.refuse();
@@ -188,6 +188,6 @@ async fn so_does_one_that_is_refused_by_a_leader_which_is_not_the_last_on_its_li
     })
     .await;
     wait_for("many attempts", || (leader.registrations().len() >= 40).then_some(())).await;
-    // 4 s, give or take 0.4.
+    // The expected total is 4 ± 0.4 s.
     assert!(began.elapsed() > Duration::from_millis(2_000), "{:?}", began.elapsed());
 }

@@ -1,4 +1,4 @@
-//! The whole agent against a scripted master on loopback, with real processes.
+//! Integration tests of the whole agent against a scripted master on loopback, with real processes.
 
 #![expect(clippy::unwrap_used, reason = "a test may fail by panicking")]
 

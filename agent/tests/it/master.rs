@@ -1,4 +1,4 @@
-//! A master that does as it is told: registers whoever asks, records calls, and sends what the test wants.
+//! Scripted mock master: registers any agent, records its calls, and sends the events that the test specifies.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -23,7 +23,7 @@ use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A running master. Stops when dropped.
+/// A running mock master. Stops when dropped.
 pub(crate) struct Master {
     pub(crate) address: String,
     shared: Arc<Shared>,
@@ -43,24 +43,24 @@ struct Inner {
     stream: Option<mpsc::Sender<Result<Bytes, std::io::Error>>>,
     streams: u64,
     calls: VecDeque<Call>,
-    /// Answers every update at once.
+    /// Acknowledge every update immediately.
     acknowledge: bool,
-    /// Sends everybody there.
+    /// Redirect all requests to this address.
     redirect: Option<String>,
-    /// Says who leads; without it nobody is told.
+    /// Source of leader updates. Without it, that endpoint returns 404.
     news: Option<watch::Sender<News>>,
     attachments: Vec<call::Attach>,
-    /// What masters it names at registrations.
+    /// Master addresses to report at registration.
     masters: Vec<String>,
-    /// Takes ATTACH as it is.
+    /// Accept ATTACH without requesting the full state.
     believes: bool,
-    /// How many calls it takes in one request; 0: it does not say so.
+    /// Maximum number of calls per request; 0 announces no batching.
     together: u32,
-    /// Ends each stream before its first event.
+    /// Close each stream before its first event.
     refuses: bool,
-    /// Requests on a stream wait.
+    /// Block requests on a stream.
     waits: bool,
-    /// How many calls came in each request on a stream.
+    /// Number of calls in each request on a stream.
     sizes: Vec<usize>,
 }
 
@@ -97,7 +97,7 @@ impl Master {
     }
 
     fn state(&self) -> std::sync::MutexGuard<'_, Inner> {
-        // A second panic, while a test that has failed cleans up, would end all others too.
+        // A second panic while a failed test unwinds would abort all other tests.
         self.shared.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
@@ -121,7 +121,7 @@ impl Master {
         self.state().redirect = Some(address.to_owned());
     }
 
-    /// Tells who leads from now on.
+    /// Publishes a leader update.
     pub(crate) fn say(&self, news: News) {
         let mut state = self.state();
         match &state.news {
@@ -130,7 +130,7 @@ impl Master {
         }
     }
 
-    /// Says that it leads itself.
+    /// Announces itself as the leader.
     pub(crate) fn lead(&self, epoch: u64) {
         self.set_epoch(epoch);
         let leader = Some(self.address.clone());
@@ -153,18 +153,18 @@ impl Master {
         self.state().together = calls;
     }
 
-    /// Lets requests on streams wait, or goes on with them.
+    /// Blocks or resumes requests on streams.
     pub(crate) fn wait(&self, waits: bool) {
         self.state().waits = waits;
         self.shared.changed.notify_waiters();
     }
 
-    /// How many calls came in each request on a stream.
+    /// Returns the number of calls in each request on a stream.
     pub(crate) fn sizes(&self) -> Vec<usize> {
         self.state().sizes.clone()
     }
 
-    /// Waits for the ATTACH with this number, counted from one.
+    /// Waits for the nth ATTACH, counting from 1.
     pub(crate) async fn attachment(&self, number: usize) -> call::Attach {
         self.until(|inner| inner.attachments.get(number - 1).cloned()).await
     }
@@ -181,7 +181,7 @@ impl Master {
         self.state().headers.clone()
     }
 
-    /// Waits for the registration with this number, counted from one.
+    /// Waits for the nth registration, counting from 1.
     pub(crate) async fn registration(&self, number: usize) -> call::Register {
         self.until(|inner| inner.registrations.get(number - 1).cloned()).await
     }
@@ -219,7 +219,7 @@ impl Master {
         self.send(event::Type::KillTask, |event| event.kill_task = Some(kill)).await;
     }
 
-    /// Takes calls until one is an update of this task with this state.
+    /// Consumes calls up to an update of this task with this state.
     pub(crate) async fn update(&self, task: &str, state: v1::TaskState) -> v1::TaskStatus {
         let found = self.until(|inner| {
             while let Some(call) = inner.calls.pop_front() {
@@ -237,7 +237,7 @@ impl Master {
         found.await
     }
 
-    /// Takes calls until one is an update of this task, whatever it says.
+    /// Consumes calls up to the next update of this task.
     pub(crate) async fn update_of(&self, task: &str) -> v1::TaskStatus {
         let found = self.until(|inner| {
             while let Some(call) = inner.calls.pop_front() {
@@ -251,7 +251,7 @@ impl Master {
         found.await
     }
 
-    /// Waits until a call of this kind has come; takes the calls before it.
+    /// Consumes calls up to the next one of this type.
     pub(crate) async fn call(&self, kind: call::Type) -> Call {
         self.until(|inner| {
             while let Some(call) = inner.calls.pop_front() {
@@ -266,7 +266,9 @@ impl Master {
 
     async fn until<T>(&self, look: impl FnMut(&mut Inner) -> Option<T>) -> T {
         let waiting = until(&self.shared, look);
-        tokio::time::timeout(PATIENCE, waiting).await.expect("the agent does what is waited for")
+        tokio::time::timeout(PATIENCE, waiting)
+            .await
+            .expect("the agent should make the expected call in time")
     }
 }
 
@@ -336,7 +338,7 @@ fn answer(inner: &mut Inner, headers: &HeaderMap, call: Call) -> Response {
         return (StatusCode::BAD_REQUEST, "unknown stream").into_response();
     }
     if let Some(register) = &call.register {
-        // TELL: what TELL_ALL asked for.
+        // TELL, the full state in response to TELL_ALL.
         inner.registrations.push(register.clone());
         welcome(inner);
         return StatusCode::ACCEPTED.into_response();
@@ -421,7 +423,7 @@ pub(crate) fn framework() -> v1::FrameworkInfo {
     }
 }
 
-/// A task that runs a shell line.
+/// Returns a command task that runs a shell command.
 pub(crate) fn shell(task: &str, line: &str) -> v1::TaskInfo {
     v1::TaskInfo {
         name: Some(task.to_owned()),

@@ -1,5 +1,5 @@
-//! Containers inside those of tasks, and terminals of tasks, over a restart of the agent and beyond the end of the outer one. What the calls
-//! answer is in the conformance suite.
+//! Tests of nested containers and task terminals across agent restarts and parent termination. The responses to the
+//! calls are tested in the conformance suite.
 
 use std::fs;
 
@@ -12,17 +12,18 @@ use tepui_proto::v1::{self, TaskState as State};
 use crate::master::{Master, PATIENCE, shell};
 use crate::rig::{Rig, lines, wait_for};
 
-/// Sends a call named like its member; returns the status and the body.
+/// Sends the operator call whose payload field is `member`. Returns the status and the body.
 pub(crate) async fn call(rig: &Rig, member: &str, value: Value) -> (u16, Value) {
     let call = json!({"type": member.to_uppercase(), member: value});
     let request = rig.client.post(format!("http://{}/api/v1", rig.address)).body(call.to_string());
     let response = request.header("content-type", "application/json").send();
-    let response = tokio::time::timeout(PATIENCE, response).await.expect("an answer").unwrap();
+    let response = tokio::time::timeout(PATIENCE, response).await.expect("a response").unwrap();
     let status = response.status().as_u16();
     (status, serde_json::from_slice(&response.bytes().await.unwrap()).unwrap_or_default())
 }
 
-/// Starts a task, and in its container another one with this line; returns the id of that and the supervising process of the task.
+/// Starts a task with a nested container that runs `line`. Returns the nested container's ID and the PID of the task's
+/// shim.
 async fn inside(master: &Master, rig: &Rig, line: &str) -> (Value, i32) {
     master.run(shell("t1", "sleep 1000"), 1).await;
     let running = master.update("t1", State::TaskRunning).await.container_status.unwrap();
@@ -32,15 +33,15 @@ async fn inside(master: &Master, rig: &Rig, line: &str) -> (Value, i32) {
     (id, running.executor_pid.unwrap().cast_signed())
 }
 
-/// Waits until the supervising process of one has recorded its end.
+/// Waits until a nested container's shim has written its exit record.
 async fn ended(rig: &Rig, id: &Value) {
     let outer = id["parent"]["value"].as_str().unwrap();
     let record = rig.work_dir().join("meta/containers").join(outer).join("nested/inner/exit");
-    wait_for("its end", || record.exists().then_some(())).await;
+    wait_for("its exit record", || record.exists().then_some(())).await;
 }
 
 #[tokio::test]
-async fn one_runs_on_while_its_agent_is_away_and_its_end_is_not_lost() {
+async fn a_nested_container_and_its_exit_status_survive_agent_restarts() {
     let master = Master::start().await;
     let mut rig = Rig::start(&master).await;
     master.registration(1).await;
@@ -51,7 +52,7 @@ async fn one_runs_on_while_its_agent_is_away_and_its_end_is_not_lost() {
     rig.stop_agent().await;
     rig.start_agent(|_| {}).await;
     master.registration(2).await;
-    // The same launch again starts nothing.
+    // Repeating the launch starts nothing.
     let launch = json!({"container_id": id, "command": {"value": line}});
     assert_eq!(call(&rig, "launch_container", launch).await.0, 202);
     rig.stop_agent().await;
@@ -64,9 +65,9 @@ async fn one_runs_on_while_its_agent_is_away_and_its_end_is_not_lost() {
     assert_eq!(fs::read_to_string(sandbox.join("count")).unwrap(), "start\n");
 }
 
-/// Also where nobody is there to see it: the outer one loses its supervising process while the agent is away.
+/// This also holds if the parent's shim dies while the agent is down.
 #[tokio::test]
-async fn nothing_inside_outlives_the_outside() {
+async fn nested_containers_do_not_outlive_their_parent() {
     for agent_away in [false, true] {
         let master = Master::start().await;
         let mut rig = Rig::start(&master).await;
@@ -82,11 +83,11 @@ async fn nothing_inside_outlives_the_outside() {
             rig.start_agent(|_| {}).await;
         }
         master.update("t1", State::TaskFailed).await;
-        assert_eq!(rig.processes(), [] as [i32; 0], "the agent was away: {agent_away}");
+        assert_eq!(rig.processes(), [] as [i32; 0], "the agent was down: {agent_away}");
     }
 }
 
-/// Starts a task at a terminal; returns the id of its container.
+/// Starts a task with a terminal and returns its container ID.
 async fn at_terminal(master: &Master, line: &str) -> Value {
     let (kind, tty_info) = (Some(v1::container_info::Type::Mesos.into()), Some(v1::TtyInfo::default()));
     let container = v1::ContainerInfo { r#type: kind, tty_info, ..Default::default() };
@@ -94,7 +95,8 @@ async fn at_terminal(master: &Master, line: &str) -> Value {
     json!(master.update("t1", State::TaskRunning).await.container_status.unwrap().container_id)
 }
 
-/// Tells a container one thing; returns the status of the answer. Whoever `stays` would say more, and does not.
+/// Sends one input record to a container and returns the response status. With `stays`, the request body then stays
+/// open and silent.
 async fn tell(rig: &Rig, id: &Value, said: Value, stays: bool) -> u16 {
     let record = |input: Value| {
         let call = json!({"type": "ATTACH_CONTAINER_INPUT", "attach_container_input": input}).to_string();
@@ -109,7 +111,7 @@ async fn tell(rig: &Rig, id: &Value, said: Value, stays: bool) -> u16 {
         .header("content-type", "application/recordio")
         .header("message-content-type", "application/json")
         .body(reqwest::Body::wrap_stream(records));
-    let response = tokio::time::timeout(PATIENCE, request.send()).await.expect("an answer").unwrap();
+    let response = tokio::time::timeout(PATIENCE, request.send()).await.expect("a response").unwrap();
     response.status().as_u16()
 }
 
@@ -119,9 +121,9 @@ fn typed(text: &str) -> Value {
     json!({"type": "DATA", "data": {"type": "STDIN", "data": data}})
 }
 
-/// Of a host that is gone nothing is heard, not even that.
+/// A client whose host is gone never closes its connection.
 #[tokio::test]
-async fn whoever_gives_no_sign_of_life_makes_room_at_the_terminal() {
+async fn a_client_that_misses_heartbeats_releases_the_terminal() {
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
     master.registration(1).await;
@@ -134,7 +136,7 @@ async fn whoever_gives_no_sign_of_life_makes_room_at_the_terminal() {
 }
 
 #[tokio::test]
-async fn a_task_keeps_its_terminal_while_its_agent_is_away() {
+async fn a_task_keeps_its_terminal_across_an_agent_restart() {
     let master = Master::start().await;
     let mut rig = Rig::start(&master).await;
     master.registration(1).await;

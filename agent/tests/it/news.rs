@@ -1,4 +1,4 @@
-//! The drain and the operations that a master tells of, as the agent's endpoints show them.
+//! Tests that the agent's endpoints report the drain state and the operations that the master sends.
 
 use serde_json::{Value, json};
 use tepui_proto::tepui::agent_link::event::{Type as News, UpdateDrain, UpdateOperations};
@@ -11,7 +11,7 @@ use crate::shown::ask;
 
 const START_MS: u64 = 1_700_000_000_999;
 
-/// Asks until the answer satisfies.
+/// Repeats a call until its response satisfies the predicate.
 async fn eventually(rig: &Rig, kind: &str, satisfies: impl Fn(&Value) -> bool) -> Value {
     let asking = async {
         loop {
@@ -22,7 +22,7 @@ async fn eventually(rig: &Rig, kind: &str, satisfies: impl Fn(&Value) -> bool) -
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, asking).await.expect("the answer that is waited for")
+    tokio::time::timeout(PATIENCE, asking).await.expect("the expected response")
 }
 
 async fn drain(master: &Master, config: Option<v1::DrainConfig>) {
@@ -60,7 +60,7 @@ async fn operations(master: &Master, reset: bool, ids: &[&str]) {
 }
 
 #[tokio::test]
-async fn a_drain_is_shown_until_it_is_over_also_after_a_restart() {
+async fn a_drain_is_reported_even_after_a_restart() {
     let master = Master::start().await;
     let mut rig = Rig::start(&master).await;
     master.registration(1).await;
@@ -72,7 +72,7 @@ async fn a_drain_is_shown_until_it_is_over_also_after_a_restart() {
     let config = json!({"max_grace_period": {"nanoseconds": 5_000_000_000_u64}, "mark_gone": true});
     assert_eq!(shown["drain_config"], config);
     assert_eq!(shown["estimated_drain_start_time"]["nanoseconds"], 1_700_000_000_000_000_000_u64);
-    // The master is not there when the agent starts again.
+    // The master is unreachable when the agent restarts.
     rig.stop_agent().await;
     master.redirect_to("127.0.0.1:1");
     rig.start_agent(|_| {}).await;
@@ -86,7 +86,7 @@ async fn a_drain_is_shown_until_it_is_over_also_after_a_restart() {
 }
 
 #[tokio::test]
-async fn the_end_of_a_drain_is_shown() {
+async fn a_finished_drain_is_no_longer_reported() {
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
     master.registration(1).await;
@@ -101,7 +101,7 @@ async fn the_end_of_a_drain_is_shown() {
 }
 
 #[tokio::test]
-async fn operations_are_shown_as_the_master_tells_of_them() {
+async fn operations_are_reported_as_the_master_sent_them() {
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
     master.registration(1).await;

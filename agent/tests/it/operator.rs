@@ -1,4 +1,4 @@
-//! The operator calls of the agent and the containers that they show.
+//! Tests of the agent operator API and its container listings.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,13 +13,13 @@ use tepui_proto::{MediaType, recordio, wire};
 use crate::master::{Master, PATIENCE, shell};
 use crate::rig::{Rig, lines, wait_for};
 
-/// Posts a call as JSON; returns the status and the body.
+/// Posts a call with these headers. Returns the status and the body.
 async fn post(rig: &Rig, headers: &[(&str, &str)], body: impl Into<reqwest::Body>) -> (u16, Vec<u8>) {
     let mut request = rig.client.post(format!("http://{}/api/v1", rig.address)).body(body);
     for (name, value) in headers {
         request = request.header(*name, *value);
     }
-    let response = tokio::time::timeout(PATIENCE, request.send()).await.expect("an answer").unwrap();
+    let response = tokio::time::timeout(PATIENCE, request.send()).await.expect("a response").unwrap();
     let status = response.status().as_u16();
     (status, response.bytes().await.unwrap().to_vec())
 }
@@ -40,7 +40,7 @@ async fn refused(rig: &Rig, headers: &[(&str, &str)], body: impl Into<reqwest::B
     (status, text)
 }
 
-/// An agent with one task that burns some time and runs on, in a process that left its session.
+/// Starts an agent with one task that uses some CPU time and keeps running, with a child that left its session.
 async fn with_task() -> (Master, Rig) {
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
@@ -53,7 +53,7 @@ async fn with_task() -> (Master, Rig) {
 }
 
 #[tokio::test]
-async fn every_read_answers_in_both_encodings() {
+async fn every_read_call_responds_in_both_encodings() {
     let (_master, rig) = with_task().await;
     let reads = [
         Type::GetHealth,
@@ -103,7 +103,7 @@ async fn every_read_answers_in_both_encodings() {
 }
 
 #[tokio::test]
-async fn a_container_with_a_network_of_its_own_shows_what_went_through_it() {
+async fn a_container_with_its_own_network_namespace_reports_its_traffic() {
     if !crate::views::is_root() {
         return;
     }
@@ -118,14 +118,14 @@ async fn a_container_with_a_network_of_its_own_shows_what_went_through_it() {
     let shown = rig.get_json("/monitor/statistics").await;
     for way in ["rx", "tx"] {
         for what in ["bytes", "packets", "errors", "dropped"] {
-            // Nothing leads into it.
+            // The namespace has no external interface.
             assert_eq!(shown[0]["statistics"][format!("net_{way}_{what}")], 0, "{shown}");
         }
     }
 }
 
 #[tokio::test]
-async fn containers_show_what_they_use() {
+async fn containers_report_their_resource_usage() {
     let (_master, rig) = with_task().await;
     let found = ask(&rig, json!({"type": "GET_CONTAINERS", "get_containers": {"show_nested": true}})).await;
     let containers = found["get_containers"]["containers"].as_array().unwrap().clone();
@@ -138,7 +138,7 @@ async fn containers_show_what_they_use() {
     assert!(status["executor_pid"].as_u64().unwrap() > 1, "{status}");
     assert_eq!(status["network_infos"][0]["ip_addresses"][0]["ip_address"], "127.0.0.1");
     let statistics = &container["resource_statistics"];
-    // The supervising process, the shell, and the one that left the session.
+    // The shim, the shell, and the child that left the session.
     assert_eq!(statistics["processes"], 3, "{statistics}");
     assert!(statistics["mem_rss_bytes"].as_u64().unwrap() > 100_000, "{statistics}");
     assert!(statistics["cpus_user_time_secs"].as_f64().unwrap() > 0.0, "{statistics}");
@@ -150,7 +150,7 @@ async fn containers_show_what_they_use() {
         assert!(plain[0]["statistics"][member].is_number(), "{member}: {plain}");
     }
     assert!(plain[0].get("container_id").is_none());
-    assert!(statistics.get("net_rx_bytes").is_none(), "what the host counts is not the container's");
+    assert!(statistics.get("net_rx_bytes").is_none(), "host traffic must not be attributed to the container");
     let full = rig.get_json("/containers").await;
     assert_eq!(full[0]["container_id"], container["container_id"]["value"]);
     assert_eq!(full[0]["status"]["executor_pid"], status["executor_pid"]);
@@ -176,7 +176,7 @@ async fn a_container_is_waited_for_and_signalled() {
     assert_eq!(waited["state"], "TASK_FAILED");
     assert_eq!(waited["exit_status"], 15, "the raw wait status");
     assert_eq!(waited["message"], status.message());
-    // The same is true when asked later.
+    // A later wait returns the same result.
     wait_for("the task to be forgotten", || (rig.containers() == 0).then_some(())).await;
     assert_eq!(ask(&rig, wait).await["wait_container"], *waited);
     let none = ask(&rig, json!({"type": "GET_CONTAINERS"})).await;
@@ -190,7 +190,7 @@ async fn a_container_is_waited_for_and_signalled() {
 }
 
 #[tokio::test]
-async fn streams_have_headers_of_their_own() {
+async fn streaming_calls_require_the_recordio_headers() {
     let (_master, rig) = with_task().await;
     let inner = ("message-content-type", "application/json");
     let health = r#"{"type":"GET_HEALTH"}"#;
@@ -230,7 +230,7 @@ async fn streams_have_headers_of_their_own() {
 }
 
 #[tokio::test]
-async fn what_is_not_there_or_not_built_is_told_apart() {
+async fn invalid_unknown_and_unimplemented_calls_get_distinct_statuses() {
     let (_master, rig) = with_task().await;
     let id = json!({"value": "none"});
     let nested = json!({"value": "child", "parent": {"value": "none"}});
@@ -266,7 +266,7 @@ async fn what_is_not_there_or_not_built_is_told_apart() {
 }
 
 #[tokio::test]
-async fn the_level_of_the_log_returns_by_itself() {
+async fn the_log_level_reverts_after_its_duration() {
     let master = Master::start().await;
     let levels: Arc<Mutex<Vec<u32>>> = Arc::default();
     let seen = levels.clone();
@@ -287,9 +287,9 @@ async fn the_level_of_the_log_returns_by_itself() {
     assert_eq!((status, body.len()), (202, 0));
     assert_eq!(level().await, 2);
     assert_eq!(post(&rig, &[JSON], set(1, 1_000_000).to_string()).await.0, 202);
-    wait_for("the usual level", || (levels.lock().unwrap().as_slice() == [2, 1, 0]).then_some(())).await;
+    wait_for("the level to revert", || (levels.lock().unwrap().as_slice() == [2, 1, 0]).then_some(())).await;
     assert_eq!(level().await, 0);
-    // Without a log of one's own there is nothing to change.
+    // Without a log level callback, the level cannot be changed.
     let other = Rig::start(&master).await;
     assert_eq!(refused(&other, &[JSON], set(1, 1).to_string()).await.0, 501);
 }

@@ -1,4 +1,4 @@
-//! An agent that stops and starts again: its tasks run on, none runs twice, none is forgotten.
+//! Tests of agent restarts: tasks keep running, none runs twice, and none is forgotten.
 
 use std::fs;
 
@@ -10,9 +10,9 @@ use tepui_proto::v1::task_status::Reason;
 use crate::master::{Master, PATIENCE, shell};
 use crate::rig::{Rig, lines, wait_for};
 
-/// While the agent does not know what became of its tasks, it says so.
+/// Until recovery has finished, the other endpoints return 503.
 #[tokio::test]
-async fn an_agent_that_recovers_answers_for_itself_only() {
+async fn a_recovering_agent_serves_only_health_and_version() {
     let master = Master::start().await;
     let mut rig = Rig::start(&master).await;
     master.registration(1).await;
@@ -20,7 +20,7 @@ async fn an_agent_that_recovers_answers_for_itself_only() {
     master.update("t1", State::TaskRunning).await;
     let port: u16 = rig.address.rsplit_once(':').unwrap().1.parse().unwrap();
     rig.stop_agent().await;
-    // The supervising process holds its lock, but has not said that it started: the recovery waits for it.
+    // Hide the `started` record while the shim holds its lock, so that recovery waits for it.
     let container = std::fs::read_dir(rig.work_dir().join("meta/containers")).unwrap().next().unwrap();
     let started = container.unwrap().path().join("started");
     let away = started.with_extension("away");
@@ -52,7 +52,7 @@ async fn an_agent_that_recovers_answers_for_itself_only() {
 }
 
 #[tokio::test]
-async fn a_task_runs_on_while_its_agent_is_away() {
+async fn a_task_keeps_running_while_its_agent_is_down() {
     let master = Master::start().await;
     let mut rig = Rig::start(&master).await;
     let first = master.registration(1).await;
@@ -73,7 +73,7 @@ async fn a_task_runs_on_while_its_agent_is_away() {
     assert_eq!(again.tasks[0].state(), State::TaskRunning);
     assert_eq!(again.tasks[0].latest_status.as_ref().unwrap().uuid, running.uuid);
     assert_eq!(again.frameworks.len(), 1);
-    // The same launch again starts nothing.
+    // Repeating the launch starts nothing.
     master.run(shell("t1", line), 1).await;
     fs::write(rig.sandbox("t1").join("go"), "").unwrap();
     let finished = master.update("t1", State::TaskFinished).await;
@@ -98,7 +98,7 @@ async fn an_adopted_task_can_be_killed() {
 }
 
 #[tokio::test]
-async fn an_end_while_the_agent_was_away_is_told_later() {
+async fn an_exit_while_the_agent_was_down_is_reported_after_the_restart() {
     let master = Master::start().await;
     let mut rig = Rig::start(&master).await;
     master.registration(1).await;
@@ -113,7 +113,7 @@ async fn an_end_while_the_agent_was_away_is_told_later() {
 }
 
 #[tokio::test]
-async fn an_unacknowledged_end_survives_the_agent() {
+async fn an_unacknowledged_terminal_update_survives_a_restart() {
     let master = Master::start().await;
     master.hold_acknowledgements();
     let mut rig = Rig::start(&master).await;
@@ -124,7 +124,7 @@ async fn an_unacknowledged_end_survives_the_agent() {
     rig.stop_agent().await;
     rig.start_agent(|_| {}).await;
     let again = master.registration(2).await;
-    // What the registration says of the end depends on whether it was on disk by then; the oldest update comes first in any case.
+    // The registration includes the exit only if it was checkpointed in time, but the oldest update always comes first.
     assert_eq!(again.tasks[0].unacknowledged.as_ref().unwrap().uuid, starting.uuid);
     master.resume_acknowledgements();
     let repeated = master.update("t1", State::TaskStarting).await;
@@ -133,7 +133,7 @@ async fn an_unacknowledged_end_survives_the_agent() {
 }
 
 #[tokio::test]
-async fn nothing_is_left_of_a_task_whose_supervising_process_was_killed() {
+async fn no_process_is_left_of_a_task_whose_shim_was_killed() {
     for agent_away in [false, true] {
         let master = Master::start().await;
         let mut rig = Rig::start(&master).await;
@@ -149,19 +149,19 @@ async fn nothing_is_left_of_a_task_whose_supervising_process_was_killed() {
         }
         kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
         if agent_away {
-            assert!(!rig.processes().is_empty(), "nobody looks after them now");
+            assert!(!rig.processes().is_empty(), "the processes are orphaned");
             rig.start_agent(|_| {}).await;
         }
         let failed = master.update("t1", State::TaskFailed).await;
         assert_eq!(failed.reason(), Reason::ExecutorTerminated, "{}", failed.message());
         assert!(rig.processes().is_empty(), "{:?}", rig.processes());
         let changed = fs::metadata(rig.sandbox("t1")).unwrap().modified().unwrap();
-        assert!(changed.elapsed().unwrap() < PATIENCE, "its sandbox is kept from now on");
+        assert!(changed.elapsed().unwrap() < PATIENCE, "the age of its sandbox was reset");
     }
 }
 
 #[tokio::test]
-async fn the_process_that_forks_others_may_die_and_nobody_minds() {
+async fn tasks_are_unaffected_when_the_zygote_dies() {
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
     master.registration(1).await;
@@ -169,7 +169,7 @@ async fn the_process_that_forks_others_may_die_and_nobody_minds() {
     master.update("old", State::TaskRunning).await;
     let nursery = rig.nursery().unwrap();
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(nursery), nix::sys::signal::Signal::SIGKILL).unwrap();
-    wait_for("another one", || rig.nursery().filter(|pid| *pid != nursery)).await;
+    wait_for("a new zygote", || rig.nursery().filter(|pid| *pid != nursery)).await;
     master.run(shell("new", "exit 6"), 2).await;
     let ended = master.update("new", State::TaskFailed).await;
     assert!(ended.message().contains("status 6"), "{ended:?}");
@@ -179,14 +179,14 @@ async fn the_process_that_forks_others_may_die_and_nobody_minds() {
 }
 
 #[tokio::test]
-async fn starts_that_are_under_way_when_the_process_that_forks_dies_run_once_and_to_their_end() {
+async fn launches_in_progress_when_the_zygote_dies_run_exactly_once() {
     const EACH: u64 = 30;
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
     master.registration(1).await;
     let mut killed = 0;
     for round in 0..3 {
-        let nursery = wait_for("another one", || rig.nursery().filter(|pid| *pid != killed)).await;
+        let nursery = wait_for("a new zygote", || rig.nursery().filter(|pid| *pid != killed)).await;
         let mut open = std::collections::BTreeSet::new();
         for number in round * EACH + 1..=(round + 1) * EACH {
             master.run(shell(&format!("t{number}"), "echo >> ran; sleep 0.2; exit 7"), number).await;
@@ -217,9 +217,9 @@ async fn starts_that_are_under_way_when_the_process_that_forks_dies_run_once_and
     }
 }
 
-/// The agent had stopped between making a volume and recording it, and its cluster has forgotten it since.
+/// Simulates an agent that stopped between creating and checkpointing a volume that the cluster has since forgotten.
 #[tokio::test]
-async fn an_empty_volume_that_nobody_knows_goes_when_the_agent_starts() {
+async fn an_empty_unrecorded_volume_is_removed_at_startup() {
     let master = Master::start().await;
     let mut rig = Rig::start(&master).await;
     master.registration(1).await;

@@ -1,4 +1,4 @@
-//! An agent in a folder of its own. Kills whatever its tasks left when the test is over.
+//! Test fixture: an agent in a temporary work directory. When dropped, it kills any processes that its tasks left.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -41,22 +41,22 @@ impl Rig {
         masters: Vec<String>,
         change: impl FnOnce(&mut Config),
     ) -> Self {
-        // The server installs it for itself, but this client may come first.
+        // The server installs the crypto provider itself, but this client may be created first.
         let client = {
             drop(rustls::crypto::ring::default_provider().install_default());
             reqwest::Client::builder().no_proxy().build().unwrap()
         };
-        // Whoever looks for a failure sees what the agent had to say.
+        // Capture the agent's log, so that it is shown when a test fails.
         let _already = tracing_subscriber::fmt().with_test_writer().try_init();
         let folder = tempfile::tempdir_in(parent).unwrap();
-        // Tasks run as other users, who must find their way to their sandboxes.
+        // Tasks run as other users, which must be able to reach their sandboxes.
         fs::set_permissions(folder.path(), Permissions::from_mode(0o755)).unwrap();
         let mut rig = Self { folder, masters, client, address: String::new(), running: None };
         rig.start_agent(change).await;
         rig
     }
 
-    /// Starts the agent over whatever is in its folder.
+    /// Starts the agent on the current contents of its work directory.
     pub(crate) async fn start_agent(&mut self, change: impl FnOnce(&mut Config)) {
         let mut config = Config::new(self.masters.clone(), self.work_dir());
         config.port = 0;
@@ -78,7 +78,8 @@ impl Rig {
         self.running = Some(Running { stop, ended });
     }
 
-    /// Waits until each container has a process: whoever speaks for an executor may be heard before that one runs.
+    /// Waits until every container has started. The test's executor calls may be accepted before the executor's process
+    /// runs.
     pub(crate) async fn all_started(&self) {
         let containers = self.work_dir().join("meta/containers");
         wait_for("all containers to start", || {
@@ -91,22 +92,22 @@ impl Rig {
 
     /// Stops the agent as SIGTERM does.
     pub(crate) async fn stop_agent(&mut self) {
-        let running = self.running.take().expect("the agent runs");
+        let running = self.running.take().expect("the agent should be running");
         running.stop.send(()).unwrap();
         running.ended.await.unwrap().unwrap();
     }
 
-    /// Waits until the agent left by itself.
+    /// Waits until the agent has shut down by itself.
     pub(crate) async fn left(&mut self) {
-        let running = self.running.take().expect("the agent runs");
-        tokio::time::timeout(PATIENCE, running.ended).await.expect("the agent leaves").unwrap().unwrap();
+        let running = self.running.take().expect("the agent should be running");
+        tokio::time::timeout(PATIENCE, running.ended).await.expect("the agent should exit").unwrap().unwrap();
     }
 
     pub(crate) fn work_dir(&self) -> PathBuf {
         fs::canonicalize(self.folder.path()).unwrap()
     }
 
-    /// The newest sandbox of a task.
+    /// Returns the latest sandbox of a task or executor.
     pub(crate) fn sandbox(&self, task: &str) -> PathBuf {
         let runs = format!("slaves/master-S0/frameworks/fw/executors/{task}/runs/latest");
         self.work_dir().join(runs)
@@ -116,16 +117,16 @@ impl Rig {
         fs::read_dir(self.work_dir().join("meta/containers")).unwrap().count()
     }
 
-    /// Where the only container's end is recorded.
+    /// Returns the path of the only container's exit record.
     pub(crate) fn exit_record(&self) -> Option<PathBuf> {
         let container = fs::read_dir(self.work_dir().join("meta/containers")).unwrap().next()?;
         Some(container.unwrap().path().join("exit"))
     }
 
-    /// Processes of this agent's tasks, supervising ones included.
+    /// Returns the processes of this agent's tasks, including their shims.
     pub(crate) fn processes(&self) -> Vec<i32> {
         let mut found = self.all_processes();
-        // One is the agent's own, and ends with it.
+        // The zygote belongs to the agent and exits with it.
         found.retain(|pid| !is_nursery(*pid));
         found
     }
@@ -134,7 +135,7 @@ impl Rig {
         with_variable(&format!("TEPUI_WORK_DIR={}", self.work_dir().display()))
     }
 
-    /// The process that forks supervising ones.
+    /// Returns the PID of the zygote.
     pub(crate) fn nursery(&self) -> Option<i32> {
         self.all_processes().into_iter().find(|pid| is_nursery(*pid))
     }
@@ -154,9 +155,9 @@ impl Rig {
 
 impl Drop for Rig {
     fn drop(&mut self) {
-        // One that a test has stopped would not see that its agent is gone.
+        // Resume a zygote that a test has stopped, or it would not notice that its agent is gone.
         let _gone = self.nursery().map(|pid| kill(Pid::from_raw(pid), Signal::SIGCONT));
-        // Until nothing is left: what is killed may just have started something that was not there when it was looked for.
+        // Repeat until none is left, since a process may fork between being listed and being killed.
         for _ in 0..100 {
             let left = self.processes();
             if left.is_empty() {
@@ -171,7 +172,8 @@ impl Drop for Rig {
     }
 }
 
-/// By its command line, which it has from the first moment on; what it forks has that too, but another name.
+/// Identifies the zygote by its command line, which is set from the start. Shims share that command line but have
+/// another process name.
 fn is_nursery(pid: i32) -> bool {
     let read = |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
     read("cmdline").trim_end_matches('\0').ends_with("nursery") && read("comm").trim() != "supervise"
@@ -187,25 +189,25 @@ fn with_variable(variable: &str) -> Vec<i32> {
     .collect()
 }
 
-/// Has the agent start its supervising and fetching processes from a shell that runs `line` first.
+/// Makes the agent start its shim and fetch processes from a shell that runs `line` first.
 pub(crate) fn supervise_after(config: &mut Config, line: &str) {
     let shell = ["/bin/sh", "-c", &format!("{line}; exec \"$@\""), "sh"].map(Into::into);
     config.supervisor_command.as_mut().unwrap().splice(..0, shell);
 }
 
-/// Waits for a condition.
+/// Polls until `look` returns a value. Panics on timeout.
 pub(crate) async fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + PATIENCE;
     loop {
         if let Some(found) = look() {
             return found;
         }
-        assert!(Instant::now() < deadline, "waited too long for {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// Waits until a file holds at least one line; returns all of it.
+/// Waits until a file ends with a complete line and returns its content.
 pub(crate) async fn lines(path: &Path) -> String {
     let read = || fs::read_to_string(path).ok().filter(|text| text.ends_with('\n'));
     wait_for(&path.display().to_string(), read).await

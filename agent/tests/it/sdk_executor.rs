@@ -1,4 +1,5 @@
-//! The SDK's executor driver against a real agent. The executor's process does nothing; this test speaks for it.
+//! Tests of the SDK's executor driver against a real agent. The executor's process is idle, and the test runs the
+//! driver on its behalf.
 
 use std::time::Duration;
 
@@ -15,11 +16,11 @@ const LINGER: &str = "env > env.txt; echo started > started; until [ -e go ]; do
 
 async fn next(events: &mut Events) -> Event {
     let event =
-        tokio::time::timeout(PATIENCE, events.next()).await.expect("the driver says what is waited for");
-    event.expect("the driver goes on")
+        tokio::time::timeout(PATIENCE, events.next()).await.expect("the driver should send an event in time");
+    event.expect("the driver should still be running")
 }
 
-/// What the executor's process was told, read from its sandbox.
+/// Returns the environment of the executor's process, which it dumped into its sandbox.
 async fn environment(rig: &Rig) -> ExecutorEnvironment {
     lines(&rig.sandbox("e").join("started")).await;
     let text = std::fs::read_to_string(rig.sandbox("e").join("env.txt")).unwrap();
@@ -52,7 +53,7 @@ async fn the_sdks_driver_outlives_its_agent_and_loses_no_update() {
         let message = master.call(link_call::Type::Message).await.message.unwrap();
         assert_eq!(message.data(), &b"\0\xff"[..]);
 
-        // The agent goes, an update is made meanwhile, and the agent comes back at its address.
+        // The agent stops, an update is sent meanwhile, and the agent restarts at the same address.
         let port = rig.address.rsplit(':').next().unwrap().parse().unwrap();
         rig.stop_agent().await;
         let Event::Disconnected { .. } = next(&mut events).await else { panic!("still connected") };

@@ -1,4 +1,4 @@
-//! Custom executors, their volumes and what is reserved, as the agent's endpoints show them.
+//! Tests of how the agent's endpoints report custom executors, their volumes and reservations.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -16,7 +16,7 @@ use crate::executor::{Executor, task};
 use crate::master::{Master, PATIENCE, framework};
 use crate::rig::{Rig, lines, wait_for};
 
-/// Lives until it is told to end by a file, or killed.
+/// Runs until the file `go` exists or it is killed.
 const LINGER: &str = "echo started > started; until [ -e go ]; do sleep 0.02; done; exit 3";
 
 pub(crate) async fn ask(rig: &Rig, call: Value) -> Value {
@@ -68,7 +68,7 @@ async fn make(master: &Master, version: u64, resources: Vec<v1::Resource>) {
     master.send(link_event::Type::UpdateResources, |event| event.update_resources = Some(update)).await;
 }
 
-/// The executor, once its sandbox is there: nobody but its own process, which starts in it, would come before.
+/// Returns the test executor once its sandbox exists. A real executor starts in its sandbox, so it cannot call earlier.
 async fn executor(rig: &Rig) -> Executor {
     let sandbox = rig.sandbox("e");
     wait_for("the sandbox", || sandbox.is_dir().then_some(())).await;
@@ -112,7 +112,7 @@ async fn an_executor_is_shown_with_its_tasks_while_it_runs_and_after() {
         (&shown["tasks"][0]["executor_id"], &shown["tasks"][0]["user"]),
         (&json!("e"), &json!("nobody"))
     );
-    assert_eq!(shown["resources"]["cpus"], 2.5, "of the executor once, and of both tasks");
+    assert_eq!(shown["resources"]["cpus"], 2.5, "the executor's once, plus both tasks'");
     let directory = shown["directory"].as_str().unwrap().to_owned();
     assert_eq!(fs::canonicalize(rig.sandbox("e")).unwrap(), fs::canonicalize(&directory).unwrap());
     for path in [directory.as_str(), "/frameworks/fw/executors/e/runs/latest"] {
@@ -142,7 +142,7 @@ async fn an_executor_is_shown_with_its_tasks_while_it_runs_and_after() {
     );
     assert_eq!(rig.get_json("/metrics/snapshot").await["slave/executors_running"], 1.0);
 
-    // Its end is waited for like that of any container; tasks that end before it end nothing.
+    // WAIT_CONTAINER returns when the executor exits, not when one of its tasks terminates.
     let wait =
         json!({"type": "WAIT_CONTAINER", "wait_container": {"container_id": {"value": container.value()}}});
     let waiting = ask(&rig, wait.clone());
@@ -155,7 +155,7 @@ async fn an_executor_is_shown_with_its_tasks_while_it_runs_and_after() {
     };
     let (waited, ()) = tokio::join!(waiting, ending);
     assert_eq!(waited["exit_status"], 3 << 8, "{waited}");
-    // As in Mesos it stays among the others until nothing of it is unacknowledged.
+    // As in Mesos, the executor is not completed until all its updates are acknowledged.
     let state = rig.get_json("/state").await;
     let shown = &state["frameworks"][0]["executors"][0];
     assert_eq!((&shown["id"], &shown["tasks"]), (&json!("e"), &json!([])), "{state}");
@@ -184,7 +184,7 @@ async fn an_executor_is_shown_with_its_tasks_while_it_runs_and_after() {
 }
 
 #[tokio::test]
-async fn what_the_cluster_made_of_the_agents_resources_is_shown() {
+async fn reservations_and_volumes_are_shown_in_the_state() {
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
     master.registration(1).await;
@@ -202,11 +202,11 @@ async fn what_the_cluster_made_of_the_agents_resources_is_shown() {
     assert_eq!(state["unreserved_resources"]["disk"], 960.0);
     assert_eq!(state["reserved_resources"]["web"]["cpus"], 1.5);
     assert_eq!(state["reserved_resources"]["web"]["disk"], 64.0);
-    assert_eq!(state["reserved_resources"]["web"]["mem"], 0.0, "what is not there cannot be reserved");
+    assert_eq!(state["reserved_resources"]["web"]["mem"], 0.0, "more than the agent has cannot be reserved");
     let full = state["reserved_resources_full"]["web"].as_array().unwrap();
     let disk = full.iter().find(|one| one["name"] == "disk").unwrap();
     assert_eq!(disk["disk"]["persistence"]["id"], "v", "{disk}");
-    // Both forms, as old readers and new ones look for it.
+    // Reservations appear in both the old and the refined format.
     assert_eq!((&disk["role"], &disk["reservation"]["principal"]), (&json!("web"), &json!("ops")), "{disk}");
     assert_eq!(disk["reservations"][0]["role"], "web", "{disk}");
     let unreserved = state["unreserved_resources_full"].as_array().unwrap();
@@ -215,7 +215,7 @@ async fn what_the_cluster_made_of_the_agents_resources_is_shown() {
 }
 
 #[tokio::test]
-async fn volumes_of_tasks_are_in_the_sandbox_before_the_executor_gets_them_and_are_read_there() {
+async fn volumes_are_linked_before_the_executor_gets_its_task_and_are_readable() {
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
     master.registration(1).await;
@@ -228,7 +228,8 @@ async fn volumes_of_tasks_are_in_the_sandbox_before_the_executor_gets_them_and_a
     fs::write(sandbox.join("deep/data/file"), "kept").unwrap();
     assert_eq!(fs::read(rig.work_dir().join("volumes/roles/web/v/file")).unwrap(), b"kept");
 
-    // A second task of the same executor has another volume at another place; a third wants a place that is taken.
+    // A second task of the executor has another volume at another path. Later tasks request paths that are taken or
+    // invalid.
     master.run(with_volume("t2", "e", "w", "other"), 2).await;
     let launched = executor.next(event::Type::Launch).await.launch.unwrap().task.unwrap();
     assert_eq!(launched.task_id.unwrap().value(), "t2");
@@ -240,14 +241,14 @@ async fn volumes_of_tasks_are_in_the_sandbox_before_the_executor_gets_them_and_a
         assert_eq!(failed.reason(), Reason::ContainerUpdateFailed, "{}", failed.message());
         assert!(failed.message().contains("container_path"), "{}", failed.message());
     }
-    // The place of a task that has ended is free again.
+    // The path of a terminated task's volume is free again.
     executor.report("t2", State::TaskFinished).await;
     master.update("t2", State::TaskFinished).await;
     master.run(with_volume("t6", "e", "x", "other"), 6).await;
     executor.next(event::Type::Launch).await;
     assert!(fs::read_link(sandbox.join("other")).unwrap().ends_with("volumes/roles/web/x"));
 
-    // Files are read through the agent's own links, and through no other.
+    // Only the agent's own symlinks are followed out of the sandbox.
     symlink("/etc", sandbox.join("etc")).unwrap();
     symlink(rig.work_dir().join("volumes/roles/web/w"), sandbox.join("stolen")).unwrap();
     symlink("/etc", sandbox.join("deep/data/etc")).unwrap();
@@ -271,7 +272,7 @@ async fn volumes_of_tasks_are_in_the_sandbox_before_the_executor_gets_them_and_a
     let volume = "/tepui/v1/sandbox?framework_id=fw&task_id=t1&path=deep/data/file";
     assert_eq!(rig.get(volume).await.2, b"kept");
     assert_eq!(rig.get("/tepui/v1/sandbox?framework_id=fw&task_id=t1&path=etc/passwd").await.0, 404);
-    // Once the task has replaced the link by its own, the way is closed.
+    // Once the task has replaced the symlink with its own, it is no longer followed.
     fs::remove_file(sandbox.join("deep/data")).unwrap();
     symlink("/etc", sandbox.join("deep/data")).unwrap();
     let path = "/files/read?path=/frameworks/fw/executors/e/runs/latest/deep/data/passwd&offset=0";
@@ -305,7 +306,7 @@ async fn a_group_waits_for_the_volumes_of_all_its_tasks() {
 }
 
 #[tokio::test]
-async fn updates_and_messages_are_counted_as_they_are() {
+async fn valid_and_invalid_updates_and_messages_are_counted() {
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
     master.registration(1).await;

@@ -1,4 +1,5 @@
-//! Commands that get the folder, groups and supervising process of one that has just ended: all that holds for others holds for them.
+//! Tests of the warm pool: a command that reuses the runtime directory, cgroups and shim of an earlier one has the same
+//! guarantees as any other.
 
 use std::fs;
 use std::os::unix::fs::OpenOptionsExt;
@@ -15,18 +16,18 @@ use crate::isolation::{has, place_of, sized};
 use crate::master::{Master, PATIENCE, shell};
 use crate::rig::{Rig, lines, wait_for};
 
-/// An agent that is given one short command after the other.
+/// An agent that runs many short commands in a row.
 struct Busy {
     master: Master,
     rig: Rig,
     launches: u64,
-    /// What the short commands run.
+    /// Shell command of the short tasks.
     short: &'static str,
-    /// Where it makes groups, as far as that was seen.
+    /// The agent's parent cgroups that have been observed so far.
     groups: Vec<PathBuf>,
 }
 
-/// A command that runs.
+/// A running command.
 struct Running {
     name: String,
     container_id: String,
@@ -63,7 +64,7 @@ impl Busy {
         Running { name, container_id, supervisor }
     }
 
-    /// Runs so many short commands at once that the agent keeps some containers.
+    /// Runs enough short commands at once that the agent fills its warm pool.
     async fn warm_up(&mut self) {
         for _ in 0..12 {
             self.launch(self.short).await;
@@ -73,7 +74,7 @@ impl Busy {
         assert_eq!(ended.message(), "command exited with status 3");
     }
 
-    /// Returns a command that runs in a spare. Whether there is one at that moment is a matter of time, so it may take several attempts.
+    /// Launches a command in a reused container. This depends on timing, so it may take several attempts.
     async fn in_spare(&mut self, line: &str) -> Running {
         let line = format!("until [ -e go ]; do sleep 0.01; done; {line}");
         let deadline = Instant::now() + PATIENCE;
@@ -88,13 +89,13 @@ impl Busy {
             }
             self.master.kill(&one.name, 0).await;
             self.master.update(&one.name, State::TaskKilled).await;
-            assert!(Instant::now() < deadline, "there is never a spare");
+            assert!(Instant::now() < deadline, "no container was ever reused");
         }
     }
 
     async fn nothing_is_left(&self) {
         wait_for("no process", || self.rig.processes().is_empty().then_some(())).await;
-        wait_for("no folder", || (self.rig.containers() == 0).then_some(())).await;
+        wait_for("no runtime directory", || (self.rig.containers() == 0).then_some(())).await;
         let all = self.groups.iter().flat_map(|agent| fs::read_dir(agent).unwrap().flatten());
         let left: Vec<_> = all.map(|entry| entry.path()).filter(|path| path.is_dir()).collect();
         assert_eq!(left, Vec::<PathBuf>::new());
@@ -102,14 +103,14 @@ impl Busy {
 }
 
 #[tokio::test]
-async fn a_command_in_a_spare_has_its_own_sandbox_variables_groups_and_end() {
+async fn a_command_in_a_reused_container_has_its_own_sandbox_environment_and_cgroups() {
     let mut busy = Busy::start().await;
     let line = "echo $MESOS_TASK_ID $TEPUI_CONTAINER_ID; ls /proc/$$/fd >open; cat /proc/$$/cgroup >groups";
     let one = busy.in_spare(line).await;
     busy.master.update(&one.name, State::TaskFinished).await;
     let read = |file| fs::read_to_string(busy.rig.sandbox(&one.name).join(file)).unwrap();
     assert_eq!(read("stdout"), format!("{} {}\n", one.name, one.container_id));
-    // The shell keeps what it redirects from 10 on.
+    // The shell saves redirected file descriptors at 10 and above.
     let open: Vec<u32> = read("open").lines().map(|line| line.parse().unwrap()).collect();
     assert!(open.iter().all(|number| !(3..10).contains(number)), "{open:?}");
     if has("memory limits") {
@@ -121,7 +122,7 @@ async fn a_command_in_a_spare_has_its_own_sandbox_variables_groups_and_end() {
 }
 
 #[tokio::test]
-async fn a_command_in_a_spare_has_its_limit_and_the_next_one_is_not_blamed() {
+async fn an_oom_in_a_reused_container_is_not_attributed_to_the_next_command() {
     if !has("memory limits") {
         return;
     }
@@ -136,7 +137,7 @@ async fn a_command_in_a_spare_has_its_limit_and_the_next_one_is_not_blamed() {
 }
 
 #[tokio::test]
-async fn nothing_of_a_command_in_a_spare_survives_its_end_or_its_kill() {
+async fn no_process_in_a_reused_container_survives_an_exit_or_a_kill() {
     let mut busy = Busy::start().await;
     for is_killed in [false, true] {
         let rest = if is_killed { "trap '' TERM; sleep 1000" } else { "true" };
@@ -152,12 +153,12 @@ async fn nothing_of_a_command_in_a_spare_survives_its_end_or_its_kill() {
 }
 
 #[tokio::test]
-async fn the_exit_code_of_a_command_in_a_spare_outlives_its_agent() {
+async fn the_exit_code_in_a_reused_container_survives_an_agent_restart() {
     let mut busy = Busy::start().await;
     let one = busy.in_spare("until [ -e end ]; do sleep 0.01; done; exit 42").await;
     busy.rig.stop_agent().await;
     fs::write(busy.rig.sandbox(&one.name).join("end"), "").unwrap();
-    wait_for("its end", || (!runs(one.supervisor)).then_some(())).await;
+    wait_for("its exit", || (!runs(one.supervisor)).then_some(())).await;
     busy.rig.start_agent(|_| {}).await;
     let failed = busy.master.update(&one.name, State::TaskFailed).await;
     assert_eq!(failed.message(), "command exited with status 42");
@@ -165,12 +166,12 @@ async fn the_exit_code_of_a_command_in_a_spare_outlives_its_agent() {
 }
 
 #[tokio::test]
-async fn a_command_runs_once_though_the_process_that_was_told_of_it_dies() {
+async fn a_command_runs_once_if_the_idle_shim_it_was_sent_to_dies() {
     let mut busy = Busy::start().await;
     let deadline = Instant::now() + PATIENCE;
     let mut was_told = false;
     while !was_told {
-        assert!(Instant::now() < deadline, "there is never a spare");
+        assert!(Instant::now() < deadline, "no container was ever reused");
         busy.warm_up().await;
         let waiting = busy.rig.processes();
         let send = |signal| {
@@ -192,7 +193,7 @@ async fn a_command_runs_once_though_the_process_that_was_told_of_it_dies() {
             true => Some(true),
             false => out.exists().then_some(false),
         };
-        was_told = wait_for("a word or a start", look).await;
+        was_told = wait_for("a message in the FIFO or a launch", look).await;
         send(Signal::SIGKILL);
         busy.master.update(&name, State::TaskFinished).await;
         assert_eq!(fs::read_to_string(&out).unwrap(), "once\n");
@@ -201,9 +202,9 @@ async fn a_command_runs_once_though_the_process_that_was_told_of_it_dies() {
 }
 
 #[tokio::test]
-async fn processor_time_of_earlier_commands_is_not_shown_as_that_of_the_next() {
+async fn cpu_time_of_earlier_commands_is_not_attributed_to_the_next() {
     let mut busy = Busy::start().await;
-    // Until it has had two ticks of a hundredth of a second, however fast this machine is.
+    // Burn two clock ticks of 10 ms, however fast this machine is.
     busy.short =
         "until read -r s </proc/$$/stat; set -- $s; [ $((${14} + ${15})) -ge 2 ]; do :; done; exit 3";
     let deadline = Instant::now() + PATIENCE;
@@ -218,7 +219,7 @@ async fn processor_time_of_earlier_commands_is_not_shown_as_that_of_the_next() {
         }
         busy.master.kill(&one.name, 0).await;
         busy.master.update(&one.name, State::TaskKilled).await;
-        assert!(Instant::now() < deadline, "no time is counted");
+        assert!(Instant::now() < deadline, "no CPU time was counted");
     };
     let shown = busy.rig.get_json("/monitor/statistics").await;
     let shown = shown.as_array().unwrap().iter().find(|shown| shown["source"] == one.name.as_str()).unwrap();
@@ -230,5 +231,5 @@ async fn processor_time_of_earlier_commands_is_not_shown_as_that_of_the_next() {
     };
     let rest = (ticks(children.trim(), 4) + ticks(&one.supervisor.to_string(), 2)) / 100.0;
     let used = time("cpus_user_time_secs") + time("cpus_system_time_secs");
-    assert!(used < rest + all / 2.0, "{used} s are shown; {all} s were those of others, {rest} s are left");
+    assert!(used < rest + all / 2.0, "reported {used} s; earlier commands used {all} s, the rest {rest} s");
 }

@@ -1,4 +1,4 @@
-//! Executors that have to prove who they are.
+//! Tests of executor authentication.
 
 use std::fs;
 use std::path::Path;
@@ -35,7 +35,7 @@ fn key_in(folder: &Path) -> std::path::PathBuf {
     path
 }
 
-/// The token that an executor found in its environment.
+/// Returns the token in an executor's environment.
 async fn token_of(rig: &Rig, executor: &str) -> Option<String> {
     lines(&rig.sandbox(executor).join("started")).await;
     let environment = fs::read_to_string(rig.sandbox(executor).join("env.txt")).unwrap();
@@ -55,7 +55,7 @@ fn message(executor: &Executor) -> Call {
 }
 
 #[tokio::test]
-async fn an_executor_speaks_for_itself_alone_and_goes_on_after_a_restart() {
+async fn a_token_is_valid_only_for_its_executor_and_survives_a_restart() {
     let keys = tempfile::tempdir().unwrap();
     let key = key_in(keys.path());
     let master = Master::start().await;
@@ -75,13 +75,13 @@ async fn an_executor_speaks_for_itself_alone_and_goes_on_after_a_restart() {
         }
     };
     refused(&executor, [401; 3]).await;
-    // One in sixteen tokens ends with an A by itself.
+    // One token in sixteen already ends with `A`.
     let last = if token.ends_with('A') { 'Q' } else { 'A' };
     executor.token = Some(format!("{}{last}", &token[..token.len() - 1]));
     refused(&executor, [401; 3]).await;
     executor.token = Some(others.clone());
     refused(&executor, [403, 403, 202]).await;
-    // What is asked for is looked at after who asks: a method, a type of content, and what was never there.
+    // Authentication is checked first: before the method, the content type and whether the executor exists.
     let url = format!("http://{}/slave(1)/api/v1/executor", rig.address);
     for (shown, expected) in [(None, 401), (Some(&token), 405)] {
         let mut request = rig.client.get(&url);
@@ -104,10 +104,10 @@ async fn an_executor_speaks_for_itself_alone_and_goes_on_after_a_restart() {
     let container_id = subscribed.container_id.unwrap().value.unwrap();
     assert_eq!(part(&token, 0), json!({"alg": "HS256", "typ": "JWT"}));
     assert_eq!(part(&token, 1), json!({"fid": "fw", "eid": "e", "cid": container_id}));
-    // One that has subscribed is as safe from others.
+    // A subscribed executor is equally protected from the tokens of others.
     let thief = Executor::with_token(&rig.address, "e", &others);
     refused(&thief, [403, 403, 202]).await;
-    // Operators are asked for nothing.
+    // Operator endpoints need no token.
     assert_eq!(rig.get("/state").await.0, 200);
 
     rig.stop_agent().await;
@@ -120,19 +120,19 @@ async fn an_executor_speaks_for_itself_alone_and_goes_on_after_a_restart() {
     again.subscribe(known).await;
     again.report("t1", State::TaskFinished).await;
 
-    // A later executor of the same name is somebody else.
+    // The token is not valid for a later executor with the same ID.
     fs::write(rig.sandbox("e").join("go"), "").unwrap();
     master.call(link_call::Type::ExecutorExited).await;
     master.run(task("t3", "e", "sleep 1000"), 3).await;
     let deadline = tokio::time::Instant::now() + crate::master::PATIENCE;
     while again.post(&again.call(call::Type::Subscribe)).await != 403 {
-        assert!(tokio::time::Instant::now() < deadline, "the new one is never known");
+        assert!(tokio::time::Instant::now() < deadline, "the agent never learned of the new executor");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
 #[tokio::test]
-async fn a_key_alone_gives_tokens_and_asks_for_none() {
+async fn a_key_alone_issues_tokens_without_requiring_them() {
     let keys = tempfile::tempdir().unwrap();
     let key = key_in(keys.path());
     let master = Master::start().await;
@@ -144,14 +144,14 @@ async fn a_key_alone_gives_tokens_and_asks_for_none() {
     master.run(task("t1", "e", LINGER), 1).await;
     let token = token_of(&rig, "e").await.expect("it has a token");
     let mut executor = Executor::new(&rig.address, "e");
-    executor.token = Some("what is shown does not count".to_owned());
+    executor.token = Some("any token is ignored".to_owned());
     executor.subscribe(call::Subscribe::default()).await;
     executor.next(event::Type::Launch).await;
     executor.report("t1", State::TaskRunning).await;
-    // Commands do not speak to the agent.
+    // Command tasks do not call the agent and get no token.
     master.run(shell("t2", LINGER), 2).await;
     assert_eq!(token_of(&rig, "t2").await, None);
-    // So the switch can be turned on while executors run.
+    // Authentication can therefore be enabled while executors are running.
     rig.stop_agent().await;
     rig.start_agent(guarded(&key)).await;
     let mut again = Executor::with_token(&rig.address, "e", &token);
@@ -164,7 +164,7 @@ async fn a_key_alone_gives_tokens_and_asks_for_none() {
 }
 
 #[tokio::test]
-async fn asking_for_tokens_that_nobody_has_is_refused() {
+async fn authentication_without_a_readable_key_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let mut config = Config::new(vec!["127.0.0.1:1".to_owned()], folder.path());
     config.port = 0;

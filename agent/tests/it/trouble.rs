@@ -1,4 +1,5 @@
-//! What goes wrong on hosts: full disks, restarts, processes that nobody waits for. The agent goes on, and tells what is true.
+//! Tests of host failures: full disks, reboots, and hung or orphaned processes. The agent keeps running and reports
+//! accurate task states.
 
 use std::fs;
 use std::path::Path;
@@ -17,7 +18,7 @@ use v1::TaskState as State;
 use crate::master::{Master, PATIENCE, shell};
 use crate::rig::{Rig, lines, supervise_after, wait_for};
 
-/// A file system of a few megabytes; gone when dropped.
+/// A tmpfs of a few megabytes; unmounted on drop.
 struct SmallDisk(TempDir);
 
 impl SmallDisk {
@@ -27,7 +28,7 @@ impl SmallDisk {
         let mounted =
             mount(Some("tmpfs"), folder.path(), Some("tmpfs"), MsFlags::empty(), Some(size.as_str()));
         if !Uid::effective().is_root() || mounted.is_err() {
-            eprintln!("skipped: a disk that can be filled takes root, and the right to make mounts");
+            eprintln!("skipped: mounting a small tmpfs needs root and permission to mount");
             return None;
         }
         Some(Self(folder))
@@ -41,7 +42,7 @@ impl Drop for SmallDisk {
 }
 
 #[tokio::test]
-async fn a_task_that_fills_the_disk_ends_as_it_did_and_its_agent_makes_room() {
+async fn a_task_that_fills_the_disk_keeps_its_exit_status_and_the_agent_frees_space() {
     let Some(disk) = SmallDisk::new(16) else { return };
     let master = Master::start().await;
     let change = |config: &mut tepui_agent::Config| config.timers.gc_interval = Duration::from_millis(50);
@@ -56,18 +57,18 @@ async fn a_task_that_fills_the_disk_ends_as_it_did_and_its_agent_makes_room() {
     let zeros = fs::canonicalize(rig.sandbox("fill")).unwrap().join("zeros");
     assert!(fs::write(disk.0.path().join("more"), [0; 1 << 20]).is_err(), "the disk is full");
 
-    // Nor does the next agent mind.
+    // The agent also restarts on the full disk.
     rig.stop_agent().await;
     rig.start_agent(change).await;
     master.registration(2).await;
     master.resume_acknowledgements();
-    wait_for("room on the disk", || (!zeros.exists()).then_some(())).await;
+    wait_for("free disk space", || (!zeros.exists()).then_some(())).await;
     master.run(shell("next", "echo room > file"), 2).await;
     master.update("next", State::TaskFinished).await;
 }
 
 #[tokio::test]
-async fn after_a_loss_of_power_half_a_record_keeps_no_agent_from_starting() {
+async fn an_agent_starts_despite_torn_records_after_a_power_loss() {
     let master = Master::start().await;
     let mut rig = Rig::start(&master).await;
     master.registration(1).await;
@@ -75,7 +76,7 @@ async fn after_a_loss_of_power_half_a_record_keeps_no_agent_from_starting() {
     lines(&rig.sandbox("t").join("stdout")).await;
     rig.stop_agent().await;
     let container = rig.exit_record().unwrap();
-    wait_for("the end of all processes", || {
+    wait_for("all processes to exit", || {
         for pid in rig.processes() {
             let _gone = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
@@ -92,10 +93,10 @@ async fn after_a_loss_of_power_half_a_record_keeps_no_agent_from_starting() {
 }
 
 #[tokio::test]
-async fn a_start_that_hangs_fails_at_its_deadline_and_is_not_made_up_for() {
+async fn a_hung_launch_times_out_and_never_runs_later() {
     let hold = tempfile::NamedTempFile::new().unwrap();
     let master = Master::start().await;
-    // The second task has to start within it, also on a busy host.
+    // The second task must start within this timeout, even on a busy host.
     let timeout = PATIENCE / 4;
     let rig = Rig::start_with(vec![master.address.clone()], |config| {
         config.timers.launch_timeout = timeout;
@@ -111,11 +112,12 @@ async fn a_start_that_hangs_fails_at_its_deadline_and_is_not_made_up_for() {
     drop(hold);
     master.run(shell("next", "touch ran"), 2).await;
     master.update("next", State::TaskFinished).await;
-    wait_for("the end of all processes", || rig.processes().is_empty().then_some(())).await;
+    wait_for("all processes to exit", || rig.processes().is_empty().then_some(())).await;
     assert_eq!(["late", "next"].map(|id| rig.sandbox(id).join("ran").exists()), [false, true]);
 }
 
-/// Returns an agent with a task `old` that waits for a file `go`, and the id of the stopped process that forked its supervising one.
+/// Returns an agent with a task `old` that waits for the file `go`, and the PID of the stopped zygote that forked its
+/// shim.
 async fn with_stopped_nursery(master: &Master) -> (Rig, i32) {
     let patient = |config: &mut tepui_agent::Config| config.timers.launch_timeout = PATIENCE / 2;
     let rig = Rig::start_with(vec![master.address.clone()], patient).await;
@@ -125,12 +127,12 @@ async fn with_stopped_nursery(master: &Master) -> (Rig, i32) {
     let nursery = rig.nursery().unwrap();
     kill(Pid::from_raw(nursery), Signal::SIGSTOP).unwrap();
     let stat = || fs::read_to_string(format!("/proc/{nursery}/stat"));
-    wait_for("its stop", || stat().map_or(true, |stat| stat.contains(") T ")).then_some(())).await;
+    wait_for("the zygote to stop", || stat().map_or(true, |stat| stat.contains(") T ")).then_some(())).await;
     (rig, nursery)
 }
 
 #[tokio::test]
-async fn an_end_is_told_although_the_process_that_forks_hangs() {
+async fn an_exit_is_reported_although_the_zygote_hangs() {
     let master = Master::start().await;
     let (rig, _) = with_stopped_nursery(&master).await;
     fs::write(rig.sandbox("old").join("go"), "").unwrap();
@@ -139,12 +141,12 @@ async fn an_end_is_told_although_the_process_that_forks_hangs() {
 }
 
 #[tokio::test]
-async fn a_task_starts_once_although_the_process_that_forks_hangs() {
+async fn a_task_starts_once_although_the_zygote_hangs() {
     let master = Master::start().await;
     let (rig, stopped) = with_stopped_nursery(&master).await;
     master.run(shell("new", "echo >> ran"), 2).await;
     master.update("new", State::TaskFinished).await;
-    wait_for("its end", || kill(Pid::from_raw(stopped), None).err()).await;
+    wait_for("the zygote to exit", || kill(Pid::from_raw(stopped), None).err()).await;
     fs::write(rig.sandbox("old").join("go"), "").unwrap();
     let ended = master.update("old", State::TaskFailed).await;
     assert!(ended.message().contains("status 5"), "{ended:?}");
@@ -173,7 +175,7 @@ async fn a_request_that_never_ends_does_not_keep_the_port_of_a_stopped_agent() {
     wait_for("a free port", || std::net::TcpListener::bind(&rig.address).ok()).await;
 }
 
-/// Whether a process with this argument runs.
+/// Returns whether a process with this argument is running.
 pub(crate) fn runs(argument: &str) -> bool {
     let processes = fs::read_dir("/proc").unwrap().flatten();
     let commands = processes.filter_map(|entry| fs::read(entry.path().join("cmdline")).ok());
@@ -181,7 +183,7 @@ pub(crate) fn runs(argument: &str) -> bool {
 }
 
 #[tokio::test]
-async fn what_a_check_leaves_in_the_background_ends_with_it() {
+async fn background_processes_of_a_check_are_killed_with_it() {
     let master = Master::start().await;
     let _rig = Rig::start(&master).await;
     master.registration(1).await;
@@ -201,15 +203,15 @@ async fn what_a_check_leaves_in_the_background_ends_with_it() {
 }
 
 #[tokio::test]
-async fn a_task_that_stops_its_supervising_process_is_ended_all_the_same() {
+async fn a_task_that_stops_its_shim_can_still_be_killed() {
     let master = Master::start().await;
     let rig = Rig::start(&master).await;
     master.registration(1).await;
-    // Not before the supervising process has said that it runs.
+    // Wait until the shim has reported the start.
     let line = "while [ ! -e go ]; do sleep 0.05; done; kill -STOP $PPID && echo alone; sleep 1000";
     let mut task = shell("t", line);
     if Uid::effective().is_root() {
-        // Others may not do that.
+        // Other users may not signal the shim.
         task.command.as_mut().unwrap().user = Some("root".to_owned());
     }
     master.run(task, 1).await;
@@ -218,7 +220,7 @@ async fn a_task_that_stops_its_supervising_process_is_ended_all_the_same() {
     lines(&rig.sandbox("t").join("stdout")).await;
     master.kill("t", 0).await;
     master.update("t", State::TaskKilled).await;
-    wait_for("the end of all processes", || rig.processes().is_empty().then_some(())).await;
+    wait_for("all processes to exit", || rig.processes().is_empty().then_some(())).await;
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Tasks and executors of frameworks without checkpointing: they end with their agent, and with the next one at the latest.
+//! Tests of frameworks without checkpointing: their tasks terminate with the agent, or at the latest when it restarts.
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -8,7 +8,7 @@ use tepui_proto::v1::{self, TaskState as State};
 use crate::master::{Master, framework, shell};
 use crate::rig::{Rig, lines, wait_for};
 
-/// Runs a task of a framework that does not checkpoint, and waits until its command runs. Returns its supervising process.
+/// Launches a task of a framework without checkpointing and waits until its command runs. Returns the PID of its shim.
 async fn run(rig: &Rig, master: &Master, task: v1::TaskInfo, launch_seq: u64) -> i32 {
     let id = task.task_id.as_ref().unwrap().value().to_owned();
     let run = event::RunTask {
@@ -24,7 +24,7 @@ async fn run(rig: &Rig, master: &Master, task: v1::TaskInfo, launch_seq: u64) ->
 }
 
 #[tokio::test]
-async fn a_task_ends_with_its_agent() {
+async fn a_task_terminates_with_its_agent() {
     let master = Master::start().await;
     let mut rig = Rig::start(&master).await;
     master.registration(1).await;
@@ -36,10 +36,10 @@ async fn a_task_ends_with_its_agent() {
     deaf.kill_policy = Some(v1::KillPolicy { grace_period: Some(grace) });
     run(&rig, &master, deaf, 2).await;
     let asked = rig.sandbox("polite").join("asked");
-    assert!(!asked.exists(), "while the agent is there");
+    assert!(!asked.exists(), "no SIGTERM while the agent runs");
     rig.stop_agent().await;
-    wait_for("the end of both", || rig.processes().is_empty().then_some(())).await;
-    assert!(asked.exists(), "it is asked before it is forced");
+    wait_for("both tasks to exit", || rig.processes().is_empty().then_some(())).await;
+    assert!(asked.exists(), "it gets SIGTERM before SIGKILL");
 
     rig.start_agent(|_| {}).await;
     let registered = master.registration(2).await;
@@ -47,9 +47,9 @@ async fn a_task_ends_with_its_agent() {
     assert_eq!(rig.containers(), 0);
 }
 
-/// Those that did not notice: their supervising process hangs, or it is dead.
+/// Covers tasks whose shim did not notice the agent's exit because it is stopped or dead.
 #[tokio::test]
-async fn a_starting_agent_ends_what_is_left() {
+async fn a_restarted_agent_kills_leftover_tasks() {
     for signal in [Signal::SIGSTOP, Signal::SIGKILL] {
         let master = Master::start().await;
         let mut rig = Rig::start(&master).await;
@@ -63,13 +63,13 @@ async fn a_starting_agent_ends_what_is_left() {
         if signal == Signal::SIGKILL {
             kill(Pid::from_raw(supervisor), signal).unwrap();
         }
-        assert!(!rig.processes().is_empty(), "nobody looks after them now");
+        assert!(!rig.processes().is_empty(), "the processes are orphaned");
         rig.start_agent(|_| {}).await;
         assert!(rig.processes().is_empty(), "{:?}", rig.processes());
         let registered = master.registration(2).await;
         assert!(registered.tasks.is_empty(), "{registered:?}");
         assert_eq!(rig.containers(), 0);
-        // The same launch again starts nothing: it was accepted once.
+        // Repeating the launch starts nothing, because it was already accepted.
         let run = event::RunTask {
             framework: Some(framework()),
             task: Some(shell("t", line)),

@@ -1,5 +1,5 @@
-//! What a container sees of its host: volumes, a `/tmp` and processes of its own, the root of an image. Needs root; says so where that is
-//! missing.
+//! Tests of container namespaces: volumes, a private `/tmp`, a PID namespace, and images. The tests need root and print
+//! a skip message without it.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -36,13 +36,13 @@ pub(crate) fn container(volumes: Vec<v1::Volume>) -> v1::ContainerInfo {
     v1::ContainerInfo { r#type: kind, volumes, ..Default::default() }
 }
 
-/// The image is nearly empty: programs come from the host.
+/// Returns volumes with the host's programs, since the test image is nearly empty.
 pub(crate) fn programs() -> Vec<v1::Volume> {
     let folders = ["/bin", "/lib", "/lib64", "/usr"].into_iter().map(Path::new).filter(|path| path.exists());
     folders.map(|path| volume(path, &path.display().to_string(), Mode::Ro)).collect()
 }
 
-/// A container with the root of an image.
+/// Returns a container with an image.
 pub(crate) fn of_image(name: &str, volumes: Vec<v1::Volume>) -> v1::ContainerInfo {
     let docker = v1::image::Docker { name: Some(name.to_owned()), ..Default::default() };
     let kind = Some(v1::image::Type::Docker.into());
@@ -57,12 +57,12 @@ async fn read(rig: &Rig, task: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_task_has_volumes_a_tmp_and_processes_of_its_own() {
+async fn a_task_has_its_own_volumes_tmp_and_pid_namespace() {
     if !is_root() {
         return;
     }
     let master = Master::start().await;
-    // The task gets its own /tmp, which would hide a work directory below it. The clone itself may be there.
+    // The task gets a private `/tmp`, which would hide a work directory in it. Even the repository may be in `/tmp`.
     let outside_tmp = Path::new("/var/tmp");
     let rig = Rig::start_below(outside_tmp, vec![master.address.clone()], |config| {
         config.isolation.set("filesystem/linux,namespaces/pid").unwrap();
@@ -71,7 +71,7 @@ async fn a_task_has_volumes_a_tmp_and_processes_of_its_own() {
     master.registration(1).await;
     let host = tempfile::tempdir().unwrap();
     fs::write(host.path().join("word"), "of the host").unwrap();
-    // The task runs as another user: what it may not write it is to find read-only, and nothing else.
+    // The task runs as another user. Open up the permissions so that only the read-only mount can deny a write.
     fs::set_permissions(host.path(), fs::Permissions::from_mode(0o777)).unwrap();
     let line = "cat shared/word fixed/word; echo; echo new > shared/new; (echo no > fixed/new) 2> /dev/null || echo refused; \
                 ls /proc | grep -c '^[0-9]'; echo mine > /tmp/tepui-test-of-views; hostname; (sleep 1000 &) ; exit 7";
@@ -87,14 +87,14 @@ async fn a_task_has_volumes_a_tmp_and_processes_of_its_own() {
         (&said[..2], complaints.as_str()),
         (&["of the hostof the host".to_owned(), "refused".to_owned()][..], "")
     );
-    assert!(said[2].parse::<u32>().unwrap() < 8, "it sees others: {said:?}");
+    assert!(said[2].parse::<u32>().unwrap() < 8, "it sees foreign processes: {said:?}");
     assert_eq!(said[3], "inside");
     assert_eq!(fs::read_to_string(host.path().join("new")).unwrap(), "new\n");
     assert!(!Path::new("/tmp/tepui-test-of-views").exists());
     assert_eq!(fs::read_to_string(rig.sandbox("t").join("tmp/tepui-test-of-views")).unwrap(), "mine\n");
-    assert!(rig.processes().is_empty(), "what it left behind went with its first process");
+    assert!(rig.processes().is_empty(), "leftover processes die with PID 1");
 
-    // Signals find it although another process is the first one there; and how it ended is told as it was.
+    // Signals reach the command although it is not PID 1, and its exact wait status is reported.
     master.run(shell("killed", "exec sleep 1000"), 2).await;
     master.update("killed", State::TaskRunning).await;
     master.kill("killed", 60_000).await;
@@ -102,7 +102,7 @@ async fn a_task_has_volumes_a_tmp_and_processes_of_its_own() {
     assert!(killed.message().contains("SIGTERM"), "{killed:?}");
     master.run(shell("deaf", "trap '' TERM; echo deaf; while :; do sleep 0.1; done"), 3).await;
     let heard = rig.sandbox("deaf").join("stdout");
-    wait_for("a word", || fs::read_to_string(&heard).ok().filter(|text| text.contains("deaf"))).await;
+    wait_for("its output", || fs::read_to_string(&heard).ok().filter(|text| text.contains("deaf"))).await;
     master.kill("deaf", 0).await;
     master.update("deaf", State::TaskKilled).await;
     assert!(rig.processes().is_empty());
@@ -114,7 +114,7 @@ async fn a_task_has_volumes_a_tmp_and_processes_of_its_own() {
     assert!(refused.message().contains("/no/such/folder"), "{refused:?}");
 }
 
-/// An archive as `docker save` writes it, with one file in each of two layers; the second removes a third one.
+/// Writes a `docker save` archive with two layers. Each adds one file, and the second deletes a third.
 pub(crate) fn save_image(path: &Path) {
     let layer = |files: &[(&str, &str)]| {
         let mut archive = tar::Builder::new(Vec::new());
@@ -162,7 +162,7 @@ pub(crate) fn save_image(path: &Path) {
 }
 
 #[tokio::test]
-async fn a_task_has_the_root_of_its_image_and_leaves_the_image_as_it_was() {
+async fn a_task_runs_in_its_image_without_modifying_it() {
     if !is_root() {
         return;
     }
@@ -175,7 +175,7 @@ async fn a_task_has_the_root_of_its_image_and_leaves_the_image_as_it_was() {
     .await;
     master.registration(1).await;
     let in_image = |mut task: v1::TaskInfo, name: &str| {
-        // Only root may change what is in this one.
+        // Only root can write to this image.
         task.command.as_mut().unwrap().user = Some("root".to_owned());
         v1::TaskInfo { container: Some(of_image(name, programs())), ..task }
     };
@@ -203,7 +203,7 @@ async fn a_task_has_the_root_of_its_image_and_leaves_the_image_as_it_was() {
     assert!(said[4].parse::<u32>().unwrap() < 10, "{said:?}");
     assert!(rig.sandbox("t").join("made").exists());
 
-    // Another container of the image does not see what the first one changed, and what the task leaves open the image says.
+    // Another container of the image does not see the first one's changes, and the image supplies the missing command.
     let own = v1::CommandInfo { shell: Some(false), ..Default::default() };
     master.run(in_image(v1::TaskInfo { command: Some(own), ..shell("own", "") }, "tool:1"), 2).await;
     master.update("own", State::TaskFinished).await;
@@ -225,7 +225,7 @@ async fn a_task_has_the_root_of_its_image_and_leaves_the_image_as_it_was() {
 }
 
 #[tokio::test]
-async fn a_command_cannot_write_to_a_persistent_volume_that_it_may_only_read() {
+async fn a_command_cannot_write_to_a_read_only_persistent_volume() {
     if !is_root() {
         return;
     }
@@ -244,7 +244,7 @@ async fn a_command_cannot_write_to_a_persistent_volume_that_it_may_only_read() {
 }
 
 #[tokio::test]
-async fn on_a_full_disk_images_go_that_nobody_uses() {
+async fn unused_images_are_removed_on_a_full_disk() {
     if !is_root() {
         return;
     }
@@ -267,7 +267,7 @@ async fn on_a_full_disk_images_go_that_nobody_uses() {
         master.update(&id, state).await;
     }
     let both: Vec<_> = unpacked().collect();
-    assert_eq!(both.len(), 2, "what was just used stays");
+    assert_eq!(both.len(), 2, "recently used images are kept");
     for image in &both {
         let hour_ago = std::time::SystemTime::now() - std::time::Duration::from_secs(3_600);
         fs::File::open(image).unwrap().set_modified(hour_ago).unwrap();
