@@ -1,6 +1,6 @@
-//! A program with a function of its own, called by the job `examples/own-words.toml`.
+//! A program with a user-defined function, which the job `examples/own-words.toml` calls.
 //!
-//! `cargo run -p tepui-streaming --example words -- submit examples/own-words.toml`, with `TEPUI_MASTERS` set to where the masters are
+//! Set `TEPUI_MASTERS`, then: `cargo run -p tepui-streaming --example words -- submit examples/own-words.toml`
 
 use std::process::ExitCode;
 
@@ -18,7 +18,7 @@ struct Word {
     letters: usize,
 }
 
-/// Makes a record of each word.
+/// Splits a line into one record for each word.
 fn words(line: Line) -> Vec<Word> {
     let words = line.line.split_whitespace();
     words.map(|word| Word { word: word.to_owned(), letters: word.chars().count() }).collect()

@@ -299,7 +299,7 @@ impl SlotRunner {
                 }
                 progress.late += u64::from(observed == Observed::Late);
             }
-            (Some(_), None) if !made.is_empty() => return Err("it has no time of its own".to_owned()),
+            (Some(_), None) if !made.is_empty() => return Err("the record has no event time".to_owned()),
             (Some(_), None) => {}
             (None, _) => made.iter().for_each(|values| self.sink.encode(values, &mut progress.output)),
         }

@@ -32,7 +32,7 @@ impl Guarantee {
                 Self::AtLeastOnce { because: "a driver that takes over prints the last batch again" }
             }
             SinkTarget::Webhook(_) => Self::AtLeastOnce {
-                because: "a request whose answer is lost is sent again, with the same Idempotency-Key",
+                because: "a request whose response is lost is sent again, with the same Idempotency-Key",
             },
         }
     }

@@ -121,7 +121,7 @@ async fn bad_records_stop_the_job_or_are_counted() {
     write(&world.input("a.csv"), "1,k0,5\nx,k0,6\n3,k0,\n4\n5,k0,7\n");
     let error = world.peace(&[]).await.unwrap_err();
     assert!(matches!(&error, EngineError::Slot(failure) if !failure.transient), "{error}");
-    let reason = "a.csv, record at byte 13: column `n`: `x` is no int";
+    let reason = "a.csv, record at byte 13: column `n`: `x` is not a valid int";
     assert!(error.to_string().contains(reason), "{error}");
     let told = world.stored().await["trouble"].to_string();
     assert!(told.contains(reason), "the register must hold the error too: {told}");
@@ -145,9 +145,9 @@ async fn bad_records_stop_the_job_or_are_counted() {
             "{{\"file\":\"a.csv\",\"offset\":{offset},\"reason\":\"{reason}\",\"record\":\"{record}\"}}\n"
         )
     };
-    let expected = letter(13, "column `n`: `x` is no int", "x,k0,6")
-        + &letter(20, "column `t`: `` is no time of format unix_ms", "3,k0,")
-        + &letter(26, "it has 1 fields, column `k` is missing", "4");
+    let expected = letter(13, "column `n`: `x` is not a valid int", "x,k0,6")
+        + &letter(20, "column `t`: `` is not a timestamp in format unix_ms", "3,k0,")
+        + &letter(26, "the record has 1 fields; column `k` is missing", "4");
     assert_eq!(letters.concat(), expected);
 }
 

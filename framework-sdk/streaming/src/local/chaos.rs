@@ -433,7 +433,7 @@ async fn convict(world: World, word: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_register_has_each_row_whatever_dies_or_wakes_up() {
+async fn a_register_has_each_row_despite_driver_faults() {
     let world = World::of(Place::Register);
     let (slept, refused) = judge(run_seeds(seeds(60), world).await);
     if std::env::var_os("TEPUI_STREAM_SEED").is_none() {
@@ -442,7 +442,7 @@ async fn a_register_has_each_row_whatever_dies_or_wakes_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_lost_or_doubled_whatever_dies_or_wakes_up() {
+async fn files_have_each_row_once_despite_driver_faults() {
     let world = World::of(Place::Files);
     let (slept, refused) = judge(run_seeds(seeds(220), world).await);
     if std::env::var_os("TEPUI_STREAM_SEED").is_none() {
@@ -457,7 +457,7 @@ async fn without_fencing_the_recount_finds_errors() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_table_has_each_row_once_whatever_dies_or_wakes_up() {
+async fn a_table_has_each_row_once_despite_driver_faults() {
     let Some(server) = Server::start().await else { return };
     let world = World::of(Place::Postgres(server.url()));
     let (slept, refused) = judge(run_seeds(seeds(40), world).await);
@@ -474,7 +474,7 @@ async fn without_the_marker_the_recount_finds_duplicate_rows() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_topic_has_each_message_once_whatever_dies_or_wakes_up() {
+async fn a_topic_has_each_message_once_despite_driver_faults() {
     let broker = Arc::new(Broker::fake().await);
     let world = World::of(Place::Kafka(broker));
     let (slept, refused) = judge(run_seeds(seeds(30), world).await);

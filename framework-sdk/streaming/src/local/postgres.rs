@@ -144,7 +144,7 @@ async fn a_value_that_postgres_cannot_store_is_a_bad_record() {
     let lines = "1,a\0b,1,2013-01-01T00:00:00Z,true\n2,ab,1,0000-01-01T00:00:00Z,true\n3,ab,1,,true\n";
     std::fs::write(world.folder.path().join("in/a.csv"), format!("n,k,d,t,b\n{lines}")).unwrap();
     let error = world.run(&server.url(), &[]).await.unwrap_err().to_string();
-    assert!(error.contains("record at byte 10: a text has a zero character"), "{error}");
+    assert!(error.contains("record at byte 10: a text value contains a NUL character"), "{error}");
     let register = world.run(&server.url(), &[("source.on_bad_record", text("skip"))]).await.unwrap();
     assert_eq!(register.totals.bad_records, 2);
     assert_eq!(Server::query(&server.url(), "SELECT n FROM rows").await, [["3"]]);

@@ -123,7 +123,7 @@ fn run(
                 let bytes = row.iter().map(memory).sum::<usize>();
                 let part = |part: &str| -> Result<(), String> {
                     let left = bytes_left.checked_sub(bytes + part.len());
-                    *bytes_left = left.ok_or("it becomes too large when it is split")?;
+                    *bytes_left = left.ok_or("splitting the record produces too much data")?;
                     let mut row = row.clone();
                     row[*column] = Value::Text(part.to_owned());
                     run(&steps[index + 1..], row, rows, bytes_left)
@@ -140,7 +140,8 @@ fn run(
                 let made = made.map_err(|fault| format!("{}: {fault}", call.function))?;
                 return made.into_iter().try_for_each(|row| -> Result<(), String> {
                     let left = bytes_left.checked_sub(row.iter().map(memory).sum::<usize>());
-                    *bytes_left = left.ok_or_else(|| format!("{}: it returned too much", call.function))?;
+                    *bytes_left = left
+                        .ok_or_else(|| format!("{}: the function returned too much data", call.function))?;
                     run(&steps[index + 1..], row, rows, bytes_left)
                 });
             }
@@ -176,7 +177,7 @@ fn cannot_cast(value: &Value, column: &Column) -> String {
     value.write_text(&mut text);
     let text: String = text.chars().take(60).collect();
     let kind: Type = column.kind;
-    format!("column `{}`: `{text}` cannot be made a value of type {kind}", column.name)
+    format!("column `{}`: `{text}` cannot be converted to {kind}", column.name)
 }
 
 #[cfg(test)]
@@ -226,7 +227,7 @@ mod tests {
         assert_eq!(apply(words, row(&"a ".repeat(100_000))).unwrap().len(), 100_000);
         let mut wide = row(&"a ".repeat(1_000));
         wide[0] = Value::Text("k".repeat(100_000));
-        assert_eq!(apply(words, wide), Err("it becomes too large when it is split".to_owned()));
+        assert_eq!(apply(words, wide), Err("splitting the record produces too much data".to_owned()));
     }
 
     #[test]

@@ -77,7 +77,7 @@ impl Function {
                 let records = function(record).records()?;
                 records.iter().map(|record| record::write(record, output)).collect()
             }));
-            made.unwrap_or_else(|_| Err("it panicked; why stands in the executor's log".to_owned()))
+            made.unwrap_or_else(|_| Err("the function panicked; see the executor's log".to_owned()))
         };
         Self {
             takes: |columns| record::misfits::<I>(columns, false),
@@ -110,6 +110,6 @@ mod tests {
         let columns = [Column { name: "n".to_owned(), kind: Type::Int }];
         let function = Function::new(|record: Fragile| vec![record]);
         let made = (function.call)(&columns, vec![Value::Int(7)], &columns);
-        assert!(made.unwrap_err().starts_with("it panicked"));
+        assert!(made.unwrap_err().starts_with("the function panicked"));
     }
 }

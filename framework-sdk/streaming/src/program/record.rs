@@ -32,18 +32,19 @@ pub(super) fn read<T: DeserializeOwned>(columns: &[Column], row: Vec<Value>) -> 
 pub(super) fn write<T: Serialize>(record: &T, columns: &[Column]) -> Result<Vec<Value>, String> {
     let mut fields = match serde_json::to_value(record) {
         Ok(Json::Object(fields)) => fields,
-        Ok(_) => return Err("it returned a record without named fields".to_owned()),
+        Ok(_) => return Err("the function returned a record without named fields".to_owned()),
         Err(error) => return Err(error.to_string()),
     };
     let mut row = Vec::with_capacity(columns.len());
     for Column { name, kind } in columns {
         let field = fields.remove(name).unwrap_or_default();
         row.push(
-            typed(field, *kind).ok_or_else(|| format!("column `{name}`: what it returned is no {kind}"))?,
+            typed(field, *kind)
+                .ok_or_else(|| format!("column `{name}`: the returned value is not a valid {kind}"))?,
         );
     }
     match fields.keys().next() {
-        Some(name) => Err(format!("it returned the field `{name}`, which is no column")),
+        Some(name) => Err(format!("the function returned the field `{name}`, which is not a column")),
         None => Ok(row),
     }
 }
@@ -175,7 +176,7 @@ impl<'de> MapAccess<'de> for Row<'_> {
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Fault> {
         let (Some(column), Some(value)) = (self.column, self.values.next()) else {
-            return Err(Fault::custom("it has fewer values than columns"));
+            return Err(Fault::custom("the record has fewer values than columns"));
         };
         seed.deserialize(Field(value)).map_err(|fault| Fault {
             message: format!("column `{}` ({}): {fault}", column.name, column.kind),
@@ -350,13 +351,13 @@ mod tests {
         let written = |record: &Every| write(record, &columns).unwrap_err();
         let mut record: Every = read(&columns, row.clone()).unwrap();
         record.exact = "1.2345678".to_owned();
-        assert_eq!(written(&record), "column `exact`: what it returned is no decimal");
+        assert_eq!(written(&record), "column `exact`: the returned value is not a valid decimal");
         record.exact = "1".to_owned();
         assert_eq!(
             write(&record, &columns[1..]).unwrap_err(),
-            "it returned the field `text`, which is no column"
+            "the function returned the field `text`, which is not a column"
         );
-        assert_eq!(write(&1, &columns).unwrap_err(), "it returned a record without named fields");
+        assert_eq!(write(&1, &columns).unwrap_err(), "the function returned a record without named fields");
     }
 
     #[test]

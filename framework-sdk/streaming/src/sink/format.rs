@@ -54,10 +54,10 @@ const COPY_TIMES: std::ops::RangeInclusive<i64> = -62_104_060_800_000..=253_370_
 pub(crate) fn refusal(format: SinkFormat, value: &Value) -> Option<&'static str> {
     match (format, value) {
         (SinkFormat::Copy, Value::Text(text)) if text.contains('\0') => {
-            Some("a text has a zero character, which PostgreSQL does not take")
+            Some("a text value contains a NUL character, which PostgreSQL rejects")
         }
         (SinkFormat::Copy, Value::Time(at)) if !COPY_TIMES.contains(at) => {
-            Some("a time is outside of the years 2 to 9998")
+            Some("a timestamp is outside the years 2 to 9998")
         }
         _ => None,
     }

@@ -41,7 +41,9 @@ impl<'a> Typing<'a> {
             return Ok(Value::Null);
         }
         let value = column.kind.parse(text);
-        value.ok_or_else(|| format!("column `{}`: `{}` is no {}", column.name, shorten(text), column.kind))
+        value.ok_or_else(|| {
+            format!("column `{}`: `{}` is not a valid {}", column.name, shorten(text), column.kind)
+        })
     }
 
     /// Builds a row from `values` and extracts its event time.
@@ -54,7 +56,7 @@ impl<'a> Typing<'a> {
                 let column = &self.source.columns[index].name;
                 let format = serde_json::json!(format);
                 let format = format.as_str().unwrap_or_default();
-                format!("column `{column}`: `{}` is no time of format {format}", shorten(&text))
+                format!("column `{column}`: `{}` is not a timestamp in format {format}", shorten(&text))
             })?),
         };
         Ok(Row { values, event_ms })
@@ -94,7 +96,7 @@ impl<'a> Decoder<'a> {
         for (number, index) in self.indices.iter().enumerate() {
             let column = &self.typing.columns()[number].name;
             let Some(field) = record.get(*index) else {
-                return Err(format!("it has {} fields, column `{column}` is missing", record.len()));
+                return Err(format!("the record has {} fields; column `{column}` is missing", record.len()));
             };
             let checked = whole.and_then(|whole| whole.get(record.range(*index)?));
             let Ok(text) = checked.map_or_else(|| std::str::from_utf8(field), Ok) else {

@@ -105,7 +105,7 @@ impl<'a> MessageDecoder<'a> {
         let members = (&mut json)
             .deserialize_map(Members { names: &self.names })
             .and_then(|found| json.end().map(|()| found));
-        let members = members.map_err(|error| format!("it is no JSON object: {error}"))?;
+        let members = members.map_err(|error| format!("the message is not a JSON object: {error}"))?;
         members
             .into_iter()
             .map(|raw| match raw.map(RawValue::get) {
@@ -134,10 +134,13 @@ impl<'a> MessageDecoder<'a> {
         let end = usize::try_from(reader.position().byte()).unwrap_or(usize::MAX);
         let rest = message.text().get(end..).unwrap_or_default();
         if rest.iter().any(|byte| !matches!(byte, b'\r' | b'\n')) {
-            return Err("it has more than one line".to_owned());
+            return Err("the message has more than one line".to_owned());
         }
         if record.len() != wanted {
-            return Err(format!("it has {} fields, and {wanted} columns are taken from them", record.len()));
+            return Err(format!(
+                "the message has {} fields, but the job reads {wanted} columns",
+                record.len()
+            ));
         }
         record.iter().map(|field| utf8(field, "it").map(|text| Some(Cow::Owned(text.into_owned())))).collect()
     }
@@ -237,10 +240,10 @@ mod tests {
             assert_eq!(decode("json", none).unwrap().values, values(Value::Null, Value::Null, Value::Null));
         }
         for (bad, reason) in [
-            ("", "no JSON object"),
-            ("[1]", "no JSON object"),
-            (r#"{"n":1}x"#, "no JSON object"),
-            (r#"{"n":1.5}"#, "column `n`: `1.5` is no int"),
+            ("", "not a JSON object"),
+            ("[1]", "not a JSON object"),
+            (r#"{"n":1}x"#, "not a JSON object"),
+            (r#"{"n":1.5}"#, "column `n`: `1.5` is not a valid int"),
         ] {
             let error = decode("json", Some(bad)).map(drop).unwrap_err();
             assert!(error.contains(reason), "{error}");
@@ -251,7 +254,7 @@ mod tests {
     fn fields_of_a_line_become_columns() {
         let row = decode("csv", Some("1,2.5,\"a,b\"\n")).unwrap();
         assert_eq!(row.values, values(Value::Int(1), Value::Decimal(2_500_000), Value::Text("a,b".into())));
-        assert!(decode("csv", Some("1,2")).map(drop).unwrap_err().contains("it has 2 fields"));
+        assert!(decode("csv", Some("1,2")).map(drop).unwrap_err().contains("the message has 2 fields"));
         assert!(decode("csv", Some("1,2,a\r\n3,4,b")).map(drop).unwrap_err().contains("more than one line"));
         assert!(decode("csv", Some("1,2,a\r\n\r\n")).is_ok());
     }
