@@ -1,5 +1,6 @@
-//! What a scenario works with: a cluster, a client in the scenario's encoding, and the ways to disturb servers. Mends the cluster
-//! after each scenario, so that the next one finds it as new.
+//! Scenario context: a local cluster, a client in the scenario's encoding, and fault injection for the servers.
+//!
+//! The cluster is reset after each scenario, so that the next one starts from a clean state.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -21,40 +22,40 @@ use super::wire::{Answer, Framework, Http, SCHEDULER, Stream, next_in_time};
 use super::{Needs, PATIENCE, Settings};
 use crate::chaos::gateways::Gateways;
 
-/// Heartbeats of the masters under test come this often.
+/// Heartbeat interval of the masters under test.
 pub(crate) const HEARTBEAT: Duration = Duration::from_secs(1);
-/// The least life of a filter there.
+/// Allocation interval of the masters under test, which is also the minimum duration of a decline filter.
 pub(crate) const ALLOCATION_INTERVAL: Duration = Duration::from_millis(500);
-/// An agent of the quick cluster is given up after this long without an answer.
+/// Time without a ping response after which the quick cluster marks an agent unreachable.
 pub(crate) const GIVEN_UP: Duration = Duration::from_millis(1_200);
-/// Between two agents that are given up in the limited cluster.
+/// Minimum interval between two agent removals in the limited cluster.
 pub(crate) const REMOVAL_PAUSE: Duration = Duration::from_secs(3);
-/// An unreachable agent of the limited cluster is forgotten after this long.
+/// Time after which the limited cluster prunes an unreachable agent from the registry.
 pub(crate) const FORGOTTEN: Duration = Duration::from_secs(8);
-/// An offer of the quick cluster is taken back after this long.
+/// Time after which the quick cluster rescinds an unused offer.
 pub(crate) const OFFER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Long enough for anything that should not happen to have happened: several allocations and batches.
+/// Wait before concluding that something does not happen. It spans several allocations and batches.
 pub(crate) const QUIET: Duration = Duration::from_millis(1_200);
 
-/// So many may follow the operator events of the quick cluster at once.
+/// Maximum number of operator event subscribers in the quick cluster.
 pub(crate) const SUBSCRIBERS: usize = 4;
-/// So much may wait there for one reader of a stream.
+/// Maximum number of bytes buffered for one stream subscriber in the quick cluster.
 pub(crate) const STREAM_BYTES: usize = 1 << 20;
 
-/// What each agent of the calm cluster keeps of fetched files.
+/// Fetcher cache size of each agent in the calm cluster.
 pub(crate) const CACHE_BYTES: usize = 100_000;
 
 /// CPUs and megabytes of memory of each agent.
 pub(crate) const AGENT: (f64, f64) = (2.0, 1024.0);
 
-/// Hosts of the mixed cluster's agents: a plain one, one with GPUs, one in another region.
+/// Hostnames of the mixed cluster's agents: a plain agent, one with GPUs, and one in another region.
 pub(crate) const MIXED_HOSTS: [&str; 3] = ["plain.example", "gpus.example", "south.example"];
-/// What the one with GPUs has besides: as much as one small task needs.
+/// CPUs and megabytes of memory of the agent with GPUs: enough for one small task.
 pub(crate) const TINY: (f64, f64) = (0.1, 32.0);
-/// Name of the mixed cluster's list of hosts.
+/// File name of the mixed cluster's agent whitelist.
 const WHITELIST: &str = "whitelist";
 
-/// A domain as flags have it.
+/// Returns the value of `--domain` for a region.
 fn domain(region: &str) -> String {
     let fault_domain =
         serde_json::json!({ "region": { "name": region }, "zone": { "name": format!("{region}-1") } });
@@ -85,27 +86,27 @@ fn mixed_agents(resources: &str) -> Vec<(String, Vec<String>)> {
     ]
 }
 
-/// A cluster and a client.
+/// A cluster under test and a client for it.
 #[derive(Debug)]
 pub struct Context {
     pub(crate) cluster: LocalCluster,
-    /// Between the three masters of [`Needs::Trio`].
+    /// Gateways that carry the traffic between the three masters of [`Needs::Trio`].
     pub(crate) gateways: Gateways,
     pub(crate) http: Http,
     /// The scenario's encoding.
     pub(crate) media: MediaType,
-    /// A folder for what tasks write, empty at the start of each scenario.
+    /// Directory for files that tasks write. It is empty at the start of each scenario.
     scratch: PathBuf,
-    /// What the scenario has measured, to be printed; nobody judges it.
+    /// Timings that the scenario measured. They are printed, not checked.
     pub(crate) timings: Vec<(&'static str, Duration)>,
     _folder: tempfile::TempDir,
 }
 
 impl Context {
-    /// Starts a cluster of this kind and waits until it is complete.
+    /// Starts a cluster of the given kind and waits until it has a leader and all agents are active.
     ///
     /// # Errors
-    /// When it does not come up.
+    /// If the cluster fails to start.
     pub async fn start(needs: Needs, settings: &Settings) -> anyhow::Result<Self> {
         let http = Http::new(MediaType::Json)?;
         let folder = tempfile::Builder::new().prefix("tepui-conformance-").tempdir()?;
@@ -129,7 +130,7 @@ impl Context {
                         .map(str::to_owned)
                         .to_vec();
                 options.agent_args.push(format!("--fetcher-cache-size={CACHE_BYTES}B"));
-                // Where its output goes anyway, so that it can be read over HTTP, too.
+                // The master's output already goes to this file; the flag makes it readable over HTTP.
                 let log = folder.path().join("cluster/logs/master-1.log");
                 flag("--log-file", log.display().to_string());
             }
@@ -164,7 +165,7 @@ impl Context {
                 flag("--framework-failover-grace", "3secs".to_owned());
                 flag("--framework-disconnected-grace", "1secs".to_owned());
                 flag("--agent-failover-grace", "20secs".to_owned());
-                // Agents of a master that is paused notice it soon.
+                // Short ping timeouts, so that agents quickly detect a paused master.
                 flag("--agent-ping-timeout", "500ms".to_owned());
                 flag("--max-agent-ping-timeouts", "6".to_owned());
                 options.agent_args = ["--update-retry-min", "1secs"].map(str::to_owned).to_vec();
@@ -199,7 +200,7 @@ impl Context {
         Ok(context)
     }
 
-    /// Prepares for one scenario.
+    /// Prepares the context for one scenario.
     pub(super) fn begin(&mut self, media: MediaType) -> anyhow::Result<()> {
         self.media = media;
         self.timings.clear();
@@ -211,7 +212,7 @@ impl Context {
         Ok(())
     }
 
-    /// Brings the cluster back to where it was: everything runs, no framework, no task.
+    /// Resets the cluster: all processes run, and no framework or task remains.
     pub(super) async fn mend(&mut self) -> anyhow::Result<()> {
         if self.whitelist_path().exists() {
             self.whitelist(&MIXED_HOSTS)?;
@@ -229,17 +230,17 @@ impl Context {
                 self.cluster.start_agent(index)?;
             }
         }
-        // A master that has just been elected refuses everything for a moment.
+        // A newly elected master briefly rejects all calls.
         let until = Instant::now() + PATIENCE;
         while let Err(error) = self.undo_operators().await {
-            anyhow::ensure!(Instant::now() < until, "what operators wanted stays: {error:#}");
+            anyhow::ensure!(Instant::now() < until, "failed to revert operator settings: {error:#}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         self.settled().await?;
         crate::harness::wait_for_followers(&self.cluster).await
     }
 
-    /// Takes back what operators wanted of roles, agents and machines.
+    /// Reverts operator settings: weights, quotas, maintenance and agent deactivation.
     async fn undo_operators(&self) -> anyhow::Result<()> {
         let weights = self.ask(Type::GetWeights).await?.get_weights.unwrap_or_default().weight_infos;
         let changed: Vec<_> = weights.into_iter().filter(|info| info.weight() != 1.0).collect();
@@ -267,20 +268,21 @@ impl Context {
         Ok(())
     }
 
-    /// Makes an operator call at the leading master, whatever comes of it.
+    /// Sends an operator call to the leading master and returns the response without checking its status.
     pub(crate) async fn operate(&self, call: &master::Call) -> anyhow::Result<Answer> {
         self.http.post(&self.leader().await?, "/api/v1", &[], call).await
     }
 
-    /// Whether the process of an agent has ended by itself.
+    /// Returns whether an agent's process has exited.
     pub(crate) fn agent_has_exited(&self, index: usize) -> bool {
         let Some(pid) = self.cluster.agent_pid(index) else { return true };
-        // Nobody has asked for its end yet, so what is left of it is a zombie.
+        // The process has not been reaped yet, so after exiting it is a zombie.
         let status = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         status.rsplit(") ").next().is_none_or(|rest| rest.is_empty() || rest.starts_with('Z'))
     }
 
-    /// Waits until a master leads, all agents are there, and nothing is left of earlier frameworks, which it ends.
+    /// Waits until there is a leader, all agents are active, and earlier frameworks are gone. Tears down any that
+    /// remain.
     async fn settled(&self) -> anyhow::Result<()> {
         let until = Instant::now() + PATIENCE;
         loop {
@@ -289,12 +291,12 @@ impl Context {
                 Ok(left) => left,
                 Err(error) => format!("{error:#}"),
             };
-            anyhow::ensure!(Instant::now() < until, "the cluster does not come to rest: {left}");
+            anyhow::ensure!(Instant::now() < until, "the cluster did not return to a clean state: {left}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
-    /// What keeps the cluster from being as new; ends frameworks.
+    /// Describes the state left over from a scenario, and starts removing its frameworks and reservations.
     async fn leftovers(&self) -> anyhow::Result<String> {
         let leader = self.cluster.leader().await.context("no leading master")?;
         let address = &self.cluster.masters()[leader];
@@ -311,7 +313,7 @@ impl Context {
                     teardown: Some(teardown),
                     ..Default::default()
                 };
-                // It may end by itself meanwhile.
+                // The status is ignored: the framework may have been removed in the meantime.
                 http.post(address, "/api/v1", &[], &call).await?;
             }
         }
@@ -335,10 +337,10 @@ impl Context {
         Ok(left.join(", "))
     }
 
-    /// `host:port` of the leading master.
+    /// Returns `host:port` of the leading master.
     ///
     /// # Errors
-    /// When none leads in time.
+    /// If no leader is elected in time.
     pub(crate) async fn leader(&self) -> anyhow::Result<String> {
         let masters = self.cluster.masters();
         match masters.as_slice() {
@@ -347,10 +349,10 @@ impl Context {
         }
     }
 
-    /// Waits until some master other than `former` serves; returns its address.
+    /// Waits until a master other than `former` serves as leader, and returns its address.
     pub(crate) async fn new_leader(&self, former: &str) -> anyhow::Result<String> {
         self.eventually("a new leading master", async || {
-            // One that is paused would not answer, and is not waited for.
+            // Skip the former leader: if it is paused, it does not respond.
             for address in self.cluster.masters().into_iter().filter(|address| address != former) {
                 if self.http.get(&address, "/state").await.is_ok_and(|answer| answer.status == 200) {
                     return Some(address);
@@ -361,53 +363,56 @@ impl Context {
         .await
     }
 
-    /// Index of a master by its address.
+    /// Returns the index of the master with this address.
     pub(crate) fn master_index(&self, address: &str) -> anyhow::Result<usize> {
         self.cluster.masters().iter().position(|known| known == address).context("no such master")
     }
 
-    /// Subscribes a framework at the leading master.
+    /// Subscribes a framework to the leading master.
     pub(crate) async fn subscribe(&self, info: v1::FrameworkInfo) -> anyhow::Result<Framework> {
         self.subscribe_call(&subscribe(info)).await
     }
 
-    /// Subscribes with a whole call at the leading master.
+    /// Sends this SUBSCRIBE call to the leading master.
     pub(crate) async fn subscribe_call(&self, call: &Call) -> anyhow::Result<Framework> {
         Framework::subscribe(&self.http, &self.leader().await?, call).await
     }
 
-    /// Subscribes, which must be refused inside the stream; returns what the ERROR says.
+    /// Sends a SUBSCRIBE that must be rejected with an ERROR event, and returns the error message.
     pub(crate) async fn refused(&self, call: &Call) -> anyhow::Result<String> {
         let mut stream = self.http.open(&self.leader().await?, SCHEDULER, &[], call).await?;
-        anyhow::ensure!(stream.header("mesos-stream-id").is_some(), "a refused stream has an id, too");
+        anyhow::ensure!(
+            stream.header("mesos-stream-id").is_some(),
+            "a rejected subscription has no stream ID"
+        );
         let message = match next_in_time::<Event>(&mut stream).await? {
             Some(event) if event.r#type() == event::Type::Error => event.error.unwrap_or_default(),
             other => anyhow::bail!("{other:?} instead of ERROR"),
         };
         let after = next_in_time::<Event>(&mut stream).await?;
-        anyhow::ensure!(after.is_none(), "{after:?} after ERROR instead of the end");
+        anyhow::ensure!(after.is_none(), "{after:?} after ERROR instead of the end of the stream");
         anyhow::ensure!(!message.message().is_empty(), "ERROR without a reason");
         Ok(message.message().to_owned())
     }
 
-    /// Opens the operator stream at the leading master, which answers SUBSCRIBED first.
+    /// Opens the leading master's operator event stream, whose first event is SUBSCRIBED.
     pub(crate) async fn operator_stream(&self) -> anyhow::Result<Stream> {
         let call = master::Call { r#type: Some(Type::Subscribe as i32), ..Default::default() };
         self.http.open(&self.leader().await?, "/api/v1", &[], &call).await
     }
 
-    /// A read of the leading master without parameters.
+    /// Sends a read call without parameters to the leading master.
     pub(crate) async fn ask(&self, kind: Type) -> anyhow::Result<master::Response> {
         self.http.ask(&self.leader().await?, kind).await
     }
 
-    /// An operator's call; returns the status of the answer and its text.
+    /// Sends an operator call and returns the status and body of the response.
     pub(crate) async fn outcome(&self, call: &master::Call) -> anyhow::Result<(u16, String)> {
         let answer = self.operate(call).await?;
         Ok((answer.status, String::from_utf8_lossy(&answer.body).into_owned()))
     }
 
-    /// All resources of one agent as the leading master shows them.
+    /// Returns an agent's total resources according to the leading master.
     pub(crate) async fn total(&self, id: &str) -> anyhow::Result<Vec<v1::Resource>> {
         let is_it = |agent: &master::response::get_agents::Agent| {
             agent.agent_info.as_ref().is_some_and(|info| info.id.named() == id)
@@ -416,12 +421,12 @@ impl Context {
         Ok(agent.with_context(|| format!("no agent {id}"))?.total_resources)
     }
 
-    /// Agents as the leading master shows them.
+    /// Returns the agents according to the leading master.
     pub(crate) async fn agents(&self) -> anyhow::Result<Vec<master::response::get_agents::Agent>> {
         Ok(self.ask(Type::GetAgents).await?.get_agents.context("no get_agents")?.agents)
     }
 
-    /// Frameworks that the leading master shows as not completed.
+    /// Returns the frameworks that are not completed, except the built-in one for drivers.
     pub(crate) async fn frameworks(
         &self,
     ) -> anyhow::Result<Vec<master::response::get_frameworks::Framework>> {
@@ -432,7 +437,7 @@ impl Context {
         Ok(all.frameworks.into_iter().filter(user).collect())
     }
 
-    /// One framework, if it is not completed.
+    /// Returns a framework unless it is completed.
     pub(crate) async fn framework(
         &self,
         id: &str,
@@ -443,19 +448,19 @@ impl Context {
         Ok(self.frameworks().await?.into_iter().find(is_it))
     }
 
-    /// Ids of the completed frameworks.
+    /// Returns the IDs of the completed frameworks.
     pub(crate) async fn completed(&self) -> anyhow::Result<Vec<String>> {
         let all = self.ask(Type::GetFrameworks).await?.get_frameworks.context("no get_frameworks")?;
         let infos = all.completed_frameworks.into_iter().filter_map(|one| one.framework_info);
         Ok(infos.map(|info| info.id.named().to_owned()).collect())
     }
 
-    /// Tasks as the leading master shows them.
+    /// Returns the tasks according to the leading master.
     pub(crate) async fn tasks(&self) -> anyhow::Result<master::response::GetTasks> {
         self.ask(Type::GetTasks).await?.get_tasks.context("no get_tasks")
     }
 
-    /// Tasks of one framework as the leading master shows them.
+    /// Returns one framework's tasks according to the leading master.
     pub(crate) async fn tasks_of(&self, framework: &str) -> anyhow::Result<master::response::GetTasks> {
         let mut all = self.tasks().await?;
         for list in [&mut all.tasks, &mut all.completed_tasks, &mut all.unreachable_tasks] {
@@ -464,9 +469,10 @@ impl Context {
         Ok(all)
     }
 
-    /// Waits until the leading master has committed that so many tasks of a framework are running. Updates are forwarded before that.
+    /// Waits until the leading master has committed the running state of `count` tasks of a framework. Status updates
+    /// are forwarded before they are committed.
     pub(crate) async fn committed(&self, framework: &str, count: usize) -> anyhow::Result<()> {
-        self.eventually("the tasks' states in the log", async || {
+        self.eventually("committed task states", async || {
             let tasks = self.tasks_of(framework).await.ok()?.tasks;
             let running = tasks.iter().filter(|task| task.state() == v1::TaskState::TaskRunning).count();
             (running == count).then_some(())
@@ -474,12 +480,12 @@ impl Context {
         .await
     }
 
-    /// `/state` of the leading master.
+    /// Returns `/state` of the leading master.
     pub(crate) async fn state(&self) -> anyhow::Result<serde_json::Value> {
         self.http.get_json(&self.leader().await?, "/state").await
     }
 
-    /// Replaces the mixed cluster's list of hosts.
+    /// Replaces the mixed cluster's agent whitelist.
     pub(crate) fn whitelist(&self, hosts: &[&str]) -> anyhow::Result<()> {
         Ok(std::fs::write(self.whitelist_path(), hosts.join("\n"))?)
     }
@@ -488,17 +494,17 @@ impl Context {
         self.cluster.dir().with_file_name(WHITELIST)
     }
 
-    /// A path in the scenario's scratch folder.
+    /// Returns a path in the scenario's scratch directory.
     pub(crate) fn scratch(&self, name: &str) -> PathBuf {
         self.scratch.join(name)
     }
 
-    /// SIGSTOP for an agent: it is there, but says nothing.
+    /// Pauses an agent with SIGSTOP: it stays connected but does not respond.
     pub(crate) fn freeze_agent(&self, index: usize) {
         self.cluster.pause_agent(index);
     }
 
-    /// SIGCONT for an agent.
+    /// Resumes an agent with SIGCONT.
     pub(crate) fn thaw_agent(&self, index: usize) {
         self.signal_agent(index, Signal::SIGCONT);
     }
@@ -509,7 +515,7 @@ impl Context {
         }
     }
 
-    /// Index of the agent with this id.
+    /// Returns the index of the agent with this ID.
     pub(crate) async fn agent_index(&self, id: &str) -> anyhow::Result<usize> {
         let agents = self.agents().await?;
         let info = agents.into_iter().filter_map(|agent| agent.agent_info).find(|info| info.id.named() == id);
@@ -518,7 +524,7 @@ impl Context {
         self.cluster.agents().iter().position(|address| address.ends_with(&ends)).context("no such agent")
     }
 
-    /// Waits until `condition` gives something.
+    /// Polls `condition` until it returns `Some`. `what` names the condition in the timeout error.
     pub(crate) async fn eventually<T>(
         &self,
         what: &str,
@@ -529,12 +535,12 @@ impl Context {
             if let Some(found) = condition().await {
                 return Ok(found);
             }
-            anyhow::ensure!(Instant::now() < until, "no {what} after {PATIENCE:?}");
+            anyhow::ensure!(Instant::now() < until, "timed out after {PATIENCE:?} waiting for {what}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
-    /// Waits until a file has something in it, and returns that.
+    /// Waits until a scratch file is not empty, and returns its content.
     pub(crate) async fn written(&self, name: &str) -> anyhow::Result<String> {
         let path = self.scratch(name);
         self.eventually(&format!("file {name}"), async || {

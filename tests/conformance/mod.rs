@@ -1,10 +1,11 @@
-//! The conformance scenarios: what a Mesos-compatible cluster must do, seen from outside over HTTP, in both encodings.
+//! Conformance suite: black-box scenarios that check the Mesos v1 API over HTTP, in JSON and protobuf.
 //!
 //! ```text
-//!   table ──► runner ──► Context (one of three shared clusters, or one that a scenario disturbs and that is mended after it)
-//!                           └──► scenario ──► wire: plain HTTP, record streams, bare TCP
+//!   table ──► runner ──► Context (one shared cluster of each kind, reset after every scenario)
+//!                           └──► scenario ──► wire: plain HTTP, RecordIO streams, raw TCP
 //! ```
-//! Owns the numbers, which are those of the public list in `docs/conformance.md`. Uses no part of the product beyond its messages and its processes.
+//! The scenario numbers are those published in `docs/reference/conformance.md`. Scenarios use only the product's
+//! messages and processes.
 
 mod context;
 mod page;
@@ -22,40 +23,41 @@ pub use table::table;
 use tepui_proto::MediaType;
 pub use wire::chunks;
 
-/// How long a scenario waits for anything that must happen.
+/// Timeout for anything that a scenario expects to happen.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Which cluster a scenario needs.
+/// Kind of cluster that a scenario needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Needs {
-    /// One master and two agents with quiet timers.
+    /// One master and two agents, with long timeouts.
     Calm,
-    /// The same with very short ones: agents are given up and offers are taken back within seconds.
+    /// Like `Calm`, with short timeouts: agents are marked unreachable and offers are rescinded within seconds.
     Quick,
-    /// Like `Quick` with three agents, of which one at a time is given up and few are remembered for long.
+    /// Like `Quick`, with three agents, a rate limit on agent removal, and early pruning of unreachable agents.
     Limited,
     /// Three masters and two agents.
     Trio,
-    /// The same with three agents and, in a release build, the default election timers: the scenario reports how long a failover takes.
+    /// Like `Trio`, with three agents and, in a release build, the default election timers, so that the scenario can
+    /// report the failover time.
     Swift,
-    /// One master with a domain, a list of hosts and GPUs that do not count for shares; three agents that differ: a plain one,
-    /// a tiny one with GPUs, one in another region.
+    /// One master with a fault domain, an agent whitelist and GPUs excluded from fair sharing, and three different
+    /// agents: a plain one, a tiny one with GPUs, and one in another region.
     Mixed,
 }
 
-/// In which encodings a scenario makes sense.
+/// Encodings in which a scenario runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encodings {
-    /// In each.
+    /// JSON and protobuf.
     Both,
-    /// In JSON; the encoding is the subject, or makes no difference to it.
+    /// JSON only: the scenario tests this encoding, or does not depend on the encoding.
     Json,
-    /// In protobuf.
+    /// Protobuf only.
     Protobuf,
 }
 
 impl Encodings {
-    /// As a list.
+    /// Returns the media types.
     pub fn list(self) -> &'static [MediaType] {
         match self {
             Encodings::Both => &[MediaType::Json, MediaType::Protobuf],
@@ -65,28 +67,28 @@ impl Encodings {
     }
 }
 
-/// How a scenario is carried out.
+/// Function that runs a scenario.
 pub type Run = for<'a> fn(&'a mut Context) -> futures::future::LocalBoxFuture<'a, anyhow::Result<()>>;
 
-/// A scenario that can be run.
+/// An implemented scenario.
 #[derive(Clone, Copy, Debug)]
 pub struct Built {
     pub needs: Needs,
     pub encodings: Encodings,
     pub run: Run,
-    /// What of the scenario is not covered yet; empty if it is covered whole.
+    /// Part of the scenario that is not covered yet; empty if it is fully covered.
     pub lacks: &'static str,
 }
 
-/// Whether a scenario can be run.
+/// Whether a scenario is implemented.
 #[derive(Clone, Copy, Debug)]
 pub enum State {
     Built(Built),
-    /// It waits for something that is not built yet.
+    /// The scenario depends on a feature that is not implemented yet.
     Later(&'static str),
 }
 
-/// One scenario of the list.
+/// An entry of the scenario table.
 #[derive(Clone, Copy, Debug)]
 pub struct Scenario {
     /// `1` to `110`, and `110b`.
@@ -96,20 +98,20 @@ pub struct Scenario {
 }
 
 impl Scenario {
-    /// The number as it stands in names of tests: `s007`, `s110b`.
+    /// Returns the number as it appears in test names: `s007`, `s110b`.
     pub fn tag(&self) -> String {
         let digits = self.number.trim_end_matches(char::is_alphabetic);
         let suffix = &self.number[digits.len()..];
         format!("s{digits:0>3}{suffix}")
     }
 
-    /// Whether `selector` is this scenario's number (`7`), its name, or the name of its test (`s007_…`).
+    /// Returns whether `selector` is this scenario's number (`7`), its name, or the name of its test (`s007_…`).
     pub fn matches(&self, selector: &str) -> bool {
         [self.number, self.name, &format!("{}_{}", self.tag(), self.name)].contains(&selector)
     }
 }
 
-/// A scenario cannot be run on this machine; the text says why.
+/// Error of a scenario that cannot run on this machine, with the reason.
 #[derive(Debug, thiserror::Error)]
 #[error("skipped: {0}")]
 pub struct Skipped(pub String);

@@ -1,4 +1,4 @@
-//! Runs scenarios one after the other on shared clusters and counts. Judges nothing itself.
+//! Scenario runner: runs scenarios sequentially on shared clusters and collects their outcomes.
 
 use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
@@ -11,21 +11,22 @@ use super::context::Context;
 use super::{Built, Needs, Scenario, Skipped, State, table};
 use crate::harness;
 
-/// Longest that one scenario may take in one encoding.
+/// Timeout for one scenario in one encoding.
 const LONGEST: Duration = Duration::from_secs(120);
 
-/// What to run, and with which executable.
+/// Settings of a conformance run.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The executable that acts as `tepui`.
+    /// Path of the `tepui` executable under test.
     pub executable: PathBuf,
     /// Numbers or names of the scenarios to run; empty for all.
     pub selectors: Vec<String>,
-    /// All masters have the timers that users have. In a debug build on two cores they then elect needlessly, and scenarios fail for that.
+    /// Runs all masters with the default timers. In a debug build on two cores, this causes spurious elections that
+    /// fail scenarios.
     pub default_timers: bool,
 }
 
-/// How one run of one scenario ended.
+/// Outcome of one run of one scenario.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Passed,
@@ -33,27 +34,27 @@ pub enum Outcome {
     Skipped(String),
 }
 
-/// One scenario in one encoding.
+/// Result of one scenario in one encoding.
 #[derive(Clone, Debug)]
 pub struct Report {
     pub number: &'static str,
-    /// With its number: `s007_subscribe_with_stream_id [json]`.
+    /// Name with number and encoding: `s007_subscribe_with_stream_id [json]`.
     pub name: String,
     pub encoding: MediaType,
     pub outcome: Outcome,
     pub took: Duration,
-    /// What it has measured on the way.
+    /// Timings that the scenario measured.
     pub timings: Vec<(&'static str, Duration)>,
 }
 
-/// All that was run.
+/// Results of a conformance run.
 #[derive(Clone, Debug, Default)]
 pub struct Summary {
     pub reports: Vec<Report>,
 }
 
 impl Summary {
-    /// Numbers of scenarios that were run and passed in every encoding.
+    /// Returns the numbers of the scenarios that ran and passed in every encoding.
     pub fn passing(&self) -> Vec<&'static str> {
         let passed = |number: &str| {
             let mut of_it = self.reports.iter().filter(|report| report.number == number).peekable();
@@ -62,7 +63,7 @@ impl Summary {
         table().iter().map(|scenario| scenario.number).filter(|number| passed(number)).collect()
     }
 
-    /// Numbers of scenarios that were run and not skipped in every encoding.
+    /// Returns the numbers of the scenarios that ran without being skipped in at least one encoding.
     pub fn applicable(&self) -> Vec<&'static str> {
         let applies = |number: &str| {
             let mut of_it = self.reports.iter().filter(|report| report.number == number);
@@ -71,7 +72,7 @@ impl Summary {
         table().iter().map(|scenario| scenario.number).filter(|number| applies(number)).collect()
     }
 
-    /// Every failure with its reason.
+    /// Returns the name and reason of every failure.
     pub fn failures(&self) -> Vec<(&str, &str)> {
         let failure = |report| match report {
             &Report { ref name, outcome: Outcome::Failed(ref reason), .. } => {
@@ -83,10 +84,10 @@ impl Summary {
     }
 }
 
-/// Runs what is asked for, telling each report as it is made.
+/// Runs the selected scenarios and passes each report to `tell` as soon as it is ready.
 ///
 /// # Errors
-/// When a number is unknown, or a cluster does not come up.
+/// If a selector matches no scenario, or a cluster fails to start.
 pub async fn run(settings: &Settings, mut tell: impl FnMut(&Report)) -> anyhow::Result<Summary> {
     let chosen = choose(&settings.selectors)?;
     let mut summary = Summary::default();
@@ -103,12 +104,14 @@ pub async fn run(settings: &Settings, mut tell: impl FnMut(&Report)) -> anyhow::
                 let began = Instant::now();
                 let mut outcome = Box::pin(attempt(built, &mut cluster, *media)).await;
                 let timings = std::mem::take(&mut cluster.timings);
-                // A cluster that cannot be mended is replaced, and that is a failure of this scenario.
+                // A cluster that cannot be reset is replaced, and the scenario fails.
                 match cluster.mend().await {
                     Ok(()) => context = Some(cluster),
                     Err(error) if outcome == Outcome::Passed => {
-                        outcome =
-                            Outcome::Failed(format!("afterwards {error:#}\n{}", cluster.cluster.tails()));
+                        outcome = Outcome::Failed(format!(
+                            "failed to reset the cluster: {error:#}\n{}",
+                            cluster.cluster.tails()
+                        ));
                     }
                     Err(_again) => {}
                 }
@@ -132,7 +135,7 @@ pub async fn run(settings: &Settings, mut tell: impl FnMut(&Report)) -> anyhow::
 fn choose(selectors: &[String]) -> anyhow::Result<Vec<(&'static Scenario, Built)>> {
     if let Some(unknown) = selectors.iter().find(|selector| !table().iter().any(|one| one.matches(selector)))
     {
-        anyhow::bail!("there is no scenario {unknown}; `conformance --list` shows them all");
+        anyhow::bail!("unknown scenario {unknown}; list the scenarios with `conformance --list`");
     }
     let wanted =
         |scenario: &Scenario| selectors.is_empty() || selectors.iter().any(|one| scenario.matches(one));
@@ -152,7 +155,7 @@ async fn attempt(built: &Built, context: &mut Context, media: MediaType) -> Outc
         Ok(Ok(Ok(()))) => return Outcome::Passed,
         Ok(Ok(Err(error))) => error,
         Ok(Err(_panic)) => anyhow::anyhow!("panicked"),
-        Err(_late) => anyhow::anyhow!("did not end within {LONGEST:?}"),
+        Err(_late) => anyhow::anyhow!("timed out after {LONGEST:?}"),
     };
     match error.downcast::<Skipped>() {
         Ok(skipped) => Outcome::Skipped(skipped.0),

@@ -1,4 +1,4 @@
-//! The list of all scenarios, with those that wait and why. The numbers never change.
+//! Scenario table, including the scenarios that are not implemented and why. Scenario numbers never change.
 
 use std::sync::LazyLock;
 
@@ -15,12 +15,12 @@ use super::{Built, Encodings, Needs, Scenario, State};
 
 /// Calls the macro `$callback` with one row for each scenario: `sNUMBER_NAME: built(…);` or `sNUMBER_NAME: later(…);`.
 ///
-/// The table and the test functions are both made from this list.
+/// Both the table and the test functions are generated from this list.
 #[macro_export]
 macro_rules! conformance_scenarios {
     ($callback:ident) => {
         $callback! {
-            // A: the surface of the protocol.
+            // A: HTTP protocol.
             s001_no_content_type: built(Calm, Both, a_protocol::no_content_type);
             s002_unsupported_content_type: built(Calm, Both, a_protocol::unsupported_content_type);
             s003_malformed_content: built(Calm, Both, a_protocol::malformed_content);
@@ -67,7 +67,7 @@ macro_rules! conformance_scenarios {
             s043_invalid_combinations: built(Calm, Both, b_accept::invalid_combinations);
             s044_stale_offers: built(Calm, Both, b_accept::stale_offers);
             s045_scalar_rounding: built(Calm, Both, b_accept::rounding);
-            // C: the life of tasks.
+            // C: task lifecycle.
             s046_task_running: built(Calm, Both, c_tasks::running);
             s047_exit_codes: built(Calm, Both, c_tasks::exit_codes);
             s048_kill_task: built(Calm, Both, c_kills::killing);
@@ -91,7 +91,7 @@ macro_rules! conformance_scenarios {
             s066_labels_and_discovery: built(Calm, Both, c_executors::labels);
             s067_commands_and_their_environment: built(Calm, Both, c_tasks::commands);
             s068_environment_of_executors: built(Calm, Json, c_executors::environment);
-            // D: frameworks that fail and come back.
+            // D: framework failover.
             s069_replaced_framework: built(Calm, Both, d_reconnect::replaced);
             s070_failover_timeout: built(Calm, Json, d_reconnect::failover_timeout);
             s071_back_in_time: built(Calm, Json, d_reconnect::back_in_time);
@@ -99,13 +99,13 @@ macro_rules! conformance_scenarios {
             s073_changed_on_return: built(Calm, Both, d_frameworks::changed_on_return);
             s074_update_framework: built(Calm, Both, d_frameworks::update_call);
             s075_framework_with_its_own_id: built(Calm, Both, d_reconnect::own_id);
-            s076_operator_teardown: built(Calm, Both, d_frameworks::operator_teardown, "permissions are not built yet");
+            s076_operator_teardown: built(Calm, Both, d_frameworks::operator_teardown, "Tepui has no authorization (ACLs) yet");
             // E: reconciliation.
             s077_reconcile_known_tasks: built(Calm, Both, e_reconciliation::match_and_mismatch);
             s078_reconcile_unknown_tasks: built(Quick, Both, e_reconciliation::all_unknown);
             s079_reconcile_before_agents_are_back: built(Trio, Json, e_reconciliation::agent_not_back);
             s080_reconcile_operations: built(Trio, Json, e_operations::reconcile);
-            // F: agents that are cut off, restarted, gone.
+            // F: agent partitions, restarts and removal.
             s081_partitioned_agent: built(Quick, Both, f_partitions::partitioned);
             s082_partitioned_agent_returns: built(Quick, Both, f_partitions::comes_back);
             s083_task_ends_during_partition: built(Quick, Json, f_partitions::ended_meanwhile);
@@ -119,7 +119,7 @@ macro_rules! conformance_scenarios {
             s091_reservations_survive_restarts: built(Trio, Json, f_reservations::survive);
             s092_forgotten_agents: built(Limited, Json, f_fates::forgotten_agents);
             s093_agent_unavailable_during_recovery: built(Calm, Both, h_agent_endpoints::recovery);
-            // G: the leading master fails.
+            // G: master failover.
             s094_tasks_survive_the_leader: built(Swift, Both, g_failover::tasks_survive);
             s095_killed_after_accept: built(Trio, Json, g_failover::killed_after_accept);
             s096_killed_during_acknowledgement: built(Trio, Json, g_failover::killed_during_acknowledgement);
@@ -127,17 +127,17 @@ macro_rules! conformance_scenarios {
             s098_former_leader: built(Trio, Json, g_leaders::former_leader);
             s099_absent_framework_is_torn_down: built(Trio, Json, g_leaders::absent_framework);
             s100_failover_deadline_survives: built(Trio, Json, g_failover::deadline_survives);
-            // H: what operators use.
-            s101_quota: built(Calm, Both, h_quota::quota, "permissions are not built yet");
+            // H: operator API and endpoints.
+            s101_quota: built(Calm, Both, h_quota::quota, "Tepui has no authorization (ACLs) yet");
             s102_weights_by_operators: built(Trio, Both, h_quota::weights);
-            s103_reservations: built(Calm, Both, h_reservations::all, "permissions are not built yet");
+            s103_reservations: built(Calm, Both, h_reservations::all, "Tepui has no authorization (ACLs) yet");
             s104_maintenance: built(Calm, Both, h_maintenance::maintenance);
             s105_draining: built(Quick, Both, h_drain::draining);
             s106_operator_events: built(Quick, Both, h_subscribers::whole_stream);
             s107_endpoints: built(Calm, Json, h_summary::all_endpoints);
             s108_authorization: later(PERMISSIONS);
             s109_nested_containers: built(Calm, Both, h_nested::nested);
-            s110_oversubscription: built(Mixed, Both, b_allocation::oversubscription, "agents lend a fixed number of processors, and end nobody for it");
+            s110_oversubscription: built(Mixed, Both, b_allocation::oversubscription, "agents offer a fixed number of revocable CPUs and never evict tasks");
             s110b_prefixes_of_paths: built(Calm, Both, h_endpoints::prefixes);
         }
     };
@@ -166,9 +166,9 @@ macro_rules! rows {
     };
 }
 
-const PERMISSIONS: &str = "permissions are not built yet";
+const PERMISSIONS: &str = "Tepui has no authorization (ACLs) yet";
 
-/// All scenarios, in order.
+/// Returns all scenarios in order.
 pub fn table() -> &'static [Scenario] {
     static TABLE: LazyLock<Vec<Scenario>> = LazyLock::new(|| conformance_scenarios!(rows));
     &TABLE
@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_number_is_there_once_and_in_order() {
+    fn every_number_appears_once_and_in_order() {
         let mut expected: Vec<String> = (1..=110).map(|number| number.to_string()).collect();
         expected.push("110b".to_owned());
         let found: Vec<&str> = table().iter().map(|scenario| scenario.number).collect();

@@ -1,5 +1,7 @@
-//! A framework for tests, on the SDK's driver: collects what it is told, launches what it is asked to, and waits for states. An offer may
-//! be void before its launch arrives, because somebody else leads meanwhile: the tasks are launched again then, and nobody hears of it.
+//! Test framework built on the SDK's scheduler driver: records events, launches tasks, and waits for task states.
+//!
+//! A leader change can invalidate an offer before its launch arrives. The tasks are then relaunched, and the test does
+//! not see the failed attempt.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
@@ -18,18 +20,18 @@ use super::PATIENCE;
 pub struct TestFramework {
     pub handle: Handle,
     pub id: v1::FrameworkId,
-    /// Everything heard, in order, offers apart.
+    /// All received events except offers, in order.
     pub heard: Vec<Event>,
     offers: VecDeque<v1::Offer>,
-    /// Launched, and nothing was heard of them yet.
+    /// Launched tasks that have had no update yet.
     unheard: BTreeMap<String, v1::TaskInfo>,
-    /// Their launch had no effect: to be launched on the next offer.
+    /// Tasks whose launch had no effect, to be relaunched on the next offer.
     again: Vec<v1::TaskInfo>,
     events: Events,
     driver: JoinHandle<Result<(), DriverError>>,
 }
 
-/// A command task with a tenth of a CPU.
+/// Returns a command task with 0.1 CPUs.
 pub fn task(id: &str, command: &str) -> v1::TaskInfo {
     let scalar = |name: &str, value: f64| v1::Resource {
         name: Some(name.to_owned()),
@@ -47,10 +49,10 @@ pub fn task(id: &str, command: &str) -> v1::TaskInfo {
 }
 
 impl TestFramework {
-    /// Subscribes, and waits until it is.
+    /// Subscribes and waits for the confirmation.
     ///
     /// # Errors
-    /// When it is refused or not answered in time.
+    /// If the subscription is rejected or times out.
     pub async fn subscribe(masters: Vec<String>, name: &str) -> anyhow::Result<Self> {
         let info = v1::FrameworkInfo {
             user: Some("root".to_owned()),
@@ -62,10 +64,10 @@ impl TestFramework {
         Self::subscribe_as(masters, info, None).await
     }
 
-    /// Subscribes with this info, and a driver's token if there is one.
+    /// Subscribes with this info and an optional driver token.
     ///
     /// # Errors
-    /// When it is refused or not answered in time.
+    /// If the subscription is rejected or times out.
     pub async fn subscribe_as(
         masters: Vec<String>,
         info: v1::FrameworkInfo,
@@ -98,10 +100,10 @@ impl TestFramework {
         Ok(framework)
     }
 
-    /// Waits for the next event that `pick` takes.
+    /// Waits for the next event for which `pick` returns `Some`.
     ///
     /// # Errors
-    /// When the driver ends, or nothing fits in time.
+    /// If the driver exits or the wait times out.
     pub async fn wait<T>(
         &mut self,
         what: &str,
@@ -112,8 +114,10 @@ impl TestFramework {
             let left = deadline.saturating_duration_since(Instant::now());
             let event = tokio::time::timeout(left, self.events.next())
                 .await
-                .with_context(|| format!("no {what} after {PATIENCE:?}; heard {:?}", self.heard))?
-                .with_context(|| format!("the driver ended before {what}; heard {:?}", self.heard))?;
+                .with_context(|| {
+                    format!("timed out after {PATIENCE:?} waiting for {what}; received {:?}", self.heard)
+                })?
+                .with_context(|| format!("the driver exited before {what}; received {:?}", self.heard))?;
             let Some(event) = self.without_effect(event) else {
                 self.launch_again().await?;
                 continue;
@@ -127,7 +131,8 @@ impl TestFramework {
         }
     }
 
-    /// Everything but a word about a launch that had no effect and is to be made again.
+    /// If the event reports a launch that had no effect, queues the relaunch and returns `None`. Otherwise returns the
+    /// event.
     fn without_effect(&mut self, event: Event) -> Option<Event> {
         match &event {
             Event::Update(status) => {
@@ -182,7 +187,7 @@ impl TestFramework {
         offer: v1::Offer,
         mut tasks: Vec<v1::TaskInfo>,
     ) -> anyhow::Result<v1::AgentId> {
-        let agent = offer.agent_id.clone().context("an offer names its agent")?;
+        let agent = offer.agent_id.clone().context("an offer has no agent ID")?;
         for task in &mut tasks {
             task.agent_id = Some(agent.clone());
             let id = task.task_id.as_ref().map_or("", v1::TaskId::value).to_owned();
@@ -192,32 +197,32 @@ impl TestFramework {
         Ok(agent)
     }
 
-    /// The next event as it comes, offers included.
+    /// Returns the next raw event, including offers.
     ///
     /// # Errors
-    /// When the driver has ended.
+    /// If the driver has exited.
     pub async fn next(&mut self) -> anyhow::Result<Event> {
-        self.events.next().await.context("the driver ended")
+        self.events.next().await.context("the driver exited")
     }
 
-    /// Takes an offer, waiting for one if there is none.
+    /// Takes an offer, waiting for one if necessary.
     ///
     /// # Errors
-    /// When none comes in time.
+    /// If the wait times out.
     pub async fn offer(&mut self) -> anyhow::Result<v1::Offer> {
         while self.offers.is_empty() {
             self.wait("an offer", |event| matches!(event, Event::Offers(_)).then_some(())).await?;
         }
-        self.offers.pop_front().context("an offer was there")
+        self.offers.pop_front().context("no offer is queued")
     }
 
-    /// Launches tasks on the next offer, and on a later one if that turns out to be void while something is waited for. Returns the
-    /// agent of the first.
+    /// Launches tasks on the next offer and returns that offer's agent. If the offer turns out to be invalid, the tasks
+    /// are relaunched during a later wait.
     ///
     /// # Errors
-    /// When no offer comes.
+    /// If no offer arrives.
     pub async fn launch(&mut self, tasks: Vec<v1::TaskInfo>) -> anyhow::Result<v1::AgentId> {
-        // What was said meanwhile may have ended offers.
+        // Process pending events first, since they may invalidate offers.
         while let Some(Some(event)) = self.events.next().now_or_never() {
             if let Some(event) = self.without_effect(event) {
                 self.keep(event);
@@ -230,7 +235,7 @@ impl TestFramework {
     /// Waits until a task is reported in this state.
     ///
     /// # Errors
-    /// When it is not in time.
+    /// If the wait times out.
     pub async fn wait_state(&mut self, task: &str, state: v1::TaskState) -> anyhow::Result<v1::TaskStatus> {
         let fits = |status: &v1::TaskStatus| {
             status.task_id.as_ref().and_then(|id| id.value.as_deref()) == Some(task)
@@ -247,7 +252,7 @@ impl TestFramework {
         .await
     }
 
-    /// All updates heard so far.
+    /// Returns all status updates received so far.
     pub fn updates(&self) -> impl Iterator<Item = &v1::TaskStatus> {
         self.heard.iter().filter_map(|event| match event {
             Event::Update(status) => Some(&**status),
@@ -287,14 +292,14 @@ mod tests {
         }
     }
 
-    /// On which offers the next launch is.
+    /// Returns the offer IDs of the next ACCEPT.
     async fn accepted(master: &mut ScriptedMaster) -> Vec<String> {
         let call = master.next_call_of(Type::Accept).await.unwrap().call;
         call.accept.unwrap().offer_ids.into_iter().map(|id| id.value().to_owned()).collect()
     }
 
     #[tokio::test]
-    async fn a_task_whose_offer_was_void_is_launched_on_the_next_one() {
+    async fn a_task_whose_offer_was_invalid_is_relaunched_on_the_next_offer() {
         let mut master = ScriptedMaster::start().await.unwrap();
         let masters = vec![master.address().to_owned()];
         let mut framework = TestFramework::subscribe(masters, "stale").await.unwrap();
@@ -311,6 +316,10 @@ mod tests {
         let (told, ()) = tokio::join!(framework.wait_state("t", v1::TaskState::TaskLost), running);
         told.unwrap();
         let states: Vec<_> = framework.updates().map(v1::TaskStatus::state).collect();
-        assert_eq!(states, [v1::TaskState::TaskRunning, v1::TaskState::TaskLost], "once it ran, all is told");
+        assert_eq!(
+            states,
+            [v1::TaskState::TaskRunning, v1::TaskState::TaskLost],
+            "a task that ran is not retried"
+        );
     }
 }

@@ -5,29 +5,29 @@ use std::fs::File;
 use anyhow::Context;
 use nix::fcntl::{Flock, FlockArg};
 
-/// Held for as long as a cluster runs.
+/// Lock guard, held for as long as a cluster runs.
 #[derive(Debug)]
 pub struct MachineLock(#[expect(dead_code, reason = "held for its lock")] Flock<File>);
 
 impl MachineLock {
-    /// For tests and campaigns: waits until no benchmark runs.
+    /// Acquires the lock for a test or chaos campaign, waiting until no benchmark runs.
     ///
     /// # Errors
-    /// When the lock file cannot be opened or locked.
+    /// If the lock file cannot be opened or locked.
     pub fn shared() -> anyhow::Result<Self> {
         Self::acquire(FlockArg::LockSharedNonblock, FlockArg::LockShared)
     }
 
-    /// For benchmarks: waits until no other cluster runs.
+    /// Acquires the lock for a benchmark, waiting until no other cluster runs.
     ///
     /// # Errors
-    /// When the lock file cannot be opened or locked.
+    /// If the lock file cannot be opened or locked.
     pub fn exclusive() -> anyhow::Result<Self> {
         Self::acquire(FlockArg::LockExclusiveNonblock, FlockArg::LockExclusive)
     }
 
     fn acquire(attempt: FlockArg, wait: FlockArg) -> anyhow::Result<Self> {
-        // One file for each user: a user cannot open the file that root has left.
+        // One file per user, because other users cannot open a file that root created.
         let path = std::env::temp_dir().join(format!("tepui-tests-{}.lock", nix::unistd::geteuid()));
         let file = File::create(&path).with_context(|| format!("create {}", path.display()))?;
         let locked = Flock::lock(file, attempt).or_else(|(file, _busy)| {

@@ -1,4 +1,5 @@
-//! Real clusters for tests: slow election timers, and everything cleaned up at the end. Any number of them can run at once.
+//! Test harness: local clusters of real processes with slow election timers, cleaned up on drop. Any number of clusters
+//! can run concurrently.
 
 mod framework;
 mod lock;
@@ -15,10 +16,10 @@ pub use lock::MachineLock;
 pub use stream::{SteadyStream, Struck, Victim, doors, megabytes, stream_processes, was_logged};
 pub use tepui_testkit::pss;
 
-/// How long anything may take on the slowest machine. No test judges speed by it.
+/// Timeout for any wait, sized for the slowest machine. No test uses it to assert performance.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A cluster with its folder and the lock.
+/// A local cluster with its temporary directory and the machine lock.
 #[derive(Debug)]
 pub struct TestCluster {
     pub cluster: LocalCluster,
@@ -26,14 +27,15 @@ pub struct TestCluster {
     _lock: MachineLock,
 }
 
-/// Timers for tests in which timing is not the subject: two cores in a debug build would elect spuriously with the real ones.
+/// Returns slow Raft timer flags for tests that are not about timing. With the default timers, a debug build on two
+/// cores has spurious elections.
 pub fn slow_timers() -> Vec<String> {
     ["--raft-heartbeat", "100ms", "--raft-election-min", "600ms", "--raft-election-max", "1200ms"]
         .map(str::to_owned)
         .to_vec()
 }
 
-/// Options of a test cluster with slow timers, run by `executable`.
+/// Returns the options of a test cluster that runs `executable` with slow timers.
 pub fn options(executable: &str, masters: usize, agents: usize) -> Options {
     let mut options = Options::new(PathBuf::from(executable), PathBuf::new());
     options.masters = masters;
@@ -46,7 +48,7 @@ pub fn options(executable: &str, masters: usize, agents: usize) -> Options {
 /// Starts a cluster and waits until all its masters know the leader and all its agents are registered.
 ///
 /// # Errors
-/// When it does not come up; the message holds the servers' last lines.
+/// If the cluster fails to start. The message includes the tails of the server logs.
 pub async fn start(options: Options) -> anyhow::Result<TestCluster> {
     let lock = MachineLock::shared()?;
     let folder = tempfile::Builder::new().prefix("tepui-test-").tempdir()?;
@@ -59,14 +61,15 @@ pub async fn start(options: Options) -> anyhow::Result<TestCluster> {
     Ok(started)
 }
 
-/// Waits until every master names the same leader. A majority elects one, and the other masters may not even listen by then.
+/// Waits until all masters report the same leader. A majority is enough to elect one, so the other masters may not even
+/// be listening yet.
 ///
 /// # Errors
-/// When they do not after [`PATIENCE`].
+/// If they do not agree within [`PATIENCE`].
 pub async fn wait_for_followers(cluster: &LocalCluster) -> anyhow::Result<()> {
     let http = reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none());
     let http = http.timeout(PATIENCE).build()?;
-    let agreed = eventually("leader that all masters name", || async {
+    let agreed = eventually("all masters to agree on the leader", || async {
         let mut leaders = Vec::new();
         for master in cluster.masters() {
             let response = http.get(format!("http://{master}/redirect")).send().await.ok()?;
@@ -77,10 +80,10 @@ pub async fn wait_for_followers(cluster: &LocalCluster) -> anyhow::Result<()> {
     agreed.await.with_context(|| cluster.tails())
 }
 
-/// Lays out a cluster and starts nothing of it.
+/// Prepares a cluster's directories and ports without starting any process.
 ///
 /// # Errors
-/// When folders or ports cannot be had.
+/// If the directories cannot be created or the ports cannot be reserved.
 pub fn prepare(options: Options) -> anyhow::Result<TestCluster> {
     let lock = MachineLock::shared()?;
     let folder = tempfile::Builder::new().prefix("tepui-test-").tempdir()?;
@@ -89,18 +92,18 @@ pub fn prepare(options: Options) -> anyhow::Result<TestCluster> {
 }
 
 impl TestCluster {
-    /// An operator's client of this cluster.
+    /// Returns an operator client for this cluster.
     ///
     /// # Errors
-    /// When no HTTP client can be made.
+    /// If the HTTP client cannot be built.
     pub fn operator(&self) -> anyhow::Result<tepui_sdk::operator::Client> {
         Ok(tepui_sdk::operator::Client::new(self.cluster.masters())?)
     }
 
-    /// Waits until this many agents are active at the leading master.
+    /// Waits until the leading master reports exactly `count` active agents.
     ///
     /// # Errors
-    /// When they are not in time.
+    /// If the wait times out.
     pub async fn wait_for_agents(&self, count: usize) -> anyhow::Result<()> {
         let operator = self.operator()?;
         let deadline = Instant::now() + PATIENCE;
@@ -122,10 +125,10 @@ impl TestCluster {
     }
 }
 
-/// Waits until `condition` gives something.
+/// Polls `condition` until it returns `Some`. `what` names the condition in the timeout error.
 ///
 /// # Errors
-/// When it has not after [`PATIENCE`].
+/// If it does not within [`PATIENCE`].
 pub async fn eventually<T, F>(what: &str, condition: impl FnMut() -> F) -> anyhow::Result<T>
 where
     F: Future<Output = Option<T>>,
@@ -133,10 +136,10 @@ where
     within(PATIENCE, what, condition).await
 }
 
-/// The same with another patience.
+/// Like `eventually`, with a custom timeout.
 ///
 /// # Errors
-/// When it has not after that.
+/// If the wait times out.
 pub async fn within<T, F>(
     patience: Duration,
     what: &str,
@@ -150,18 +153,18 @@ where
         if let Some(found) = condition().await {
             return Ok(found);
         }
-        anyhow::ensure!(Instant::now() < deadline, "no {what} after {patience:?}");
+        anyhow::ensure!(Instant::now() < deadline, "timed out after {patience:?} waiting for {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// Waits until a file holds this text; returns all of it.
+/// Waits until a file contains `text`, and returns the whole content.
 ///
 /// # Errors
-/// When it does not after [`PATIENCE`].
+/// If it does not within [`PATIENCE`].
 pub async fn written(path: &Path, text: &str) -> anyhow::Result<String> {
     let read = || std::fs::read_to_string(path).ok();
     let what = format!("{text:?} in {}", path.display());
     let found = eventually(&what, || async { read().filter(|all| all.contains(text)) }).await;
-    found.with_context(|| format!("the file holds {:?}", read()))
+    found.with_context(|| format!("the file contains {:?}", read()))
 }

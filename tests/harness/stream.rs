@@ -1,5 +1,7 @@
-//! A stream of numbered records on a cluster of real processes, under which something dies now and then. Owns the kills, what they cost and the
-//! recount; judges nothing.
+//! Fault injection harness for a streaming job: runs a stream of numbered records on a local cluster and kills its
+//! components.
+//!
+//! It measures the pause that each kill causes and recounts the output. Callers assert on the results.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
@@ -28,27 +30,27 @@ const DRIVER: &str = "stream-driver";
 const EXECUTOR: &str = "stream-executor";
 const EXECUTORS: usize = 2;
 const PARTITIONS: u64 = 2;
-/// Records a second of each partition.
+/// Records per second in each partition.
 const PER_SECOND: u64 = 500;
-/// Batches that are committed after a death until it counts as over.
+/// Number of batches that must commit after a kill for the stream to count as recovered.
 const AFTERWARDS: usize = 5;
-/// How long a stream may stand still: nothing but a fault takes so long, however much else the machine has to do.
+/// Maximum stall of the stream. Only a fault takes this long, even on a heavily loaded machine.
 const STANDSTILL: Duration = Duration::from_secs(600);
-/// How many entries a master in step may be behind.
+/// Maximum lag, in log entries, of a master that counts as caught up.
 const IN_STEP: u64 = 50;
-/// Lines of what a server logged before it ended.
+/// Number of log lines kept from a server that exited unexpectedly.
 const LAST_WORDS: usize = 20;
 
-/// What a stream needs, and loses.
+/// Component of a running stream that can be killed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Victim {
     Executor,
     Driver,
     /// The leading master.
     Leader,
-    /// The process of the driver's agent; what it has started goes on.
+    /// The process of the driver's agent. Its tasks keep running.
     Agent,
-    /// The same with everything that it has started.
+    /// The driver's agent and all processes that it started.
     Host,
 }
 
@@ -66,7 +68,7 @@ impl Victim {
     }
 }
 
-/// What is killed, once it is there. Servers have to be started again.
+/// The process that a `Victim` resolves to. The harness must restart masters and agents itself.
 #[derive(Clone, Copy)]
 enum Target {
     Process(i32),
@@ -74,22 +76,22 @@ enum Target {
     Agent(usize),
 }
 
-/// What a death has cost.
+/// Impact of one kill.
 #[derive(Clone, Debug)]
 pub struct Struck {
-    /// The longest time between two commits.
+    /// Longest interval between two commits.
     pub pause: Duration,
-    /// What all processes of the cluster have logged since, in order.
+    /// Lines that the cluster's processes logged since the kill, in order.
     pub said: Vec<String>,
 }
 
-/// Sums by key in windows of ten seconds; streams for as long as it is kept, or until all records have been read.
+/// A job that sums by key in ten-second windows. It runs until it is dropped or all records have been read.
 pub struct SteadyStream {
     cluster: LocalCluster,
     operator: Client,
     live: Live,
     output: PathBuf,
-    /// Of each partition, if there is an end.
+    /// Number of records per partition, if the stream is finite.
     records: Option<u64>,
     ended: Vec<String>,
 }
@@ -98,16 +100,17 @@ impl SteadyStream {
     /// Time between two batches.
     pub const INTERVAL: Duration = Duration::from_millis(200);
 
-    /// Starts a cluster and the stream, with output and state below `folder`. With a length it ends after so much time with a driver.
+    /// Starts a cluster and the stream, with output and state under `folder`. With a `length`, the stream finishes
+    /// after running under a driver for that long.
     ///
     /// # Errors
-    /// When either does not begin.
+    /// If the cluster or the stream fails to start.
     pub async fn start(options: Options, folder: &Path, length: Option<Duration>) -> anyhow::Result<Self> {
         let cluster = LocalCluster::start(options)?;
         cluster.wait_for_leader(STANDSTILL).await?;
         let records = length.map(|length| length.as_secs().max(1) * PER_SECOND);
         let mut spec = driver_spec(&job(folder, records)?)?;
-        // As if each had run for long when it dies: the wait for the next launch does not grow.
+        // Count every driver run as healthy, so that the restart backoff does not grow.
         spec.supervise.get_or_insert_default().healthy_after_ms = Some(1_000);
         let operator = Client::new(cluster.masters())?.patience(PATIENCE);
         operator.submit_driver(spec).await.context("submit the stream")?;
@@ -118,14 +121,14 @@ impl SteadyStream {
         Ok(stream)
     }
 
-    /// Waits until everything is there again, so that the next death finds cluster and stream in health.
+    /// Waits until the cluster and the stream have fully recovered, so that the next kill hits a healthy system.
     ///
     /// # Errors
-    /// When something does not come back.
+    /// If a component does not recover.
     pub async fn settle(&mut self) -> anyhow::Result<()> {
         self.revive()?;
         let (cluster, operator) = (&self.cluster, &self.operator);
-        let health = within(STANDSTILL, "health", || async {
+        let health = within(STANDSTILL, "a healthy cluster", || async {
             let masters = cluster.masters();
             let raft = operator.get_raft(&masters[cluster.leader().await?]).await.ok()?;
             let last = raft.last_log_index();
@@ -141,11 +144,11 @@ impl SteadyStream {
         self.further(2 * AFTERWARDS).await.map(drop)
     }
 
-    /// Kills it as soon as it is there, waits until the stream has gone on for some batches, and starts again what nobody else does. Returns
-    /// nothing if the stream has ended meanwhile.
+    /// Kills the victim as soon as it exists, waits until the stream has committed several more batches, and restarts a
+    /// killed master or agent. Returns `None` if the stream finished in the meantime.
     ///
     /// # Errors
-    /// When it does not go on.
+    /// If the stream does not resume.
     pub async fn strike(&mut self, victim: Victim) -> anyhow::Result<Option<Struck>> {
         self.revive()?;
         let before = logs(self.cluster.dir());
@@ -165,7 +168,7 @@ impl SteadyStream {
                 self.cluster.kill_agent(index);
             }
         }
-        // The picture may be older than the death.
+        // The cached state may predate the kill, so count commits by their timestamps.
         let since =
             |stream: &picture::Stream| stream.commits.iter().filter(|(_, at)| *at > killed_ms).count();
         let goes_on = self.until(|stream| since(stream) >= AFTERWARDS).await;
@@ -180,7 +183,7 @@ impl SteadyStream {
         Ok(goes_on.then(|| Struck { pause: longest(&commits, killed_ms), said }))
     }
 
-    /// Waits until there is something to kill; returns nothing if the stream has ended.
+    /// Waits until the victim exists. Returns `None` if the stream has finished.
     async fn look_for(&self, victim: Victim) -> anyhow::Result<Option<Target>> {
         within(STANDSTILL, victim.describe(), || async {
             let has_ended = picture::stream(&self.live, JOB).finished;
@@ -192,7 +195,7 @@ impl SteadyStream {
     async fn find(&self, victim: Victim) -> Option<Target> {
         let processes = |kind| stream_processes(self.cluster.dir(), kind);
         match victim {
-            // The first one has worked for longest, as a rule; of two drivers the last one is not a left-over.
+            // The first executor has usually run longest; of two drivers, the last is the current one.
             Victim::Executor => processes(EXECUTOR).first().copied().map(Target::Process),
             Victim::Driver => processes(DRIVER).last().copied().map(Target::Process),
             Victim::Leader => self.cluster.leader().await.map(Target::Master),
@@ -205,7 +208,7 @@ impl SteadyStream {
         }
     }
 
-    /// Starts servers again that have ended by themselves, and keeps what they logged last.
+    /// Restarts servers that exited unexpectedly, and keeps the tails of their logs.
     fn revive(&mut self) -> anyhow::Result<()> {
         for index in 0..self.cluster.masters().len() {
             if self.cluster.master_has_ended(index) {
@@ -222,18 +225,18 @@ impl SteadyStream {
         Ok(())
     }
 
-    /// Servers that have ended by themselves, each with what it logged last.
+    /// Returns the log tail of each server that exited unexpectedly.
     pub fn ended(&self) -> &[String] {
         &self.ended
     }
 
-    /// Waits until so many more batches are committed; returns `false` if the stream has ended before.
+    /// Waits until `batches` more batches are committed. Returns `false` if the stream finishes first.
     async fn further(&mut self, batches: usize) -> anyhow::Result<bool> {
         let wanted = self.position().0 + batches as u64;
         self.until(|stream| stream.batch >= wanted).await
     }
 
-    /// Waits until the stream is there; returns `false` if it has ended before.
+    /// Waits until `is_there` holds for the stream. Returns `false` if the stream finishes first.
     async fn until(&mut self, is_there: impl Fn(&picture::Stream) -> bool) -> anyhow::Result<bool> {
         let deadline = Instant::now() + STANDSTILL;
         loop {
@@ -244,7 +247,7 @@ impl SteadyStream {
             let driver = picture::driver(&self.live, JOB);
             anyhow::ensure!(
                 Instant::now() < deadline && driver.state != "FAILED",
-                "the stream stands at batch {}: {driver:?}\n{}",
+                "the stream is stalled at batch {}: {driver:?}\n{}",
                 stream.batch,
                 self.cluster.tails()
             );
@@ -252,24 +255,24 @@ impl SteadyStream {
         }
     }
 
-    /// The last committed batch, and how many records have been read.
+    /// Returns the last committed batch and the number of records read.
     pub fn position(&self) -> (u64, u64) {
         let stream = picture::stream(&self.live, JOB);
         (stream.batch, stream.records)
     }
 
-    /// How long the last driver was waited for: from the end of the one before to the launch.
+    /// Returns the time from the previous driver's exit to the launch of the latest one.
     ///
     /// # Errors
-    /// When no leading master answers, or there has been one driver only.
+    /// If no leading master responds, or the driver was never relaunched.
     pub async fn relaunched_after(&self) -> anyhow::Result<Duration> {
         let drivers = self.operator.get_drivers(Some(JOB)).await?;
         let attempts = drivers.first().map(|driver| driver.attempts.as_slice()).unwrap_or_default();
-        let [.., before, last] = attempts else { anyhow::bail!("no driver was launched again") };
+        let [.., before, last] = attempts else { anyhow::bail!("the driver was never relaunched") };
         Ok(Duration::from_millis(last.started_at_ms().saturating_sub(before.ended_at_ms())))
     }
 
-    /// Memory of each process by its name, MB: `master-1`, `agent-2`, `driver-1`, `executor-2`.
+    /// Returns the memory of each process in MB, by name: `master-1`, `agent-2`, `driver-1`, `executor-2`.
     pub fn memory(&self) -> BTreeMap<String, f64> {
         let cluster = &self.cluster;
         let masters = (0..cluster.masters().len()).map(|index| cluster.master_pid(index)).collect();
@@ -284,7 +287,7 @@ impl SteadyStream {
         let mut memory = BTreeMap::new();
         for (kind, pids) in kinds {
             for (pid, number) in pids.into_iter().zip(1..) {
-                // Who has just ended has none.
+                // A process that just exited has no measurement.
                 if let Some(size) = pid.and_then(|pid| pss(pid).ok()) {
                     memory.insert(format!("{kind}-{number}"), size);
                 }
@@ -293,16 +296,16 @@ impl SteadyStream {
         memory
     }
 
-    /// Waits for the end of a stream that has one, and has its output counted again. Returns what is wrong with it, `each once` if nothing is;
-    /// nothing without a `python3`.
+    /// Waits for a finite stream to finish and recounts its output. Returns the discrepancy, `each once` if there is
+    /// none, or `None` if `python3` is missing.
     ///
     /// # Errors
-    /// When it does not end.
+    /// If the stream does not finish.
     pub async fn recount(&mut self) -> anyhow::Result<Option<String>> {
-        let records = self.records.context("the stream has no end")?;
+        let records = self.records.context("the stream is not finite")?;
         self.revive()?;
         while self.further(AFTERWARDS).await? {}
-        within(STANDSTILL, "the driver's end", || async {
+        within(STANDSTILL, "the driver to finish", || async {
             (picture::driver(&self.live, JOB).state == "FINISHED").then_some(())
         })
         .await?;
@@ -321,13 +324,13 @@ fn job(folder: &Path, records: Option<u64>) -> anyhow::Result<Job> {
          [sink]\nkind = 'files'\npath = '{root}/out'\n[checkpoint]\npath = '{root}/state'\n\
          [batch]\ninterval_ms = {}\n[backpressure]\nmin_records = {}\n[executors]\ncount = {EXECUTORS}\n",
         SteadyStream::INTERVAL.as_millis(),
-        // Where other work makes every batch slow, smaller ones would only fall behind.
+        // On a loaded machine every batch is slow, and smaller batches would only fall behind.
         PARTITIONS * PER_SECOND * 10
     );
     Ok(Job::from_toml_str(&text)?)
 }
 
-/// Processes of this kind that a cluster runs, `stream-driver` or `stream-executor`.
+/// Returns the PIDs of a cluster's processes of this kind, `stream-driver` or `stream-executor`.
 pub fn stream_processes(cluster: &Path, kind: &str) -> Vec<i32> {
     let is_kind = |pid: &i32| {
         let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -336,7 +339,7 @@ pub fn stream_processes(cluster: &Path, kind: &str) -> Vec<i32> {
     find_processes(&[(CLUSTER_VARIABLE, cluster)]).into_iter().filter(is_kind).collect()
 }
 
-/// Where a job's receivers listen, as they say themselves: agent and address.
+/// Returns the agent and listen address that each of a job's receivers has published.
 pub fn doors(job: &Job) -> Vec<(String, String)> {
     let Ok(cards) = fs::read_dir(job.checkpoint.path.join("receivers")) else { return Vec::new() };
     let card = |path: PathBuf| serde_json::from_slice::<Value>(&fs::read(path).ok()?).ok();
@@ -350,13 +353,13 @@ fn now_ms() -> anyhow::Result<u64> {
     Ok(u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())?)
 }
 
-/// The longest time between two commits, of which the later one came after this moment. All in milliseconds since 1970.
+/// Returns the longest interval between two commits that ends after `since_ms`. Times are Unix milliseconds.
 fn longest(commits: &[(u64, u64)], since_ms: u64) -> Duration {
     let pairs = commits.windows(2).filter(|pair| pair[1].1 > since_ms);
     Duration::from_millis(pairs.map(|pair| pair[1].1.saturating_sub(pair[0].1)).max().unwrap_or_default())
 }
 
-/// Shows every file below a folder. What vanishes meanwhile is not there.
+/// Visits every file under a directory, ignoring files that are deleted meanwhile.
 fn walk(folder: &Path, mut visit: impl FnMut(PathBuf, &Metadata)) {
     let mut open = vec![folder.to_owned()];
     while let Some(folder) = open.pop() {
@@ -370,15 +373,15 @@ fn walk(folder: &Path, mut visit: impl FnMut(PathBuf, &Metadata)) {
     }
 }
 
-/// What a folder takes on disk, MB.
+/// Returns the disk usage of a directory in MB.
 pub fn megabytes(folder: &Path) -> f64 {
     let mut blocks = 0;
     walk(folder, |_, metadata| blocks += metadata.blocks());
-    // Of 512 bytes, whatever the file system has.
+    // `st_blocks` counts 512-byte units on every file system.
     blocks as f64 / 2_048.0
 }
 
-/// All logs below a cluster's folder, of servers and of what runs on agents, and how long they are.
+/// Returns the length of every server and task log under a cluster's directory.
 fn logs(folder: &Path) -> BTreeMap<PathBuf, u64> {
     let mut found = BTreeMap::new();
     walk(folder, |path, metadata| {
@@ -389,12 +392,12 @@ fn logs(folder: &Path) -> BTreeMap<PathBuf, u64> {
     found
 }
 
-/// Whether any process of the cluster in this folder has logged these words.
+/// Returns whether any process of the cluster in this directory has logged `words`.
 pub fn was_logged(folder: &Path, words: &str) -> bool {
     said_since(&BTreeMap::new(), folder).iter().any(|line| line.contains(words))
 }
 
-/// The lines that these logs have got since. Each begins with its time.
+/// Returns the lines appended to the logs since `before`, sorted by their leading timestamps.
 fn said_since(before: &BTreeMap<PathBuf, u64>, folder: &Path) -> Vec<String> {
     let mut lines = Vec::new();
     for (path, length) in logs(folder) {
@@ -404,7 +407,7 @@ fn said_since(before: &BTreeMap<PathBuf, u64>, folder: &Path) -> Vec<String> {
             && let Ok(mut file) = File::open(&path)
             && file.seek(SeekFrom::Start(from)).is_ok()
         {
-            // As far as it can be read.
+            // On a read error, use what was read so far.
             let _read = file.read_to_end(&mut new);
         }
         lines.extend(String::from_utf8_lossy(&new).lines().map(str::to_owned));
@@ -416,7 +419,7 @@ fn said_since(before: &BTreeMap<PathBuf, u64>, folder: &Path) -> Vec<String> {
 fn last_words(cluster: &LocalCluster, name: &str) -> String {
     let log = cluster.log(name);
     let lines: Vec<&str> = log.lines().collect();
-    format!("{name} ended by itself:\n{}", lines[lines.len().saturating_sub(LAST_WORDS)..].join("\n"))
+    format!("{name} exited unexpectedly:\n{}", lines[lines.len().saturating_sub(LAST_WORDS)..].join("\n"))
 }
 
 #[cfg(test)]
@@ -424,14 +427,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pause_begins_with_the_last_commit_before_the_death() {
+    fn a_pause_begins_with_the_last_commit_before_the_kill() {
         let commits = [(1, 1_000), (2, 3_000), (3, 3_200), (4, 4_100), (5, 4_300)];
         assert_eq!(longest(&commits, 3_250), Duration::from_millis(900));
         assert_eq!(longest(&commits, 9_000), Duration::ZERO, "nothing was committed since");
     }
 
     #[test]
-    fn what_was_logged_since_comes_in_order() {
+    fn new_log_lines_are_merged_in_order() {
         let folder = tempfile::tempdir().unwrap();
         let task = folder.path().join("agent-1/runs/1");
         fs::create_dir_all(&task).unwrap();

@@ -1,4 +1,4 @@
-//! A task from SUBSCRIBE to the last acknowledgement, kills, and a second framework that gets what the first one leaves.
+//! Smoke tests: a task's status updates, killing a task's process group, and the SDK example from the docs.
 
 use tepui_sdk::v1::TaskState::{TaskFailed, TaskFinished, TaskKilled, TaskRunning, TaskStarting};
 use tepui_tests::harness::{self, TestFramework, task};
@@ -6,7 +6,7 @@ use tepui_tests::harness::{self, TestFramework, task};
 use crate::TEPUI;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_task_runs_and_its_states_come_in_order() -> anyhow::Result<()> {
+async fn a_task_runs_and_its_states_arrive_in_order() -> anyhow::Result<()> {
     let test = harness::start(harness::options(TEPUI, 1, 1)).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "basics").await?;
     framework.launch(vec![task("good", "echo hello"), task("bad", "exit 3")]).await?;
@@ -26,7 +26,7 @@ async fn a_task_runs_and_its_states_come_in_order() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_kill_ends_the_whole_process_group_even_if_it_ignores_sigterm() -> anyhow::Result<()> {
+async fn a_kill_terminates_the_whole_process_group_even_if_it_ignores_sigterm() -> anyhow::Result<()> {
     let test = harness::start(harness::options(TEPUI, 1, 1)).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "kills").await?;
     let folder = tempfile::tempdir()?;
@@ -41,7 +41,7 @@ async fn a_kill_ends_the_whole_process_group_even_if_it_ignores_sigterm() -> any
     let id = tepui_sdk::v1::TaskId { value: Some("stubborn".to_owned()) };
     framework.handle.kill(id, None, Some(200)).await?;
     framework.wait_state("stubborn", TaskKilled).await?;
-    harness::eventually("end of the grandchild", || async {
+    harness::eventually("the grandchild to exit", || async {
         let state = std::fs::read_to_string(format!("/proc/{child}/stat")).unwrap_or_default();
         (state.is_empty() || state.contains(") Z ")).then_some(())
     })
@@ -63,5 +63,5 @@ async fn the_example_of_the_docs_runs() -> anyhow::Result<()> {
 
 /// The SDK's example, compiled into this test.
 #[path = "../../framework-sdk/examples/hello.rs"]
-#[expect(dead_code, unreachable_pub, reason = "a program of its own: its main is not called here")]
+#[expect(dead_code, unreachable_pub, reason = "a standalone program whose main is not called here")]
 mod example;

@@ -1,4 +1,5 @@
-//! The command `bench` measures the same whatever stands in the environment of whoever calls it.
+//! Test of the `bench` command: it clears backtrace variables, so that the caller's environment does not affect
+//! measurements.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -6,8 +7,8 @@ use std::process::{Command, Stdio};
 use tepui_tests::harness;
 
 #[tokio::test]
-async fn nothing_is_measured_with_backtraces() -> anyhow::Result<()> {
-    // It reads the secret first, and waits for its end.
+async fn benchmarks_run_without_backtrace_variables() -> anyhow::Result<()> {
+    // The command first reads the secret from stdin, so it blocks until stdin is closed.
     let mut bench = Command::new(env!("CARGO_BIN_EXE_bench"))
         .args(["simulated-agents", "0", "0", "/dev/stdin", "127.0.0.1:1"])
         .envs([("RUST_BACKTRACE", "1"), ("RUST_LIB_BACKTRACE", "full"), ("MARK", "1")])
@@ -20,6 +21,6 @@ async fn nothing_is_measured_with_backtraces() -> anyhow::Result<()> {
     })
     .await;
     drop(bench.stdin.take());
-    assert!(bench.wait()?.success(), "and it goes on as it was told");
+    assert!(bench.wait()?.success(), "the command runs with its original arguments");
     cleared
 }

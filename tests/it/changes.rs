@@ -1,5 +1,5 @@
-//! Changes of masters on real processes: one that follows without a vote and catches up by a snapshot, one that moves, and changes in the
-//! middle of which the leader or the new master dies.
+//! Raft membership changes on real processes: a learner that catches up from a snapshot, address changes, and crashes
+//! of the leader or the new master during a change.
 
 use anyhow::Context;
 use serde_json::Value;
@@ -15,7 +15,7 @@ use tepui_tests::harness::{self, TestCluster, TestFramework, task};
 use crate::TEPUI;
 use crate::members::{done, end, join, known, refused, voters, works};
 
-/// So many changes, each acknowledged.
+/// Commits `count` weight updates, one after the other.
 async fn write(operator: &Client, count: u32) -> anyhow::Result<()> {
     for number in 1..=count {
         let weight_infos = vec![WeightInfo { role: Some("w".to_owned()), weight: Some(f64::from(number)) }];
@@ -26,14 +26,14 @@ async fn write(operator: &Client, count: u32) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What one master says.
+/// Returns one master's Raft status.
 async fn says(test: &TestCluster, master: usize) -> Option<GetRaft> {
     test.operator().ok()?.get_raft(&test.cluster.masters()[master]).await.ok()
 }
 
-/// Whether the leader has this member and all of the log is there.
+/// Waits until the leader reports that this member has replicated the whole log.
 pub(crate) async fn caught_up(test: &TestCluster, id: u64) -> anyhow::Result<()> {
-    harness::eventually(&format!("the whole log at master {id}"), || async {
+    harness::eventually(&format!("master {id} to catch up"), || async {
         let status = known(test).await?;
         let member = status.members.iter().find(|member| member.node_id() == id)?;
         (!member.silent() && member.matched_index >= status.last_log_index).then_some(())
@@ -42,18 +42,18 @@ pub(crate) async fn caught_up(test: &TestCluster, id: u64) -> anyhow::Result<()>
     .with_context(|| test.cluster.tails())
 }
 
-/// The line of a master in what `tepui raft status` says to programs.
+/// Returns the JSON output of `tepui raft status` and this master's row in it.
 async fn shown(test: &TestCluster, id: u64) -> anyhow::Result<(Value, Value)> {
     let view: Value = serde_json::from_str(&done(test, &["status", "--output", "json"]).await?)?;
     let masters = view["masters"].as_array().cloned().unwrap_or_default();
-    let row = masters.into_iter().find(|row| row["node_id"] == id).context("a line of this master")?;
+    let row = masters.into_iter().find(|row| row["node_id"] == id).context("no row for this master")?;
     Ok((view, row))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_master_follows_by_snapshot_without_a_vote_gets_one_and_moves() -> anyhow::Result<()> {
+async fn a_learner_catches_up_by_snapshot_is_promoted_and_changes_its_address() -> anyhow::Result<()> {
     let mut options = harness::options(TEPUI, 3, 1);
-    // What a snapshot holds is in no log any more.
+    // Purge all log entries that a snapshot covers.
     options
         .master_args
         .extend(["--raft-snapshot-entries", "20", "--raft-keep-entries", "0"].map(str::to_owned));
@@ -68,17 +68,17 @@ async fn a_master_follows_by_snapshot_without_a_vote_gets_one_and_moves() -> any
     test.cluster.start_master(fourth)?;
     caught_up(&test, 4).await?;
     let log = test.cluster.log("master-4");
-    assert!(log.contains("received a snapshot of the state"), "the log alone was not enough:\n{log}");
+    assert!(log.contains("received a snapshot of the state"), "the learner received no snapshot:\n{log}");
     write(&test.operator()?, 5).await?;
     caught_up(&test, 4).await?;
     let address = test.cluster.masters()[fourth].clone();
     let peer = format!("127.0.0.1:{}", test.cluster.peer_ports()[fourth]);
-    harness::eventually("all of it in the status", || async {
+    harness::eventually("the learner's progress in the status", || async {
         let (view, row) = shown(&test, 4).await.ok()?;
         assert_eq!((&view["leader"], &view["changing"]), (&Value::from(1), &Value::from(false)), "{view}");
         assert_eq!((&row["vote"], &row["silent"]), (&Value::from("learner"), &Value::from(false)), "{row}");
         assert_eq!((&row["address"], &row["peer_address"]), (&address.clone().into(), &peer.clone().into()));
-        // What it has applied it says itself, how long ago it was heard the leader does.
+        // The learner reports its own applied index; the leader reports the time since its last response.
         let applied = row["status"]["applied_index"].as_u64()?;
         let heard = row["heard_ms_ago"].as_u64()?;
         (applied >= 55 && heard < 60_000).then_some(())
@@ -87,7 +87,7 @@ async fn a_master_follows_by_snapshot_without_a_vote_gets_one_and_moves() -> any
     let text = done(&test, &["status"]).await?;
     let line = text.lines().find(|line| line.trim_start().starts_with("4 ")).unwrap_or_default();
     assert!(line.contains(&peer) && line.contains("learner") && line.contains(" ago"), "{text}");
-    assert!(text.contains("no change of masters is under way"), "{text}");
+    assert!(text.contains("no membership change in progress"), "{text}");
 
     voters(&test, &[1, 2, 3]).await?;
     let words = refused(&test, &["transfer", "4"]).await?;
@@ -95,9 +95,9 @@ async fn a_master_follows_by_snapshot_without_a_vote_gets_one_and_moves() -> any
     done(&test, &["add", "4"]).await?;
     voters(&test, &[1, 2, 3, 4]).await?;
     let words = refused(&test, &["add", "4"]).await?;
-    assert!(words.contains("votes already"), "{words}");
+    assert!(words.contains("is already a voter"), "{words}");
 
-    // It is carried to another host, in the order of the documentation, and then leads from there.
+    // Move the master to another address as the documentation describes, then make it the leader.
     test.cluster.stop_master(fourth, harness::PATIENCE).await?;
     let there = test.cluster.move_master(fourth)?;
     let (host, taken) = ("127.0.0.1", test.cluster.peer_ports()[0]);
@@ -117,14 +117,14 @@ async fn a_master_follows_by_snapshot_without_a_vote_gets_one_and_moves() -> any
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_master_alone_moves_the_other_way_round() -> anyhow::Result<()> {
+async fn a_single_master_changes_its_address_before_it_is_stopped() -> anyhow::Result<()> {
     let mut test = harness::start(harness::options(TEPUI, 1, 1)).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "alone").await?;
     framework.launch(vec![task("long", "sleep 1000")]).await?;
     framework.wait_state("long", TaskRunning).await?;
     let here = test.cluster.masters();
     let there = test.cluster.move_master(0)?;
-    // It is told where it will be while it still runs: nobody else could agree to it later.
+    // Change the address while the master still runs: no other master could commit the change later.
     let told = std::process::Command::new(TEPUI)
         .args(["raft", "move", "1", &there, "--masters", &here.join(","), "--timeout", "60secs"])
         .output()?;
@@ -132,16 +132,18 @@ async fn a_master_alone_moves_the_other_way_round() -> anyhow::Result<()> {
     test.cluster.stop_master(0, harness::PATIENCE).await?;
     test.cluster.start_master(0)?;
     test.cluster.wait_for_leader(harness::PATIENCE).await?;
-    // Its agent was started with the former address and has no other one to ask.
+    // The agent was started with only the old address.
     test.wait_for_agents(1).await?;
     let tasks = test.operator()?.get_tasks().await?.tasks;
     assert!(tasks.iter().any(|task| task.name() == "long"), "{tasks:?}");
     works(&mut framework, "moved").await
 }
 
-/// Has the first master begin to remove the fourth while some are paused, and kills it when `witness` has the first half of that in its log.
+/// Makes the first master start removing the fourth while the `paused` masters are stopped, and kills it once `witness`
+/// has the joint configuration in its log.
 async fn die_half_way(test: &mut TestCluster, paused: &[usize], witness: usize) -> anyhow::Result<()> {
-    // It changes nothing before it has committed something of its own and heard from the others, and it cannot do that once they are paused.
+    // A leader changes membership only after it has committed an entry of its own and heard from the others, which is
+    // impossible once they are paused.
     done(test, &["transfer", "1"]).await?;
     for id in 2..=4 {
         caught_up(test, id).await?;
@@ -150,31 +152,31 @@ async fn die_half_way(test: &mut TestCluster, paused: &[usize], witness: usize) 
     write(&client, 1).await?;
     paused.iter().for_each(|master| test.cluster.pause_master(*master));
     let asking = async {
-        // It cannot be finished; what comes of it matters only if it was not even begun.
+        // The change cannot complete. Its result matters only if it was not even started.
         match client.raft_remove(4).await {
             Err(OperatorError::Call(CallError::Unknown(_))) => std::future::pending().await,
             answer => answer,
         }
     };
-    let half = harness::eventually("first half of a change", || async {
+    let half = harness::eventually("the joint configuration", || async {
         says(test, witness).await.filter(GetRaft::changing).map(drop)
     });
     tokio::select! {
-        answer = asking => anyhow::bail!("the removal was answered: {answer:?}\n{}", test.cluster.tails()),
+        answer = asking => anyhow::bail!("the removal returned early: {answer:?}\n{}", test.cluster.tails()),
         half = half => half.with_context(|| test.cluster.tails())?,
     }
     test.cluster.kill_master(0);
     Ok(())
 }
 
-/// Starts a master that joins, and waits until the leader counts it as a member.
+/// Starts a joining master and waits until the leader lists it as a member.
 async fn has_place(test: &mut TestCluster, id: u64) -> anyhow::Result<usize> {
     let index = test.cluster.add_master()?;
     let leader = test.cluster.wait_for_leader(harness::PATIENCE).await?;
     test.cluster.start_master(index)?;
     let client = test.operator()?;
     let address = &test.cluster.masters()[leader];
-    harness::eventually(&format!("a place of master {id}"), || async {
+    harness::eventually(&format!("master {id} to become a member"), || async {
         let members = client.get_raft(address).await.ok()?.members;
         members.iter().any(|member| member.node_id() == id).then_some(())
     })
@@ -184,16 +186,16 @@ async fn has_place(test: &mut TestCluster, id: u64) -> anyhow::Result<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_of_masters_is_whole_or_not_made_whoever_dies_in_the_middle_of_it() -> anyhow::Result<()> {
+async fn a_membership_change_is_atomic_under_master_crashes() -> anyhow::Result<()> {
     let mut options = harness::options(TEPUI, 3, 1);
-    // A leader whose followers are paused is to lead until it is asked, however long that takes.
+    // A leader with paused followers must not step down before the removal request arrives, however long that takes.
     options.master_args.extend(["--leader-contact-timeout", "100secs"].map(str::to_owned));
     let mut test = harness::start(options).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "whole").await?;
     join(&mut test, &[1, 2, 3, 4]).await?;
 
-    // All die when the leader's log alone has the first half, and it comes back last: nothing was changed, and it can be asked for again.
-    // What was on its way to the others dies with them.
+    // All masters are killed while only the leader's log has the joint configuration, and the leader restarts last. The
+    // membership is unchanged, and the removal can be retried. Entries in flight to the others are lost with them.
     die_half_way(&mut test, &[1, 2, 3], 0).await?;
     for other in 1..4 {
         test.cluster.kill_master(other);
@@ -209,7 +211,8 @@ async fn a_change_of_masters_is_whole_or_not_made_whoever_dies_in_the_middle_of_
     }
     voters(&test, &[1, 2, 3, 4]).await?;
 
-    // The leader dies when one other master has the first half: that one leads then, and finishes it without being asked.
+    // The leader is killed when one follower has the joint configuration. That follower becomes the leader and
+    // completes the change on its own.
     die_half_way(&mut test, &[2, 3], 1).await?;
     for other in [2, 3] {
         test.cluster.resume_master(other);
@@ -218,19 +221,19 @@ async fn a_change_of_masters_is_whole_or_not_made_whoever_dies_in_the_middle_of_
     let words = end(&mut test, 3).await?;
     assert!(words.contains("was removed"), "{words}");
     let words = refused(&test, &["remove", "4"]).await?;
-    assert!(words.contains("no member any more"), "{words}");
+    assert!(words.contains("not a member any more"), "{words}");
     test.cluster.start_master(0)?;
     caught_up(&test, 1).await?;
     works(&mut framework, "made").await?;
 
-    // The new master dies as soon as it has a place; started again it has the same one, and gets its vote.
+    // The new master is killed as soon as it is a member. After a restart it keeps its node ID and becomes a voter.
     let fifth = has_place(&mut test, 5).await?;
     test.cluster.kill_master(fifth);
     works(&mut framework, "without-5").await?;
     test.cluster.start_master(fifth)?;
     voters(&test, &[1, 2, 3, 5]).await?;
 
-    // The leader dies as soon as a new master has a place; the next one gives it its vote.
+    // The leader is killed as soon as a new master is a member. The next leader promotes it to voter.
     let leader = test.cluster.wait_for_leader(harness::PATIENCE).await?;
     has_place(&mut test, 6).await?;
     test.cluster.kill_master(leader);

@@ -1,4 +1,5 @@
-//! Short campaigns: each kind of fault once, everything checked. The full form runs where this system allows it.
+//! Short chaos campaigns that inject each kind of fault once and run all checks. The full form runs where the system
+//! supports it.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -12,11 +13,11 @@ use tokio::sync::Semaphore;
 
 use crate::TEPUI;
 
-/// Unlike the other tests, a campaign keeps its cluster under load, and goes on launching tasks when the machine falls behind. Two cores
-/// can carry two of them.
+/// Limit on concurrent campaigns. Unlike other tests, a campaign keeps its cluster under load and keeps launching tasks
+/// when the machine falls behind. Two cores can sustain two campaigns.
 static CAMPAIGNS: Semaphore = Semaphore::const_new(2);
 
-/// A three-master cluster for these faults, one after the other.
+/// Returns the settings of a three-master campaign that injects these faults in order.
 fn settings(first: Vec<Fault>) -> Settings {
     Settings {
         cycles: first.len() as u64,
@@ -26,7 +27,7 @@ fn settings(first: Vec<Fault>) -> Settings {
     }
 }
 
-/// Carries them out and expects that nothing is lost.
+/// Runs a campaign with these faults and asserts that nothing is lost.
 async fn clean(first: Vec<Fault>) -> anyhow::Result<chaos::Report> {
     let _permit = CAMPAIGNS.acquire().await?;
     let settings = settings(first);
@@ -37,16 +38,13 @@ async fn clean(first: Vec<Fault>) -> anyhow::Result<chaos::Report> {
     Ok(report)
 }
 
-/// It can be heard but hears nothing: were it to go on sending heartbeats, nobody would be elected for as long as that lasts.
+/// The leader can send but not receive. If it kept sending heartbeats, no election would happen during the partition.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deaf_leader_is_replaced_while_it_is_deaf() -> anyhow::Result<()> {
+async fn a_leader_that_cannot_receive_is_replaced_during_the_partition() -> anyhow::Result<()> {
     let span = Duration::from_secs(10);
     let report = clean(vec![Fault::CutLeader(Way::In, span)]).await?;
     let recovery = report.cycles[0].recovery;
-    assert!(
-        recovery < span,
-        "writes were possible only {recovery:?} later, after the network was whole again"
-    );
+    assert!(recovery < span, "writes resumed only after {recovery:?}, when the partition had healed");
     Ok(())
 }
 
@@ -103,7 +101,7 @@ async fn nothing_is_lost_when_masters_are_replaced_and_the_leadership_moves() ->
         Fault::ReplaceFollower(0),
         Fault::ReplaceLeader,
         Fault::ReplaceInTurmoil(1, Duration::from_millis(200)),
-        // What was replaced is as good as the rest.
+        // The replacement masters must survive restarts too.
         Fault::RollingRestart,
         Fault::FullRestart,
     ])
@@ -111,10 +109,9 @@ async fn nothing_is_lost_when_masters_are_replaced_and_the_leadership_moves() ->
     Ok(())
 }
 
-/// The case in which Mesos with Chronos broke for good in 2015.
+/// The fault that permanently broke Mesos with Chronos in 2015.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_scheduler_goes_on_after_brief_interruptions_of_every_link_without_a_person() -> anyhow::Result<()>
-{
+async fn a_scheduler_recovers_unattended_from_brief_interruptions_of_every_link() -> anyhow::Result<()> {
     let _permit = CAMPAIGNS.acquire().await?;
     let settings = settings(Vec::new());
     let brief = Box::pin(chaos::interrupt(&settings, 1)).await?;
@@ -123,11 +120,11 @@ async fn a_scheduler_goes_on_after_brief_interruptions_of_every_link_without_a_p
     Ok(())
 }
 
-/// No process of a campaign outlives it, even if it is killed and cannot clean up.
+/// No process outlives its campaign, even if the campaign is killed and cannot clean up.
 #[tokio::test]
 async fn a_campaign_that_is_killed_leaves_no_process() -> anyhow::Result<()> {
     if let Err(why) = inside::is_possible() {
-        println!("skipped: no full form here: {why}");
+        println!("skipped: the full form is not supported here: {why}");
         return Ok(());
     }
     let _permit = CAMPAIGNS.acquire().await?;
@@ -136,7 +133,7 @@ async fn a_campaign_that_is_killed_leaves_no_process() -> anyhow::Result<()> {
         .stdout(Stdio::piped())
         .spawn()?;
     let mut lines = BufReader::new(campaign.stdout.take().context("its output")?).lines();
-    // The second line is the first cycle: everything runs.
+    // The second line reports the first cycle, so all processes are running.
     let (first, second) = (lines.next().context("a line")??, lines.next().context("a cycle")??);
     assert!(first.contains("full form") && second.contains("recovered"), "{first}\n{second}");
     let number = campaign.id().to_string();
@@ -144,19 +141,22 @@ async fn a_campaign_that_is_killed_leaves_no_process() -> anyhow::Result<()> {
     assert!(left() >= 5, "masters and agents");
     campaign.kill()?;
     campaign.wait()?;
-    harness::eventually("end of the campaign's processes", || async { (left() == 0).then_some(()) }).await?;
+    harness::eventually("the campaign's processes to exit", || async { (left() == 0).then_some(()) }).await?;
     inside::sweep();
     let folder = format!("tepui-chaos-{number}-");
     let mut folders = std::fs::read_dir(std::env::temp_dir())?.filter_map(Result::ok);
-    assert!(!folders.any(|one| one.file_name().to_string_lossy().starts_with(&folder)), "its folder is left");
+    assert!(
+        !folders.any(|one| one.file_name().to_string_lossy().starts_with(&folder)),
+        "the campaign's directory remains"
+    );
     Ok(())
 }
 
-/// The command, in network namespaces of its own.
+/// Runs the `chaos` command in its own network namespaces.
 #[tokio::test]
 async fn nothing_is_lost_with_a_network_namespace_for_each_server() -> anyhow::Result<()> {
     if let Err(why) = inside::is_possible() {
-        println!("skipped: no full form here: {why}");
+        println!("skipped: the full form is not supported here: {why}");
         return Ok(());
     }
     let _permit = CAMPAIGNS.acquire().await?;
@@ -170,9 +170,9 @@ async fn nothing_is_lost_with_a_network_namespace_for_each_server() -> anyhow::R
     Ok(())
 }
 
-/// Every named point once; the command `chaos --fail-points` does it for as long as wanted.
+/// Hits every fail point once. `chaos --fail-points` does the same for any duration.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_killed_anywhere_loses_no_task_and_no_word_of_one() -> anyhow::Result<()> {
+async fn an_agent_killed_at_any_fail_point_loses_no_task_or_status_update() -> anyhow::Result<()> {
     let _permit = CAMPAIGNS.acquire().await?;
     let cycles = tepui_agent::FAIL_POINTS.len() as u64;
     let settings = tepui_tests::points::Settings { executable: TEPUI.into(), cycles, seed: 1 };
@@ -182,9 +182,9 @@ async fn an_agent_killed_anywhere_loses_no_task_and_no_word_of_one() -> anyhow::
     Ok(())
 }
 
-/// Some seconds of what the command `chaos --stream 60` does for an hour.
+/// A 15-second version of the one-hour `chaos --stream 60`.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_counts_each_record_once_whatever_of_it_is_killed() -> anyhow::Result<()> {
+async fn a_stream_counts_each_record_once_when_its_components_are_killed() -> anyhow::Result<()> {
     let _permit = CAMPAIGNS.acquire().await?;
     let (length, pause) = (Duration::from_secs(15), Duration::from_secs(2));
     let endured = Box::pin(chaos::endure(&settings(Vec::new()), length, pause, |_| {})).await?;

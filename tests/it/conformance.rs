@@ -1,4 +1,4 @@
-//! One test for each conformance scenario, on a cluster of its own.
+//! One test for each conformance scenario, each on its own cluster.
 
 use tepui_tests::conformance::{self, Outcome, Settings};
 

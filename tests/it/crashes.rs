@@ -1,5 +1,5 @@
-//! Streams whose drivers die at every named point between their steps, on real processes. A program in Python, which reads nothing but what was
-//! published, counts again.
+//! Exactly-once test on real processes: stream drivers crash at every fail point. A Python program that reads only the
+//! published output recounts it.
 
 use std::path::{Path, PathBuf};
 
@@ -14,9 +14,9 @@ use crate::TEPUI;
 use crate::jobs::{each_once, failing};
 
 const PARTITIONS: u64 = 3;
-/// Of each partition.
+/// Number of records per partition.
 const RECORDS: u64 = 10_000;
-/// One for each generation, and the batch from which on it dies there.
+/// Fail point of each driver generation, optionally with the first batch at which it triggers.
 const POINTS: [&str; 10] = [
     "Claimed",
     "Recovered",
@@ -30,7 +30,7 @@ const POINTS: [&str; 10] = [
     "Recovered",
 ];
 
-/// Describes a job over numbered records whose drivers die, and says where its output is.
+/// Returns the driver spec of a job over numbered records whose drivers crash at `points`, and its output directory.
 fn stream(root: &Path, name: &str, steps: &str, points: &[&str]) -> anyhow::Result<(DriverSpec, PathBuf)> {
     let shown = root.display();
     let text = format!(
@@ -43,7 +43,7 @@ fn stream(root: &Path, name: &str, steps: &str, points: &[&str]) -> anyhow::Resu
 }
 
 async fn end(operator: &Client, name: &str) -> anyhow::Result<Driver> {
-    harness::eventually(&format!("end of {name}"), || async {
+    harness::eventually(&format!("{name} to finish"), || async {
         let drivers = operator.get_drivers(Some(name)).await.ok()?;
         drivers.into_iter().find(|driver| driver.state() == DriverState::DriverFinished)
     })
@@ -51,7 +51,7 @@ async fn end(operator: &Client, name: &str) -> anyhow::Result<Driver> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_driver_that_dies_at_every_point_loses_and_repeats_nothing() -> anyhow::Result<()> {
+async fn driver_crashes_at_every_fail_point_lose_and_duplicate_nothing() -> anyhow::Result<()> {
     let test = harness::start(harness::options(TEPUI, 3, 2)).await?;
     let folder = tempfile::tempdir()?;
     let operator = test.operator()?;
@@ -60,7 +60,7 @@ async fn a_driver_that_dies_at_every_point_loses_and_repeats_nothing() -> anyhow
     operator.submit_driver(spec).await?;
     let summed = "[window]\nsize = '20ms'\n[aggregate]\nkeys = ['key']\n\
                   values = [{ function = 'count', as = 'n' }, { function = 'sum', column = 'amount', as = 'sum' }]";
-    // Few of its batches close a window, and that is one file.
+    // Few batches of this job close a window, and those publish a single file, so `MidPublish` is skipped.
     let points: Vec<&str> = POINTS.into_iter().filter(|point| !point.starts_with("MidPublish")).collect();
     let (spec, sums) = stream(folder.path(), "sums", summed, &points)?;
     operator.submit_driver(spec).await?;
@@ -74,7 +74,7 @@ async fn a_driver_that_dies_at_every_point_loses_and_repeats_nothing() -> anyhow
     for (what, folder) in [("records", &records), ("sums", &sums)] {
         each_once(recount(what, folder, PARTITIONS, RECORDS)).context(what)?;
     }
-    // It finds what is wrong, if something is.
+    // The recount must detect duplicated and lost output.
     let mut files = tepui_streaming::local::published_files(&records)?;
     let file = files.pop().context("a published file")?;
     std::fs::copy(&file, file.with_file_name("part-more.csv"))?;

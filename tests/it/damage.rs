@@ -1,4 +1,5 @@
-//! A damaged disk under one master: it says what is wrong and stays out, the others go on, and it is replaced as `docs/operating.md` says.
+//! Disk corruption on one master: it reports the corrupt file and exits, the others continue, and it is replaced as
+//! described in `docs/operations/masters.md`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,7 +10,7 @@ use tepui_tests::harness::{self, PATIENCE, TestCluster, TestFramework, task};
 use crate::TEPUI;
 use crate::members::{done, voters};
 
-/// The largest file below a folder whose path holds this word.
+/// Returns the largest file under a directory whose path contains `word`.
 fn largest(folder: &Path, word: &str) -> Option<PathBuf> {
     let mut found: Option<(u64, PathBuf)> = None;
     let mut folders = vec![folder.to_path_buf()];
@@ -29,7 +30,8 @@ fn largest(folder: &Path, word: &str) -> Option<PathBuf> {
     found.map(|(_, path)| path)
 }
 
-/// Kills a follower, lets `damage` spoil its file, starts it, and expects a refusal that names the file while the others work.
+/// Kills a follower, corrupts one of its files with `damage`, and restarts it. Expects it to exit with an error that
+/// names the file while the others keep working.
 async fn refuses(word: &str, damage: impl Fn(&Path) -> anyhow::Result<()>) -> anyhow::Result<()> {
     let mut options = harness::options(TEPUI, 3, 1);
     options.master_args.extend(["--raft-snapshot-entries".to_owned(), "20".to_owned()]);
@@ -50,11 +52,11 @@ async fn refuses(word: &str, damage: impl Fn(&Path) -> anyhow::Result<()>) -> an
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default().to_owned();
     let log = refusal(&test, victim).await?;
     assert!(log.contains(&name), "the message names {name}:\n{log}");
-    assert!(log.contains("`tepui raft remove`"), "and the next step:\n{log}");
+    assert!(log.contains("`tepui raft remove`"), "the message names the next step:\n{log}");
     framework.launch(vec![task("after", "true")]).await?;
     framework.wait_state("after", TaskFinished).await?;
 
-    // Nobody repairs it: it goes, and comes in anew under the next number.
+    // The master is not repaired: it is removed and rejoins empty with the next node ID.
     let id = u64::try_from(victim)? + 1;
     done(&test, &["remove", &id.to_string()]).await?;
     test.cluster.renew_master(victim)?;
@@ -63,10 +65,10 @@ async fn refuses(word: &str, damage: impl Fn(&Path) -> anyhow::Result<()>) -> an
     voters(&test, &left).await
 }
 
-/// What the victim logged since its last start, once it has exited.
+/// Waits until the victim has exited, and returns what it logged since its last start.
 async fn refusal(test: &TestCluster, victim: usize) -> anyhow::Result<String> {
     let pid = test.cluster.master_pid(victim).unwrap_or_default();
-    harness::eventually("the exit of the damaged master", || async {
+    harness::eventually("the corrupt master to exit", || async {
         let state = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         let gone = state.is_empty() || state.contains(") Z ");
         gone.then_some(())
@@ -77,7 +79,7 @@ async fn refusal(test: &TestCluster, victim: usize) -> anyhow::Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_truncated_log_keeps_its_master_out() -> anyhow::Result<()> {
+async fn a_master_with_a_truncated_log_does_not_start() -> anyhow::Result<()> {
     refuses("log", |path| {
         let file = fs::OpenOptions::new().write(true).open(path)?;
         let length = file.metadata()?.len();
@@ -88,7 +90,7 @@ async fn a_truncated_log_keeps_its_master_out() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_snapshot_keeps_its_master_out() -> anyhow::Result<()> {
+async fn a_master_with_a_corrupt_snapshot_does_not_start() -> anyhow::Result<()> {
     refuses("snapshot", |path| {
         let mut bytes = fs::read(path)?;
         let middle = bytes.len() / 2;

@@ -1,4 +1,4 @@
-//! Disks of masters that fail or fill up under real processes: what `docs/operating.md` says of them is what happens.
+//! Failing and full master disks on real processes, checked against `docs/operations/masters.md`.
 
 use std::fs;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use crate::TEPUI;
 use crate::changes::caught_up;
 use crate::members::{end, works};
 
-/// The file that tells the disk of a master how to behave.
+/// Returns the path of a master's `--disk-faults` control file.
 fn told(test: &TestCluster, master: usize) -> PathBuf {
     test.cluster.dir().join(format!("disk-{}", master + 1))
 }
@@ -35,7 +35,7 @@ async fn start() -> anyhow::Result<TestCluster> {
     Ok(test)
 }
 
-/// Sets a weight at one master; returns its status and what it says.
+/// Sets a weight at one master and returns the status and body of the response.
 async fn write(http: &reqwest::Client, master: &str) -> Option<(u16, String)> {
     let body = r#"[{"role":"disk","weight":2}]"#;
     let answer = http.put(format!("http://{master}/weights")).body(body).send().await.ok()?;
@@ -43,15 +43,18 @@ async fn write(http: &reqwest::Client, master: &str) -> Option<(u16, String)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_whose_disk_fails_ends_and_comes_back_when_the_disk_works() -> anyhow::Result<()> {
+async fn a_leader_exits_when_its_disk_fails_and_rejoins_when_the_disk_works() -> anyhow::Result<()> {
     let mut test = start().await?;
     let http = reqwest::Client::builder().no_proxy().build()?;
     let leader = test.cluster.wait_for_leader(PATIENCE).await?;
     tell(&test, leader, "fail")?;
-    // Whatever comes of it: the disk has something to do.
+    // The result is ignored: the write only has to reach the disk.
     drop(write(&http, &test.cluster.masters()[leader]).await);
     let words = end(&mut test, leader).await?;
-    assert!(words.contains("the log could not be written") && words.contains("told to fail"), "{words}");
+    assert!(
+        words.contains("the log could not be written") && words.contains("injected fsync failure"),
+        "{words}"
+    );
     test.cluster.wait_for_leader(PATIENCE).await?;
     test.wait_for_agents(1).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "disk").await?;
@@ -64,16 +67,16 @@ async fn a_leader_whose_disk_fails_ends_and_comes_back_when_the_disk_works() -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn full_disks_stop_writes_alone_and_only_until_there_is_room() -> anyhow::Result<()> {
+async fn full_disks_block_only_writes_and_only_until_space_is_freed() -> anyhow::Result<()> {
     let test = start().await?;
     let http = reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none()).build()?;
     for master in 0..3 {
-        // Less than --disk-full; and, when the reserve that is given up then is not counted, more than the quarter of it below which
-        // followers take nothing.
+        // Free space is below --disk-full. Not counting the reserve that is then released, it is still above the
+        // quarter of that limit below which followers reject entries.
         tell(&test, master, "free 200000000")?;
     }
     let masters = test.cluster.masters();
-    harness::eventually("a refusal", || async {
+    harness::eventually("a rejected write", || async {
         for master in &masters {
             let (status, words) = write(&http, master).await?;
             if status == 503 && words.contains("the disk of the leading master is full") {

@@ -1,4 +1,4 @@
-//! Supervised drivers: launched again when they die, fenced when they come back from the dead, their registers never torn.
+//! Supervised drivers: relaunch after a crash, fencing of stale generations, and consistency of their registers.
 
 use std::path::{Path, PathBuf};
 
@@ -14,7 +14,7 @@ use tepui_tests::harness::{self, TestFramework, task};
 
 use crate::TEPUI;
 
-/// A driver that writes down what it was told and then only lives.
+/// Returns the spec of a driver that writes its environment to a file and then sleeps.
 fn spec(folder: &Path, lease_ms: u64) -> operator::DriverSpec {
     let command = format!(
         "env > {0}/part.$$ && mv {0}/part.$$ {0}/env.$TEPUI_DRIVER_GENERATION; exec sleep 1000",
@@ -34,7 +34,7 @@ fn spec(folder: &Path, lease_ms: u64) -> operator::DriverSpec {
     }
 }
 
-/// What a generation of the driver found in its environment.
+/// Values from the environment of one driver generation.
 struct Told {
     generation: u64,
     token: String,
@@ -60,7 +60,7 @@ async fn told(folder: &Path, generation: u64) -> anyhow::Result<Told> {
     })
 }
 
-/// Processes whose environment holds this generation's token.
+/// Returns the processes whose environment contains this generation's token.
 fn pids(told: &Told) -> Vec<i32> {
     let marker = PathBuf::from(&told.token);
     tepui::cluster::find_processes(&[("TEPUI_DRIVER_TOKEN", marker.as_path())])
@@ -87,7 +87,7 @@ fn info(told: &Told) -> v1::FrameworkInfo {
     }
 }
 
-/// Runs a command that must succeed.
+/// Runs a `tepui` command that must succeed, and returns its stdout.
 pub(crate) async fn tepui(masters: &[String], arguments: &[&str]) -> anyhow::Result<String> {
     let command = tokio::process::Command::new(TEPUI)
         .args(arguments)
@@ -99,7 +99,7 @@ pub(crate) async fn tepui(masters: &[String], arguments: &[&str]) -> anyhow::Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_driver_is_restarted_and_gets_another_description_by_command() -> anyhow::Result<()> {
+async fn commands_restart_a_driver_and_replace_its_spec() -> anyhow::Result<()> {
     let test = harness::start(harness::options(TEPUI, 1, 1)).await?;
     let masters = test.cluster.masters();
     let folder = tempfile::tempdir()?;
@@ -113,7 +113,7 @@ async fn a_driver_is_restarted_and_gets_another_description_by_command() -> anyh
     tepui(&masters, &["restart-driver", "counter", "--grace", "10secs"]).await?;
     let second = told(folder.path(), 2).await?;
     assert_eq!(first.framework_id, second.framework_id);
-    assert!(pids(&first).is_empty(), "the next run begins when the former has ended");
+    assert!(pids(&first).is_empty(), "the next run starts only after the previous one has exited");
     tepui(&masters, &[&submit[..], &[&line("export CHANGED=yes; ")]].concat()).await?;
     told(folder.path(), 3).await?;
     assert!(std::fs::read_to_string(folder.path().join("env.3"))?.contains("CHANGED=yes"));
@@ -121,7 +121,7 @@ async fn a_driver_is_restarted_and_gets_another_description_by_command() -> anyh
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_paused_driver_that_comes_back_changes_nothing() -> anyhow::Result<()> {
+async fn a_paused_driver_is_fenced_when_it_resumes() -> anyhow::Result<()> {
     let test = harness::start(harness::options(TEPUI, 3, 2)).await?;
     let folder = tempfile::tempdir()?;
     let operator = test.operator()?;
@@ -132,7 +132,7 @@ async fn a_paused_driver_that_comes_back_changes_nothing() -> anyhow::Result<()>
     let old_stream =
         TestFramework::subscribe_as(test.cluster.masters(), info(&first), Some(&first.token)).await?;
 
-    // Nobody renews the lease: this process is as good as cut off, and its successor is launched.
+    // The paused driver's lease expires, as in a partition, and its successor is launched.
     signal(&pids(&first), Signal::SIGSTOP);
     let second = told(folder.path(), 2).await?;
     assert_ne!(first.token, second.token);
@@ -150,12 +150,12 @@ async fn a_paused_driver_that_comes_back_changes_nothing() -> anyhow::Result<()>
     let late = register(&operator, &first).cas("position", 2, Bytes::from_static(b"21")).await?;
     assert_eq!(late, Cas::Fenced { generation: 2 });
     let refused = TestFramework::subscribe_as(test.cluster.masters(), info(&first), Some(&first.token)).await;
-    assert!(refused.is_err(), "an older generation was let in");
+    assert!(refused.is_err(), "an older generation was accepted");
     let refused = TestFramework::subscribe_as(test.cluster.masters(), info(&first), None).await;
-    assert!(refused.is_err(), "a driver without token was let in");
+    assert!(refused.is_err(), "a driver without a token was accepted");
     drop(old_stream);
 
-    // The successor is not disturbed: the same stream still gets offers and answers.
+    // The successor is not affected: its stream still receives offers and updates.
     assert_eq!(successor.cas("position", 2, Bytes::from_static(b"30")).await?, Cas::Ok(3));
     stream.launch(vec![task("work", "true")]).await?;
     stream.wait_state("work", v1::TaskState::TaskFinished).await?;
@@ -168,14 +168,14 @@ async fn a_paused_driver_that_comes_back_changes_nothing() -> anyhow::Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_driver_that_dies_is_launched_again_and_a_killed_one_is_not() -> anyhow::Result<()> {
+async fn a_crashed_driver_is_relaunched_and_a_killed_one_is_not() -> anyhow::Result<()> {
     let mut test = harness::start(harness::options(TEPUI, 3, 2)).await?;
     let folder = tempfile::tempdir()?;
     let operator = test.operator()?;
     let spec = spec(folder.path(), 60_000);
     operator.submit_driver(spec.clone()).await?;
     let again = operator.submit_driver(spec).await?;
-    assert_eq!(again.created, Some(false), "the same spec twice is one driver");
+    assert_eq!(again.created, Some(false), "submitting the same spec is idempotent");
     for generation in 1..=3 {
         let told = told(folder.path(), generation).await?;
         if generation == 2 {
@@ -186,7 +186,7 @@ async fn a_driver_that_dies_is_launched_again_and_a_killed_one_is_not() -> anyho
     }
     told(folder.path(), 4).await?;
     operator.kill_driver("counter", Some(100)).await?;
-    let driver = harness::eventually("end of the driver", || async {
+    let driver = harness::eventually("the driver to terminate", || async {
         let drivers = operator.get_drivers(Some("counter")).await.ok()?;
         drivers.into_iter().find(|driver| driver.state() == operator::DriverState::DriverKilled)
     })
@@ -199,19 +199,19 @@ async fn a_driver_that_dies_is_launched_again_and_a_killed_one_is_not() -> anyho
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_no_launch_mends_is_launched_twice_and_not_for_ever() -> anyhow::Result<()> {
+async fn a_driver_fails_after_two_non_retryable_exits() -> anyhow::Result<()> {
     let test = harness::start(harness::options(TEPUI, 1, 2)).await?;
     let submit = ["submit", "--supervise", "--backoff", "50ms", "--final-exit", "65", "--"];
     tepui(&test.cluster.masters(), &[&submit[..], &["/bin/sh", "-c", "exit 65"]].concat()).await?;
     let operator = test.operator()?;
-    let driver = harness::eventually("end of the driver", || async {
+    let driver = harness::eventually("the driver to terminate", || async {
         let drivers = operator.get_drivers(Some("sh")).await.ok()?;
         drivers.into_iter().find(|driver| driver.state() == operator::DriverState::DriverFailed)
     })
     .await?;
     let agents: Vec<_> = driver.attempts.iter().map(|attempt| attempt.agent_id.clone()).collect();
     assert_eq!(agents.len(), 2, "{driver:?}");
-    assert_ne!(agents[0], agents[1], "the first may have been the fault of its host");
+    assert_ne!(agents[0], agents[1], "the retry must use another host");
     assert!(driver.message().contains("status 65"), "{driver:?}");
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Leading masters die, are cut off, or all masters go away at once: nothing that was committed is lost, and clients find the new leader.
+//! Master failover: the leader is killed, partitioned or stopped, or all masters are killed at once. No committed state
+//! is lost, and clients find the new leader.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use tepui_tests::harness::{self, PATIENCE, TestCluster, TestFramework, task};
 
 use crate::TEPUI;
 
-/// Waits until the framework is subscribed anew.
+/// Waits until the framework has resubscribed.
 async fn subscribed_again(framework: &mut TestFramework) -> anyhow::Result<()> {
     framework
         .wait("a new subscription", |event| {
@@ -17,14 +18,14 @@ async fn subscribed_again(framework: &mut TestFramework) -> anyhow::Result<()> {
         .await
 }
 
-/// Waits until it stands in every master's copy. What a leader has told and not written down yet, its successor learns from the agents, and a
-/// framework that is faster than they are is told the state before.
+/// Waits until every master's replica shows `count` running tasks. A new leader learns of forwarded but uncommitted
+/// updates from the agents, and a framework that resubscribes before they do would see the earlier state.
 async fn all_know_that_they_run(test: &TestCluster, count: usize) -> anyhow::Result<()> {
     tepui_sdk::transport::install_crypto();
     let http = reqwest::Client::new();
     for master in test.cluster.masters() {
         let url = format!("http://{master}/state?tepui_read=local");
-        harness::eventually("all tasks running in the copy of a master", || async {
+        harness::eventually("all tasks running in a master's replica", || async {
             let state: serde_json::Value = http.get(&url).send().await.ok()?.json().await.ok()?;
             let tasks = state["frameworks"][0]["tasks"].as_array()?;
             (tasks.iter().filter(|task| task["state"] == "TASK_RUNNING").count() == count).then_some(())
@@ -66,7 +67,7 @@ async fn no_task_is_lost_restarted_or_run_twice_when_the_leader_is_killed() -> a
     let mut marks: Vec<_> = std::fs::read_to_string(&marks)?.lines().map(str::to_owned).collect();
     marks.sort();
     assert_eq!(marks, tasks, "each task ran exactly once");
-    // Answers to the driver's own reconciliation carry no uuid and may repeat a state; nothing else may come.
+    // The driver's own reconciliation yields updates without a UUID that may repeat a state; no others may arrive.
     let spurious: Vec<_> = framework
         .updates()
         .filter(|status| {
@@ -78,7 +79,7 @@ async fn no_task_is_lost_restarted_or_run_twice_when_the_leader_is_killed() -> a
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn everything_is_still_there_after_all_masters_were_killed() -> anyhow::Result<()> {
+async fn all_state_survives_when_all_masters_are_killed() -> anyhow::Result<()> {
     let mut test = harness::start(harness::options(TEPUI, 3, 1)).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "outage").await?;
     let folder = tempfile::tempdir()?;
@@ -91,7 +92,7 @@ async fn everything_is_still_there_after_all_masters_were_killed() -> anyhow::Re
     for master in 0..3 {
         test.cluster.kill_master(master);
     }
-    // Longer than the agents' and frameworks' first attempts to come back; deadlines are cluster time and stand still.
+    // Outlast the first reconnect attempts of agents and frameworks. Deadlines use cluster time, which is stopped.
     tokio::time::sleep(Duration::from_secs(8)).await;
     for master in 0..3 {
         test.cluster.start_master(master)?;
@@ -113,7 +114,7 @@ async fn a_leader_without_its_peers_steps_down_and_clients_find_the_new_one() ->
     framework.offer().await?;
     let leader = test.cluster.wait_for_leader(PATIENCE).await?;
     let peers: Vec<usize> = (0..3).filter(|master| *master != leader).collect();
-    // Both peers stop answering; agents and the framework still reach the leader.
+    // Both peers stop responding; agents and the framework can still reach the leader.
     for peer in &peers {
         test.cluster.pause_master(*peer);
     }
@@ -127,7 +128,7 @@ async fn a_leader_without_its_peers_steps_down_and_clients_find_the_new_one() ->
         (answer.status() == 503).then_some(())
     })
     .await?;
-    // The former leader falls silent, its peers are back: they elect, and the framework is taken over.
+    // Pause the former leader and resume its peers. They elect a new leader, to which the framework resubscribes.
     test.cluster.pause_master(leader);
     for peer in &peers {
         test.cluster.resume_master(*peer);
@@ -136,7 +137,7 @@ async fn a_leader_without_its_peers_steps_down_and_clients_find_the_new_one() ->
     test.wait_for_agents(1).await?;
     framework.launch(vec![task("elsewhere", "true")]).await?;
     framework.wait_state("elsewhere", TaskFinished).await?;
-    // The paused one comes back and must not disturb the others.
+    // The former leader resumes and must not disrupt the others.
     test.cluster.resume_master(leader);
     harness::eventually("redirect from the former leader", || async {
         let answer = client.post(format!("http://{address}/api/v1/scheduler")).send().await.ok()?;
@@ -149,7 +150,7 @@ async fn a_leader_without_its_peers_steps_down_and_clients_find_the_new_one() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_is_told_to_stop_hands_over() -> anyhow::Result<()> {
+async fn a_leader_transfers_leadership_on_shutdown() -> anyhow::Result<()> {
     let mut options = harness::options(TEPUI, 3, 1);
     options.log = tepui::logging::SERVER_LOG.to_owned();
     let mut test = harness::start(options).await?;
@@ -157,8 +158,8 @@ async fn a_leader_that_is_told_to_stop_hands_over() -> anyhow::Result<()> {
     let leader = test.cluster.wait_for_leader(PATIENCE).await?;
     test.cluster.stop_master(leader, PATIENCE).await?;
     let log = test.cluster.log(&format!("master-{}", leader + 1));
-    assert!(log.contains("handed the leadership over"), "the log tells of it:\n{log}");
-    assert!(!log.contains("error: raft stopped"), "and does not call it an error:\n{log}");
+    assert!(log.contains("transferred leadership to="), "the transfer is not logged:\n{log}");
+    assert!(!log.contains("error: raft stopped"), "the shutdown is logged as an error:\n{log}");
     subscribed_again(&mut framework).await?;
     framework.launch(vec![task("after", "true")]).await?;
     framework.wait_state("after", TaskFinished).await?;

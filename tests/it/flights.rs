@@ -1,5 +1,5 @@
-//! The stream itself, its driver supervised by the masters: it outlives the absence of all masters, a driver that was paused until
-//! its successor had taken over changes nothing, and it gets more executors while it runs.
+//! The demo's flights stream under a supervised driver: it survives an outage of all masters, fences a paused driver
+//! that resumes after being replaced, and scales up while running.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ use crate::jobs::signal;
 
 const JOB: &str = "flights";
 
-/// A cluster on which the month of departures has begun to stream.
+/// A cluster that is streaming the month of departures.
 struct Streaming {
     test: TestCluster,
     live: Live,
@@ -39,14 +39,14 @@ impl Streaming {
         Ok(streaming)
     }
 
-    /// Waits for something in the live picture.
+    /// Waits until `is_there` holds for the live cluster state.
     async fn wait(&mut self, what: &str, is_there: impl Fn(&Live) -> bool) -> anyhow::Result<()> {
         let deadline = Instant::now() + PATIENCE;
         while !is_there(&self.live) {
             let driver = picture::driver(&self.live, JOB);
             anyhow::ensure!(
                 Instant::now() < deadline,
-                "no {what} after {PATIENCE:?}: {driver:?}\n{}",
+                "timed out after {PATIENCE:?} waiting for {what}: {driver:?}\n{}",
                 self.test.cluster.tails()
             );
             self.live.changed(Duration::from_millis(100)).await;
@@ -60,7 +60,7 @@ impl Streaming {
         Ok(picture::stream(&self.live, JOB).batch)
     }
 
-    /// Waits until so many executors run, and returns their task ids.
+    /// Waits until `count` executors are running, and returns their task IDs.
     async fn executors(&self, count: usize) -> anyhow::Result<Vec<String>> {
         let (operator, name) = (self.test.operator()?, format!("{JOB} executor"));
         harness::eventually(&format!("{count} executors"), || async {
@@ -73,11 +73,17 @@ impl Streaming {
         .await
     }
 
-    /// Waits for the end of the stream and counts again.
+    /// Waits for the stream to finish and recounts its output.
     async fn counted_once(&mut self) -> anyhow::Result<()> {
-        self.wait("end of the stream", |live| picture::driver(live, JOB).state == "FINISHED").await?;
+        self.wait("the stream to finish", |live| picture::driver(live, JOB).state == "FINISHED").await?;
         let count = demo::recount(&self.files.input, &self.files.output)?;
-        assert!(count.agrees(), "{} lost, {} twice: {:?}", count.lost, count.duplicated, count.differences);
+        assert!(
+            count.agrees(),
+            "{} lost, {} duplicated: {:?}",
+            count.lost,
+            count.duplicated,
+            count.differences
+        );
         assert_eq!(count.records_in, demo::RECORDS);
         Ok(())
     }
@@ -92,12 +98,12 @@ impl Streaming {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_goes_on_after_all_masters_were_away_for_a_minute() -> anyhow::Result<()> {
+async fn a_stream_resumes_after_all_masters_were_down_for_a_minute() -> anyhow::Result<()> {
     let mut streaming = Streaming::begin().await?;
     for master in 0..3 {
         streaming.test.cluster.kill_master(master);
     }
-    // Several times the driver's lease and the agents' timeout: deadlines are cluster time and stand still meanwhile.
+    // Several times the driver's lease and the agent timeout. Deadlines use cluster time, which is stopped.
     tokio::time::sleep(Duration::from_secs(60)).await;
     let before = picture::stream(&streaming.live, JOB).batch;
     for master in 0..3 {
@@ -106,22 +112,22 @@ async fn a_stream_goes_on_after_all_masters_were_away_for_a_minute() -> anyhow::
     streaming.beyond("batch after the outage", before).await?;
     streaming.test.wait_for_agents(2).await?;
     streaming.counted_once().await?;
-    streaming.ended_in_generation(1, "no deadline fired: the driver that was there went on").await
+    streaming.ended_in_generation(1, "no deadline expired, so the original driver continued").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_gets_more_executors_and_keeps_those_that_it_has() -> anyhow::Result<()> {
+async fn scaling_up_a_stream_keeps_its_existing_executors() -> anyhow::Result<()> {
     let mut streaming = Streaming::begin().await?;
     let before = streaming.executors(2).await?;
     tepui(&streaming.test.cluster.masters(), &["stream", "scale", JOB, "3"]).await?;
     let after = streaming.executors(3).await?;
     assert!(before.iter().all(|task| after.contains(task)), "{before:?} {after:?}");
     streaming.counted_once().await?;
-    streaming.ended_in_generation(2, "one more driver for the new number").await
+    streaming.ended_in_generation(2, "scaling restarts the driver once").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_paused_stream_driver_that_comes_back_changes_nothing() -> anyhow::Result<()> {
+async fn a_paused_stream_driver_is_fenced_when_it_resumes() -> anyhow::Result<()> {
     let mut streaming = Streaming::begin().await?;
     let cluster = &streaming.test.cluster;
     let dir = cluster.dir().to_path_buf();
@@ -129,7 +135,7 @@ async fn a_paused_stream_driver_that_comes_back_changes_nothing() -> anyhow::Res
     let address = picture::agent_address(&streaming.live, &agent_id);
     let agent = cluster.agents().iter().position(|found| Some(found) == address.as_ref());
     let agent_dir = cluster.agent_dir(agent.ok_or_else(|| anyhow::anyhow!("no agent at {address:?}"))?);
-    // Its whole host stands still, so that nobody there can end it on the masters' order.
+    // Pause the driver's whole host, so that its agent cannot kill it on the masters' order.
     let host = find_processes(&[(NODE_VARIABLE, agent_dir), ("TEPUI_WORK_DIR", agent_dir)]);
     let first = demo::driver_processes(&dir, 1);
     assert!(!first.is_empty() && first.iter().all(|pid| host.contains(pid)), "{first:?} {host:?}");
@@ -138,13 +144,13 @@ async fn a_paused_stream_driver_that_comes_back_changes_nothing() -> anyhow::Res
     let before = picture::stream(&streaming.live, JOB).batch;
     let after = streaming.beyond("batch of the successor", before + 1).await?;
 
-    // The driver alone goes on, from the middle of whatever it did.
+    // Only the driver resumes, in the middle of whatever it was doing.
     signal(&first, Signal::SIGCONT);
-    harness::eventually("end of the driver that was replaced", || async {
+    harness::eventually("the replaced driver to exit", || async {
         demo::driver_processes(&dir, 1).is_empty().then_some(())
     })
     .await?;
-    streaming.beyond("batch after the return", after).await?;
+    streaming.beyond("a batch after the old driver resumed", after).await?;
     signal(&host, Signal::SIGCONT);
     streaming.counted_once().await?;
     streaming.ended_in_generation(2, "the successor was not disturbed").await

@@ -1,4 +1,5 @@
-//! Bad input of every kind over real sockets: the proper 4xx with a reason, and a cluster that goes on as if nothing had happened.
+//! Invalid HTTP input over real sockets: each request gets the proper 4xx status with a reason, and the cluster is
+//! unaffected.
 
 use reqwest::StatusCode;
 use reqwest::header::{ACCEPT, CONTENT_TYPE};
@@ -10,7 +11,7 @@ use crate::TEPUI;
 const JSON: &str = "application/json";
 const PROTOBUF: &str = "application/x-protobuf";
 
-/// Path, content type, accept, body, status, a word of the reason.
+/// Path, content type, accept header, body, expected status, and a word that the reason must contain.
 type Case = (&'static str, Option<&'static str>, Option<&'static str>, Vec<u8>, u16, &'static str);
 
 fn cases() -> Vec<Case> {
@@ -92,7 +93,7 @@ fn cases() -> Vec<Case> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bad_input_is_answered_properly_and_harms_nobody() -> anyhow::Result<()> {
+async fn invalid_input_is_rejected_without_affecting_the_cluster() -> anyhow::Result<()> {
     let test = harness::start(harness::options(TEPUI, 1, 1)).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "witness").await?;
     let base = format!("http://{}", test.cluster.masters()[0]);
@@ -126,7 +127,7 @@ async fn bad_input_is_answered_properly_and_harms_nobody() -> anyhow::Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_body_above_the_limit_is_refused_before_it_is_read() -> anyhow::Result<()> {
+async fn a_body_above_the_limit_is_rejected_before_it_is_read() -> anyhow::Result<()> {
     let test = harness::start(harness::options(TEPUI, 1, 1)).await?;
     let base = format!("http://{}", test.cluster.masters()[0]);
     let client = reqwest::Client::builder().no_proxy().build()?;
@@ -136,7 +137,7 @@ async fn a_body_above_the_limit_is_refused_before_it_is_read() -> anyhow::Result
         .body(vec![b' '; 81 << 20])
         .send()
         .await;
-    // The server answers and closes; a client that is still writing may see either.
+    // The server responds and closes the connection; a client that is still writing may see either.
     match answer {
         Ok(answer) => assert_eq!(answer.status(), 413),
         Err(error) => assert!(error.is_request() || error.is_body(), "{error:?}"),

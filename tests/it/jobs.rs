@@ -1,4 +1,5 @@
-//! Streaming jobs as tests with real processes handle them: submitted with fail points, watched, fed, and their processes found.
+//! Helpers for testing streaming jobs on real processes: submitting with fail points, observing progress, sending
+//! input, and finding a job's processes.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -24,14 +25,14 @@ use crate::drivers::tepui;
 pub(crate) const DRIVER: &str = "stream-driver";
 pub(crate) const EXECUTOR: &str = "stream-executor";
 
-/// Three masters, and two agents with room for many jobs.
+/// Starts three masters and two agents with enough resources for many jobs.
 pub(crate) async fn cluster() -> anyhow::Result<TestCluster> {
     let mut options = harness::options(TEPUI, 3, 2);
     options.resources = "cpus:16;mem:16384;disk:4096;ports:[31000-32000]".to_owned();
     harness::start(options).await
 }
 
-/// Describes a driver whose generations each fail at their point, and follow each other without growing waits.
+/// Returns a driver spec whose generations each fail at one of `points` and restart with a constant backoff.
 pub(crate) fn failing(job: &Job, points: &[&str]) -> anyhow::Result<DriverSpec> {
     let mut spec = driver_spec(job)?;
     let variable = (!points.is_empty()).then(|| v1::environment::Variable {
@@ -53,15 +54,15 @@ pub(crate) fn signal(pids: &[i32], signal: Signal) {
 
 pub(crate) async fn gone(pids: &[i32]) -> anyhow::Result<()> {
     let is_gone = |pid: &i32| state(*pid).is_none_or(|state| state == 'Z');
-    eventually("end of the processes", || async { pids.iter().all(is_gone).then_some(()) }).await
+    eventually("the processes to exit", || async { pids.iter().all(is_gone).then_some(()) }).await
 }
 
-/// Fails with what `recount.py` has found, if it ran.
+/// Fails with the discrepancy that `recount.py` reported, if it ran.
 pub(crate) fn each_once(said: Option<String>) -> anyhow::Result<()> {
     said.filter(|said| said != EACH_ONCE).map_or(Ok(()), |said| Err(anyhow::anyhow!(said)))
 }
 
-/// A job that the masters have.
+/// A job that has been submitted to the masters.
 pub(crate) struct Submitted {
     pub(crate) job: Job,
     spec: DriverSpec,
@@ -72,7 +73,8 @@ pub(crate) struct Submitted {
 }
 
 impl Submitted {
-    /// Its lease never runs out: drivers are replaced when the test says so, however slow the machine is.
+    /// Submits a job with a very long lease, so that only the test causes a driver to be replaced, even on a slow
+    /// machine.
     pub(crate) async fn new(test: &TestCluster, job: Job, points: &[&str]) -> anyhow::Result<Self> {
         let spec = DriverSpec { lease_ms: Some(600_000), ..failing(&job, points)? };
         Self::with_spec(test, job, spec).await
@@ -92,7 +94,7 @@ impl Submitted {
         Ok(())
     }
 
-    /// Ends it once all that it has committed has arrived; returns how many records that were.
+    /// Stops the job once all committed output is published, and returns the number of committed records.
     pub(crate) async fn stop(&self) -> anyhow::Result<u64> {
         tepui(&self.masters, &["stream", "stop", &self.job.name]).await?;
         Ok(self.register().await?.totals.records)
@@ -121,31 +123,31 @@ impl Submitted {
         self.eventually(what, async || self.read(REGISTER_KEY).await.filter(&is_there)).await
     }
 
-    /// Waits until a batch is committed that had not begun yet.
+    /// Waits until a batch is committed that had not started at the time of the call.
     pub(crate) async fn goes_on(&self) -> anyhow::Result<Register> {
         let before = self.register().await?.committed.batch;
-        self.until("further batch", |register| register.committed.batch > before + 2).await
+        self.until("a further batch", |register| register.committed.batch > before + 2).await
     }
 
     pub(crate) async fn driver(&self, is_there: impl Fn(&Driver) -> bool) -> anyhow::Result<Driver> {
         let found =
             async || self.operator.get_drivers(Some(&self.job.name)).await.ok()?.pop().filter(&is_there);
-        self.eventually("such driver", found).await
+        self.eventually("a matching driver", found).await
     }
 
-    /// Waits until it has stopped, and returns why.
+    /// Waits until the job has stopped with an error, and returns the error.
     pub(crate) async fn trouble(&self) -> anyhow::Result<String> {
-        self.eventually("trouble", async || self.read::<Register>(REGISTER_KEY).await?.trouble).await
+        self.eventually("the job's error", async || self.read::<Register>(REGISTER_KEY).await?.trouble).await
     }
 
-    /// What `tepui stream status` prints.
+    /// Returns the output of `tepui stream status`.
     pub(crate) async fn status(&self, more: &[&str]) -> anyhow::Result<String> {
         let mut command = tokio::process::Command::new(TEPUI);
         command.args(["stream", "status", &self.job.name, "--masters", &self.masters.join(",")]).args(more);
         Ok(String::from_utf8(command.output().await?.stdout)?)
     }
 
-    /// Waits until API, command line and metrics all say that it waits for this, or for nothing.
+    /// Waits until the API, the CLI and the metrics all report a stall with this reason, or no stall for `None`.
     pub(crate) async fn waits_for(&self, words: Option<&str>) -> anyhow::Result<()> {
         let agrees = |told: Option<&str>| match told.zip(words) {
             Some((told, words)) => told.contains(words),
@@ -155,15 +157,15 @@ impl Submitted {
             format!("tepui_stream_waiting{{stream=\"{}\"}} {}", self.job.name, u8::from(words.is_some()));
         let all_say_so = async || {
             agrees(self.read::<Value>(WAITING_KEY).await?["for"].as_str()).then_some(())?;
-            agrees(self.status(&[]).await.ok()?.lines().find(|line| line.contains(" waits for ")))
+            agrees(self.status(&[]).await.ok()?.lines().find(|line| line.contains(" is waiting for ")))
                 .then_some(())?;
             let metrics = self.http.get(format!("http://{}/metrics", self.masters[0])).send().await.ok()?;
             metrics.text().await.ok()?.contains(&gauge).then_some(())
         };
-        self.eventually(&format!("wait for {words:?}"), all_say_so).await
+        self.eventually(&format!("the stall reason {words:?}"), all_say_so).await
     }
 
-    /// Waits until it has processes of this kind.
+    /// Waits until the job has processes of this kind, and returns their PIDs.
     pub(crate) async fn processes(&self, kind: &str) -> anyhow::Result<Vec<i32>> {
         self.eventually(kind, async || {
             let own = find_processes(&[(DRIVER_NAME, Path::new(&self.job.name))]);
@@ -174,17 +176,17 @@ impl Submitted {
         .await
     }
 
-    /// Waits until its driver stands still at its fail point.
+    /// Waits until the job's driver has paused at its fail point, and returns its PID.
     pub(crate) async fn paused(&self) -> anyhow::Result<i32> {
         let pid = self.processes(DRIVER).await?[0];
         self.eventually("pause", async || (state(pid)? == 'T').then_some(pid)).await
     }
 
-    /// Lets a driver that pauses at its fail point go on once its successor works, until it ends. Returns the successor's generation, and
-    /// what the other one has logged.
+    /// Waits until a driver that paused at its fail point has a working successor, then resumes it and waits for it to
+    /// exit. Returns the successor's generation and the old driver's log.
     pub(crate) async fn wakes_up_replaced(&self, test: &TestCluster) -> anyhow::Result<(u64, String)> {
         let zombie = self.paused().await?;
-        // Its agent would end it on the masters' order.
+        // Pause its agent, which would otherwise kill it on the masters' order.
         let sandbox = std::fs::read_link(format!("/proc/{zombie}/cwd"))?;
         let agent = (0..2).find(|agent| sandbox.starts_with(test.cluster.agent_dir(*agent)));
         let agent = agent.and_then(|agent| test.cluster.agent_pid(agent)).context("its agent")?;
@@ -197,7 +199,7 @@ impl Submitted {
         Ok((successor, std::fs::read_to_string(sandbox.join("stderr"))?))
     }
 
-    /// Makes a request to one of its receivers; they take turns.
+    /// Builds a request to one of the job's receivers, chosen round-robin by `turn`.
     pub(crate) fn request(
         &self,
         turn: usize,
@@ -213,7 +215,7 @@ impl Submitted {
         })
     }
 
-    /// Repeats a request until it is acknowledged.
+    /// Retries a request until it is acknowledged.
     pub(crate) async fn send(&self, number: Option<u64>, body: &str) -> anyhow::Result<()> {
         let mut turn = usize::try_from(number.unwrap_or_default())?;
         let taken = eventually("acknowledgement", || {
@@ -225,7 +227,7 @@ impl Submitted {
     }
 }
 
-/// The letter by which `ps` tells the state of a process; nothing once it is gone.
+/// Returns a process's state letter as `ps` shows it, or `None` if the process is gone.
 pub(crate) fn state(pid: i32) -> Option<char> {
     std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?.rsplit_once(") ")?.1.chars().next()
 }

@@ -1,4 +1,5 @@
-//! What tasks write, as people read it: through any master, beside each other, and what is beside a task.
+//! `tepui logs`, `tepui exec` and `tepui attach`: reading task output through the masters, merging the output of
+//! several tasks, and running commands next to a task.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -11,14 +12,14 @@ use tepui_tests::harness::{self, TestFramework, task};
 use crate::TEPUI;
 use crate::terminals::at_terminal;
 
-/// Runs one command of ours to its end.
+/// Runs a `tepui` command to completion.
 fn tepui(masters: &[String], words: &[&str]) -> anyhow::Result<Output> {
     let mut command = Command::new(TEPUI);
     command.args(words).env("TEPUI_MASTERS", masters.join(",")).stdin(Stdio::null());
     command.output().with_context(|| format!("run {words:?}"))
 }
 
-/// Likewise, with something piped into it.
+/// Runs a `tepui` command with `typed` piped to its stdin.
 fn tepui_with(masters: &[String], words: &[&str], typed: &str) -> anyhow::Result<Output> {
     let mut command = Command::new(TEPUI);
     command.args(words).env("TEPUI_MASTERS", masters.join(","));
@@ -33,7 +34,7 @@ fn out(output: &Output) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_tasks_write_is_read_through_the_masters() -> anyhow::Result<()> {
+async fn task_output_is_read_through_the_masters() -> anyhow::Result<()> {
     let test = harness::start(harness::options(TEPUI, 3, 2)).await?;
     let masters = test.cluster.masters();
     let mut framework = TestFramework::subscribe(masters.clone(), "writers").await?;
@@ -43,13 +44,13 @@ async fn what_tasks_write_is_read_through_the_masters() -> anyhow::Result<()> {
     framework.launch(vec![task("one", "echo first; echo aside >&2"), task("two", &line)]).await?;
     framework.wait_state("one", TaskFinished).await?;
     let running = framework.wait_state("two", TaskRunning).await?;
-    // Now, and not with the next wait: else masters may know its end before the words for it.
+    // Acknowledge now, not in the next wait, or the masters may learn the terminal state before its message.
     framework.handle.acknowledge(&running).await?;
     assert_eq!(out(&tepui(&masters, &["logs", "one"])?), "first\n");
     assert_eq!(out(&tepui(&masters, &["logs", "one", "--stderr"])?), "aside\n");
     assert_eq!(out(&tepui(&masters, &["logs", "one", "--tail", "3"])?), "st\n");
 
-    // Beside a task that runs: in its folder, with its exit code, and what it says from then on.
+    // `exec` runs in the running task's sandbox and returns the command's exit code.
     let beside = tepui(&masters, &["exec", "two", "--", "sh", "-c", "cat stdout; exit 3"])?;
     assert_eq!((out(&beside).as_str(), beside.status.code()), ("begun\n", Some(3)));
     let listen = |words: &'static [&str]| {
@@ -69,16 +70,16 @@ async fn what_tasks_write_is_read_through_the_masters() -> anyhow::Result<()> {
     assert_eq!(out(&followed), "begun\nthe end");
     let end = String::from_utf8_lossy(&followed.stderr);
     assert_eq!(end, "two ended as TASK_FINISHED: command exited with status 0\n");
-    // It hears what is written while it listens, if it came in time for anything.
+    // `attach` shows only the output written after it attached, which may be none.
     let attached = attached.await??;
     assert!("the end".ends_with(&out(&attached)), "{attached:?}");
     let ended = tepui(&masters, &["exec", "one"])?;
-    assert!(String::from_utf8_lossy(&ended.stderr).contains("does not run"), "{ended:?}");
+    assert!(String::from_utf8_lossy(&ended.stderr).contains("is not running"), "{ended:?}");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_task_is_followed_while_its_agent_is_away() -> anyhow::Result<()> {
+async fn following_a_task_survives_an_agent_restart() -> anyhow::Result<()> {
     let mut test = harness::start(harness::options(TEPUI, 1, 1)).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "writers").await?;
     let [go, lines, notes] = ["go", "lines", "notes"].map(|name| test.cluster.dir().join(name));
@@ -103,7 +104,7 @@ async fn a_task_is_followed_while_its_agent_is_away() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_typed_reaches_the_terminal_of_a_task() -> anyhow::Result<()> {
+async fn typed_input_reaches_the_terminal_of_a_task() -> anyhow::Result<()> {
     let test = harness::start(harness::options(TEPUI, 1, 1)).await?;
     let masters = test.cluster.masters();
     let line = "read word; echo heard $word; tty -s && exit 4";
@@ -124,7 +125,7 @@ async fn what_is_typed_reaches_the_terminal_of_a_task() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_tasks_of_a_framework_are_followed_to_their_ends() -> anyhow::Result<()> {
+async fn all_tasks_of_a_framework_are_followed_until_they_terminate() -> anyhow::Result<()> {
     let test = harness::start(harness::options(TEPUI, 1, 2)).await?;
     let masters = test.cluster.masters();
     let mut framework = TestFramework::subscribe(masters.clone(), "writers").await?;
@@ -148,7 +149,7 @@ async fn all_tasks_of_a_framework_are_followed_to_their_ends() -> anyhow::Result
     let failed = "early ended as TASK_FAILED: command exited with status 3\n";
     harness::written(&ends, failed).await?;
     let all = "early | one\nlate | three\nearly | two\n";
-    assert_eq!(fs::read_to_string(&lines)?, all, "whole lines, and the last one before the end is told");
+    assert_eq!(fs::read_to_string(&lines)?, all, "output is complete before the exit is reported");
 
     framework.handle.teardown().await?;
     assert!(tokio::time::timeout(harness::PATIENCE, following.wait()).await??.success());

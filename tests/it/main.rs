@@ -1,12 +1,14 @@
-//! Real processes on loopback: what only an operating system, sockets and signals can show.
+//! Integration tests with real processes on loopback, for behavior that depends on the operating system, sockets and
+//! signals.
 //!
-//! One executable, so that its tests, which mostly wait, overlap: Cargo runs test executables one after the other.
+//! They share one executable so that they overlap while waiting, because Cargo runs test executables sequentially.
 //! Tests start in alphabetical order, so one that takes a minute should not come last.
 
 mod basics;
 mod benches;
 mod changes;
 mod chaos;
+mod cli_reference;
 mod clients;
 mod compat;
 mod conformance;

@@ -1,5 +1,6 @@
-//! Failures of streams that no plain kill brings about, on real processes. Each has a job of its own; most of their time is waiting, so they share
-//! a cluster and run side by side.
+//! Failure matrix of streams on real processes: the failures that a plain kill does not cause.
+//!
+//! Each case has its own job. The cases mostly wait, so they share a cluster and run concurrently.
 
 use std::fs;
 use std::path::Path;
@@ -17,7 +18,7 @@ use crate::jobs::{self, EXECUTOR, Submitted, each_once, gone, signal};
 const GENERATED: &str =
     "kind = 'generator'\npartitions = 1\nrecords_per_second = 100\n[executors]\ncount = 1";
 
-/// `rest` begins with the keys of the source.
+/// Builds a job with a file sink. `rest` continues the `[source]` table.
 fn job(root: &Path, name: &str, rest: &str) -> anyhow::Result<Job> {
     let root = root.display();
     Ok(Job::from_toml_str(&format!(
@@ -57,7 +58,7 @@ async fn an_executor_that_stands_still_is_replaced(test: &TestCluster, root: &Pa
 
 async fn a_commit_whose_answer_is_lost_counts_once(test: &TestCluster, root: &Path) -> anyhow::Result<()> {
     let stream = Submitted::new(test, job(root, "unanswered", GENERATED)?, &["Unanswered"]).await?;
-    assert_eq!(stream.goes_on().await?.generation, 1, "it does not take its own write for somebody else's");
+    assert_eq!(stream.goes_on().await?.generation, 1, "the driver recognizes its own write");
     assert!(was_logged(test.cluster.dir(), "lost on purpose: Ok(Ok("));
     counted_once(&stream).await
 }
@@ -100,7 +101,7 @@ async fn a_bucket_that_refuses_or_is_away_is_waited_for(
         "records = 500\n{GENERATED}\n[window]\nsize = '1h'\n[aggregate]\nkeys = ['key']\n\
          values = [{{ function = 'count', as = 'n' }}, {{ function = 'sum', column = 'amount', as = 'sum' }}]"
     );
-    // However slow the machine is, input is left after the second batch.
+    // Small batches, so that input remains after the second batch even on a slow machine.
     let summed = edit(job(root, "bucket", &summed)?.as_toml(), &[("batch.max_records", 100.into())])?;
     server.hand_out("wrong");
     let stream =
@@ -144,7 +145,8 @@ async fn a_receiver_dies_between_disk_and_answer(
     Ok(())
 }
 
-/// Returns a job with one record that is acknowledged and planned, whose receivers are dead, and its driver, which stands still.
+/// Returns a job with one acknowledged and planned record whose receivers have been killed, and the PID of its paused
+/// driver.
 async fn unread_on_disks(test: &TestCluster, root: &Path, name: &str) -> anyhow::Result<(Submitted, i32)> {
     let stream = Submitted::new(test, receiving(root, name)?, &["Planned:1:pause"]).await?;
     stream.send(Some(1), &record(1)).await?;
@@ -163,7 +165,7 @@ async fn the_loss_of_both_disks_stops_the_job_and_is_named(
     fs::remove_dir_all(root.join("wal-wiped"))?;
     signal(&[driver], SIGKILL);
     let trouble = stream.trouble().await?;
-    assert!(trouble.contains("were acknowledged and are on no disk any more"), "{trouble}");
+    assert!(trouble.contains("were acknowledged but are no longer on any disk"), "{trouble}");
     assert_eq!(stream.stop().await?, 0);
     Ok(())
 }
@@ -185,7 +187,7 @@ async fn a_job_without_executors_says_so(test: &TestCluster, root: &Path) -> any
     stream.waits_for(Some("its executors: none is connected")).await?;
     stream.stop().await?;
     let status = stream.status(&[]).await?;
-    assert!(status.contains("FINISHED") && !status.contains("waits for"), "{status}");
+    assert!(status.contains("FINISHED") && !status.contains("waiting for"), "{status}");
     Ok(())
 }
 
@@ -196,7 +198,7 @@ async fn executors_without_a_place_are_named(test: &TestCluster, root: &Path) ->
         stream.send(None, &record(1)).await.ok()?;
         stream.status(&[]).await.ok()?.contains("2 of 3 executors run").then_some(())
     };
-    eventually("word of the third executor", || Box::pin(told())).await?;
+    eventually("the status to report the missing executor", || Box::pin(told())).await?;
     stream.stop().await?;
 
     let greedy = edit(receiving(root, "deaf")?.as_toml(), &[("executors.cpus", 17.into())])?;
@@ -208,7 +210,7 @@ async fn executors_without_a_place_are_named(test: &TestCluster, root: &Path) ->
 async fn logs_that_are_away_are_named(test: &TestCluster, root: &Path) -> anyhow::Result<()> {
     let stream = Submitted::new(test, receiving(root, "away")?, &[]).await?;
     stream.send(Some(1), &record(1)).await?;
-    // What an agent leaves behind that never comes back.
+    // Simulate the WAL endpoint file left by an agent that never returns.
     let card = stream.job.checkpoint.path.join("receivers/absent.json");
     fs::write(root.join("card"), r#"{"id":"absent","address":"127.0.0.1:1","agent":"absentee"}"#)?;
     fs::rename(root.join("card"), &card)?;
@@ -229,7 +231,7 @@ async fn the_commit_of_a_replaced_driver_is_fenced(test: &TestCluster, root: &Pa
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_failure_ends_as_the_table_says() -> anyhow::Result<()> {
+async fn each_stream_failure_has_its_documented_outcome() -> anyhow::Result<()> {
     let folder = tempfile::tempdir()?;
     let (test, root) = (&jobs::cluster().await?, folder.path());
     tokio::try_join!(
@@ -245,12 +247,12 @@ async fn each_failure_ends_as_the_table_says() -> anyhow::Result<()> {
         Box::pin(logs_that_are_away_are_named(test, root)),
         Box::pin(executors_without_a_place_are_named(test, root)),
     )?;
-    // Alone, because it holds up an agent.
+    // Runs alone because it pauses an agent.
     Box::pin(the_commit_of_a_replaced_driver_is_fenced(test, root)).await
 }
 
 #[test]
-fn the_plan_says_what_a_job_guarantees() -> anyhow::Result<()> {
+fn the_plan_reports_the_guarantee_of_a_job() -> anyhow::Result<()> {
     let folder = tempfile::tempdir()?;
     let plan = |job: Job, format: &str| {
         let path = folder.path().join("job.toml");

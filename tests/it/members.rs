@@ -1,4 +1,5 @@
-//! Masters come and go by the steps of `docs/operating.md`, while a task runs on: growing, shrinking, lost disks, hand-overs.
+//! Master membership procedures from `docs/operations/masters.md`, run while a task keeps running: growing, shrinking,
+//! replacing a lost disk, and leadership transfer.
 
 use std::process::Output;
 use std::time::Duration;
@@ -26,11 +27,11 @@ pub(crate) async fn done(test: &TestCluster, arguments: &[&str]) -> anyhow::Resu
 
 pub(crate) async fn refused(test: &TestCluster, arguments: &[&str]) -> anyhow::Result<String> {
     let output = raft(test, arguments).await?;
-    assert!(!output.status.success(), "{arguments:?} was not refused");
+    assert!(!output.status.success(), "{arguments:?} was not rejected");
     Ok(String::from_utf8(output.stderr)?)
 }
 
-/// What the leading master says of all masters.
+/// Returns the leading master's Raft status.
 pub(crate) async fn known(test: &TestCluster) -> Option<GetRaft> {
     let operator = test.operator().ok()?;
     for address in test.cluster.masters() {
@@ -54,7 +55,7 @@ pub(crate) async fn voters(test: &TestCluster, expected: &[u64]) -> anyhow::Resu
     .map_err(|error| anyhow::anyhow!("{error}\n{}", test.cluster.tails()))
 }
 
-/// Starts a further master, and waits until it votes.
+/// Starts another master and waits until the voters are `expected`.
 pub(crate) async fn join(test: &mut TestCluster, expected: &[u64]) -> anyhow::Result<usize> {
     let index = test.cluster.add_master()?;
     test.cluster.start_master(index)?;
@@ -62,11 +63,15 @@ pub(crate) async fn join(test: &mut TestCluster, expected: &[u64]) -> anyhow::Re
     Ok(index)
 }
 
-/// The last words of a master that ends by itself.
+/// Waits for a master to exit on its own, and returns what it logged since its last start.
 pub(crate) async fn end(test: &mut TestCluster, index: usize) -> anyhow::Result<String> {
     let deadline = std::time::Instant::now() + PATIENCE;
     while !test.cluster.master_has_ended(index) {
-        anyhow::ensure!(std::time::Instant::now() < deadline, "it goes on\n{}", test.cluster.tails());
+        anyhow::ensure!(
+            std::time::Instant::now() < deadline,
+            "the master did not exit\n{}",
+            test.cluster.tails()
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let log = test.cluster.log(&format!("master-{}", index + 1));
@@ -91,7 +96,7 @@ async fn masters_are_added_removed_and_replaced_by_the_commands_of_the_documenta
     framework.wait_state("long", TaskRunning).await?;
     done(&test, &["transfer", "1"]).await?;
 
-    // Three become five, and five survive the loss of two.
+    // Grow from three masters to five, which tolerate the loss of two.
     join(&mut test, &[1, 2, 3, 4]).await?;
     let fifth = join(&mut test, &[1, 2, 3, 4, 5]).await?;
     test.cluster.kill_master(1);
@@ -99,7 +104,7 @@ async fn masters_are_added_removed_and_replaced_by_the_commands_of_the_documenta
     works(&mut framework, "five").await?;
     test.cluster.start_master(fifth)?;
 
-    // The second lost its disk: it is refused under its number, and a new one takes its place.
+    // The second master lost its disk: its node ID is rejected, and a new master replaces it.
     test.cluster.wipe_master(1)?;
     test.cluster.start_master(1)?;
     let words = end(&mut test, 1).await?;
@@ -113,15 +118,15 @@ async fn masters_are_added_removed_and_replaced_by_the_commands_of_the_documenta
     join(&mut test, &[1, 3, 4, 5, 6]).await?;
     works(&mut framework, "replaced").await?;
 
-    // Numbers that are not there are refused with words that help.
+    // Unknown node IDs are rejected with helpful messages.
     let words = refused(&test, &["remove", "2"]).await?;
-    assert!(words.contains("no member any more"), "{words}");
+    assert!(words.contains("not a member any more"), "{words}");
     let words = refused(&test, &["add", "9"]).await?;
     assert!(words.contains("tepui master --join"), "{words}");
     let words = refused(&test, &["transfer", "9"]).await?;
-    assert!(words.contains("no member"), "{words}");
+    assert!(words.contains("not a member"), "{words}");
 
-    // Five become three; the one that leads hands over and ends by itself, and stays out when it is started again.
+    // Shrink from five to three. A removed leader transfers leadership and exits, and exits again when restarted.
     done(&test, &["transfer", "5"]).await?;
     done(&test, &["remove", "5"]).await?;
     let words = end(&mut test, fifth).await?;
@@ -132,7 +137,7 @@ async fn masters_are_added_removed_and_replaced_by_the_commands_of_the_documenta
     let words = end(&mut test, fifth).await?;
     assert!(words.contains("was removed"), "{words}");
 
-    // All start again as they were started first: what counts is in the log, not in the flags.
+    // Restart all masters with their original flags: the membership comes from the log, not from the flags.
     for index in [0, 2, 3] {
         test.cluster.kill_master(index);
     }

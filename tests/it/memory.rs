@@ -1,4 +1,5 @@
-//! A host whose memory is bad: what one master has in it is changed behind its back. It is found out, stops, and goes on from its disk.
+//! Memory corruption on one master: its in-memory state is modified from outside. The consistency check detects it, the
+//! master exits, and it recovers from its disk.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -12,11 +13,11 @@ use crate::TEPUI;
 use crate::changes::caught_up;
 use crate::members::{done, end, works};
 
-/// What the agent says of itself, and what one master will remember instead.
+/// The agent's real attribute value, and the corrupt value that one master will hold instead.
 const TRUE: &[u8] = b"a-word-that-every-master-knows";
 const FALSE: &[u8] = b"a-word-that-no-master-ever-had";
 
-/// Replaces a text wherever it lies in the memory of a process; returns how often it did.
+/// Replaces every occurrence of `from` in a process's writable memory, and returns their number.
 fn forge(pid: i32, from: &[u8], to: &[u8]) -> anyhow::Result<usize> {
     let maps = fs::read_to_string(format!("/proc/{pid}/maps"))?;
     let memory = File::options().read(true).write(true).open(format!("/proc/{pid}/mem"))?;
@@ -26,7 +27,7 @@ fn forge(pid: i32, from: &[u8], to: &[u8]) -> anyhow::Result<usize> {
             line.split(' ').next().and_then(|range| range.split_once('-')).context("a range")?;
         let (start, end) = (u64::from_str_radix(start, 16)?, u64::from_str_radix(end, 16)?);
         let mut bytes = vec![0; usize::try_from(end - start)?];
-        // What cannot be read is nobody's data.
+        // Unreadable mappings hold no application data.
         let Ok(read) = memory.read_at(&mut bytes, start) else { continue };
         for (at, window) in bytes[..read].windows(from.len()).enumerate() {
             if window == from {
@@ -38,7 +39,7 @@ fn forge(pid: i32, from: &[u8], to: &[u8]) -> anyhow::Result<usize> {
     Ok(found)
 }
 
-/// Comparisons of states with a majority, by the master's own count since its start.
+/// Returns the number of consistency checks against a majority since the master started.
 async fn compared(http: &reqwest::Client, address: &str) -> Option<f64> {
     let text = http.get(format!("http://{address}/metrics")).send().await.ok()?.text().await.ok()?;
     let line = text.lines().find(|line| line.starts_with("tepui_master_states_compared"))?;
@@ -46,7 +47,7 @@ async fn compared(http: &reqwest::Client, address: &str) -> Option<f64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_master_whose_memory_lies_stops_and_is_sound_again_from_its_disk() -> anyhow::Result<()> {
+async fn a_master_with_corrupt_memory_exits_and_recovers_from_its_disk() -> anyhow::Result<()> {
     assert_eq!(TRUE.len(), FALSE.len());
     let mut options = harness::options(TEPUI, 3, 1);
     options.master_args.extend(["--raft-keep-entries", "0"].map(str::to_owned));
@@ -58,32 +59,32 @@ async fn a_master_whose_memory_lies_stops_and_is_sound_again_from_its_disk() -> 
     framework.launch(vec![task("long", "sleep 1000")]).await?;
     framework.wait_state("long", TaskRunning).await?;
     done(&test, &["transfer", "1"]).await?;
-    // From its snapshot, it has the word in its state and not in pages of its log.
+    // After restarting from its snapshot, the master has the value in its state and not in cached log pages.
     done(&test, &["snapshot", "--node", "3"]).await?;
     test.cluster.stop_master(2, PATIENCE).await?;
     test.cluster.start_master(2)?;
     let (http, address) = (reqwest::Client::builder().no_proxy().build()?, test.cluster.masters()[2].clone());
-    harness::eventually("the word at the third master", || async {
+    harness::eventually("the attribute at the third master", || async {
         let state = http.get(format!("http://{address}/state?tepui_read=local")).send().await.ok()?;
         state.text().await.ok()?.contains(std::str::from_utf8(TRUE).ok()?).then_some(())
     })
     .await?;
 
-    // One that waits for a framework commits the time, and with it something to compare.
+    // A pending framework failover makes the leader commit the time, which produces states to compare.
     drop(TestFramework::subscribe(test.cluster.masters(), "gone").await?);
     let pid = test.cluster.master_pid(2).context("a process")?;
-    // Nothing may move meanwhile.
+    // Pause the master, so that its memory does not change during the edit.
     test.cluster.pause_master(2);
     let forged = forge(pid, TRUE, FALSE);
     test.cluster.resume_master(2);
     match forged {
-        Ok(found) => assert!(found > 0, "the word is nowhere"),
+        Ok(found) => assert!(found > 0, "the attribute was not found in memory"),
         Err(error) => {
             writeln!(std::io::stderr(), "skipped: the memory of another process cannot be written: {error}")?;
             return Ok(());
         }
     }
-    // What is made of it now differs from what the others make of the same command.
+    // The same command now produces a different state on this master than on the others.
     let operator = test.operator()?;
     let agents = operator.get_agents().await?.agents;
     let agent = agents[0].agent_info.as_ref().and_then(|info| info.id.clone()).context("an id")?;
@@ -96,7 +97,7 @@ async fn a_master_whose_memory_lies_stops_and_is_sound_again_from_its_disk() -> 
     test.cluster.start_master(2)?;
     caught_up(&test, 3).await?;
     let twice = || async { (compared(&http, &address).await? >= 2.0).then_some(()) };
-    harness::eventually("two comparisons with the majority", twice).await?;
+    harness::eventually("two consistency checks", twice).await?;
     assert!(!test.cluster.master_has_ended(2), "{}", test.cluster.tails());
     Ok(())
 }

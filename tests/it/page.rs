@@ -1,5 +1,5 @@
-//! The dashboard from every master, standbys too: each asset that the page names is there, nothing comes from elsewhere, and the event
-//! stream brings the whole cluster.
+//! Dashboard test: every master, including standbys, serves the page and all its assets without external references,
+//! and the event stream delivers the whole cluster state.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use tepui_tests::harness::{self, PATIENCE};
 
 use crate::TEPUI;
 
-/// Values of `src` and `href` in a page.
+/// Returns the `src` and `href` values of a page.
 fn references(page: &str) -> BTreeSet<String> {
     ["src=\"", "href=\""]
         .iter()
@@ -32,11 +32,11 @@ async fn every_master_serves_the_page_its_assets_and_the_events() -> anyhow::Res
         let references = references(&page);
         assert!(references.len() >= 2, "a page with style and script: {references:?}");
         for reference in references {
-            assert!(!reference.contains("//"), "{reference} comes from elsewhere");
+            assert!(!reference.contains("//"), "{reference} is an external reference");
             let url = format!("http://{master}/{}", reference.trim_start_matches('/'));
             let asset = client.get(&url).send().await?.error_for_status()?.bytes().await?;
             assert!(!asset.is_empty(), "{url} is empty");
-            assert!(!String::from_utf8_lossy(&asset).contains("https://"), "{url} refers to elsewhere");
+            assert!(!String::from_utf8_lossy(&asset).contains("https://"), "{url} has an external reference");
         }
         let mut live = Live::follow(vec![master]);
         let deadline = std::time::Instant::now() + PATIENCE;

@@ -1,4 +1,5 @@
-//! Groups of tasks under the real default executor, `tepui executor`: an agent that dies, graces of kills, health that fails, a bare host.
+//! Task groups under the real default executor, `tepui executor`: agent crashes, kill grace periods, failing health
+//! checks, and hosts without CA certificates.
 
 use std::fs;
 use std::future::ready;
@@ -14,10 +15,10 @@ use tepui_tests::harness::{self, TestCluster, TestFramework, eventually, task, w
 
 use crate::TEPUI;
 
-/// No test lasts as long.
+/// Longer than any test.
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// One agent, and a framework whose tasks are steered by files.
+/// One agent, and a framework whose tasks are controlled through files.
 struct Pods {
     framework: TestFramework,
     test: TestCluster,
@@ -43,7 +44,8 @@ impl Pods {
         self.test.cluster.dir().join(format!("{id}.{kind}"))
     }
 
-    /// A task that runs until it is given its exit code. With a grace, it only notes SIGTERM.
+    /// Returns a task that runs until its exit code is written to a file. With a grace period, it records SIGTERM and
+    /// keeps running.
     fn member(&self, id: &str, grace: Option<Duration>) -> v1::TaskInfo {
         let [asked, pid, code] =
             ["asked", "pid", "code"].map(|kind| self.file(id, kind).display().to_string());
@@ -57,7 +59,7 @@ impl Pods {
         v1::TaskInfo { kill_policy, ..task(id, &line) }
     }
 
-    /// Launches each group under an executor of its own, and waits until all tasks run.
+    /// Launches each group under its own executor, and waits until all tasks are running.
     async fn launch(&mut self, groups: &[&[v1::TaskInfo]]) -> anyhow::Result<()> {
         let offer = self.framework.offer().await?;
         let operations = groups.iter().enumerate().map(|(number, tasks)| {
@@ -83,7 +85,7 @@ impl Pods {
         Ok(())
     }
 
-    /// Whether the process of a task is there; an error if it had more than one.
+    /// Returns whether a task's process exists. Fails if the task was started more than once.
     fn runs(&self, id: &str) -> anyhow::Result<bool> {
         let pid: u32 = fs::read_to_string(self.file(id, "pid"))?.trim().parse()?;
         Ok(Path::new(&format!("/proc/{pid}")).exists())
@@ -91,14 +93,14 @@ impl Pods {
 
     async fn exit(&self, id: &str, code: u8) -> anyhow::Result<()> {
         fs::write(self.file(id, "code"), format!("{code}\n"))?;
-        eventually("end of a process", || ready(self.runs(id).is_ok_and(|runs| !runs).then_some(()))).await
+        eventually("the process to exit", || ready(self.runs(id).is_ok_and(|runs| !runs).then_some(()))).await
     }
 
     async fn kill(&self, id: &str, grace_ms: Option<u64>) -> anyhow::Result<()> {
         Ok(self.framework.handle.kill(v1::TaskId { value: Some(id.to_owned()) }, None, grace_ms).await?)
     }
 
-    /// Waits for the end of a task, which has to be its only one, and told with these words.
+    /// Waits for a task's terminal state, which must be its only one and have a message that contains `words`.
     async fn ended(&mut self, id: &str, state: v1::TaskState, words: &str) -> anyhow::Result<v1::TaskStatus> {
         let status = self.framework.wait_state(id, state).await?;
         assert!(status.message().contains(words), "{status:?}");
@@ -112,7 +114,7 @@ impl Pods {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn groups_outlive_their_agent_and_tell_what_ended_meanwhile() -> anyhow::Result<()> {
+async fn groups_survive_an_agent_restart_and_report_tasks_that_exited_meanwhile() -> anyhow::Result<()> {
     let mut pods = Pods::start().await?;
     let [lasting, failing] =
         [["stays", "finishes"], ["fails", "follows"]].map(|ids| ids.map(|id| pods.member(id, None)));
@@ -129,9 +131,9 @@ async fn groups_outlive_their_agent_and_tell_what_ended_meanwhile() -> anyhow::R
     pods.ended("stays", TaskKilled, "SIGTERM").await?;
     let containers = pods.test.cluster.agent_dir(0).join("meta/containers");
     let is_empty = || fs::read_dir(&containers).is_ok_and(|all| all.count() == 0);
-    eventually("end of both executors", || ready(is_empty().then_some(()))).await?;
+    eventually("both executors to exit", || ready(is_empty().then_some(()))).await?;
 
-    // An agent that starts knows nothing of tasks whose end was acknowledged, and by its id alone finds none of a group.
+    // A restarted agent forgets tasks whose terminal update was acknowledged, so it cannot find a group's task by ID.
     let (masters, agent) = (pods.test.cluster.masters(), pods.test.cluster.agents().remove(0));
     let by_id =
         format!("http://{agent}/tepui/v1/sandbox?framework_id={}&task_id=fails", pods.framework.id.value());
@@ -139,16 +141,16 @@ async fn groups_outlive_their_agent_and_tell_what_ended_meanwhile() -> anyhow::R
     pods.test.cluster.kill_agent(0);
     pods.test.cluster.start_agent(0)?;
     let is_forgotten = || async { (http.get(&by_id).send().await.ok()?.status() == 404).then_some(()) };
-    eventually("agent that has forgotten the task", is_forgotten).await?;
+    eventually("the agent to forget the task", is_forgotten).await?;
     let logged = async || crate::drivers::tepui(&masters, &["logs", "fails"]).await.ok();
-    assert_eq!(eventually("answer of the agent", logged).await?, "fails\n");
+    assert_eq!(eventually("the task's log", logged).await?, "fails\n");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_task_of_a_killed_group_has_its_own_grace() -> anyhow::Result<()> {
+async fn each_task_of_a_killed_group_has_its_own_grace_period() -> anyhow::Result<()> {
     let mut pods = Pods::start().await?;
-    // Longer than that of a task without a policy.
+    // Longer than the grace period of a task without a kill policy.
     let grace = Duration::from_millis(3_500);
     let graces = [("deaf", grace), ("tidy", HOUR), ("slow", HOUR)];
     pods.launch(&[&graces.map(|(id, grace)| pods.member(id, Some(grace)))]).await?;
@@ -168,7 +170,7 @@ async fn each_task_of_a_killed_group_has_its_own_grace() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_task_that_falls_ill_is_killed_with_its_group() -> anyhow::Result<()> {
+async fn an_unhealthy_task_is_killed_with_its_group() -> anyhow::Result<()> {
     let mut pods = Pods::start().await?;
     let illness = pods.file("ill", "ill");
     let health_check = Some(v1::HealthCheck {
@@ -184,7 +186,9 @@ async fn a_task_that_falls_ill_is_killed_with_its_group() -> anyhow::Result<()> 
     let group = [v1::TaskInfo { health_check, ..pods.member("ill", None) }, pods.member("well", None)];
     pods.launch(&[&group]).await?;
     while !pods.framework.updates().any(|status| status.healthy == Some(true)) {
-        pods.framework.wait("good health", |event| matches!(event, Event::Update(_)).then_some(())).await?;
+        pods.framework
+            .wait("a healthy status", |event| matches!(event, Event::Update(_)).then_some(()))
+            .await?;
     }
     fs::write(&illness, "")?;
     assert_eq!(pods.ended("ill", TaskKilled, "health check failed").await?.healthy, Some(false));

@@ -1,4 +1,5 @@
-//! A program with a function of its own: it submits a job, agents fetch it, and it drives and executes the job.
+//! Streaming program with a user-defined function: it submits a job, agents fetch it, and it acts as the job's driver
+//! and executors.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,7 +14,7 @@ use toml::Value;
 
 use crate::TEPUI;
 
-/// The example of the docs.
+/// The example program from the docs.
 const WORDS: &str = env!("CARGO_BIN_EXE_words");
 
 #[tokio::test(flavor = "multi_thread")]
@@ -40,7 +41,7 @@ async fn a_program_submits_drives_and_executes_its_job() -> anyhow::Result<()> {
     let (submitted, said) = submit(WORDS)?;
     assert!(submitted, "{said}");
     let operator = test.operator()?;
-    let finished = harness::eventually("end of the job", || async {
+    let finished = harness::eventually("the job to finish", || async {
         let drivers = operator.get_drivers(Some("own-words")).await.ok()?;
         drivers.iter().any(|driver| driver.state() == DriverState::DriverFinished).then_some(())
     });
@@ -66,10 +67,10 @@ async fn a_program_submits_drives_and_executes_its_job() -> anyhow::Result<()> {
 }
 
 #[test]
-fn the_page_shows_the_program_as_it_is() -> anyhow::Result<()> {
+fn the_docs_show_the_example_program_verbatim() -> anyhow::Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let page = std::fs::read_to_string(root.join("docs/streaming.md"))?;
+    let page = std::fs::read_to_string(root.join("docs/streaming/jobs.md"))?;
     let code = std::fs::read_to_string(root.join("framework-sdk/streaming/examples/words.rs"))?;
-    assert!(page.contains(&code), "docs/streaming.md does not show the example as it is");
+    assert!(page.contains(&code), "docs/streaming/jobs.md does not show the example as it is");
     Ok(())
 }

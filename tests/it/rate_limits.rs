@@ -1,4 +1,5 @@
-//! Rate limits over real sockets: a framework that sends too much is told so and stays subscribed, others notice nothing, and the SDK waits.
+//! Framework rate limits over real sockets: a framework over its limit gets 429 and stays subscribed, and other
+//! frameworks are unaffected.
 
 use anyhow::Context;
 use reqwest::header::CONTENT_TYPE;
@@ -9,7 +10,7 @@ use crate::TEPUI;
 
 const LIMITS: &str = r#"{"limits":[{"principal":"greedy","qps":0.2,"capacity":3},{"principal":"free"}]}"#;
 
-/// A subscription by hand: the SDK would wait when it is told to.
+/// A subscription over plain HTTP, because the SDK would wait and retry on 429.
 struct Raw {
     client: reqwest::Client,
     url: String,
@@ -56,7 +57,7 @@ async fn post(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_framework_that_sends_too_much_is_told_when_to_go_on() -> anyhow::Result<()> {
+async fn a_framework_over_its_rate_limit_gets_retry_after() -> anyhow::Result<()> {
     let mut options = harness::options(TEPUI, 1, 1);
     options.master_args.extend(["--rate-limits", LIMITS, "--heartbeat-interval", "100ms"].map(str::to_owned));
     let test = harness::start(options).await?;
@@ -76,7 +77,7 @@ async fn a_framework_that_sends_too_much_is_told_when_to_go_on() -> anyhow::Resu
     for _ in 0..50 {
         assert_eq!(free.revive().await?.status(), 202);
     }
-    // No ERROR, no end: the stream goes on.
+    // The stream continues without an ERROR.
     let mut heartbeats = 0;
     while heartbeats < 3 {
         let chunk = greedy.stream.chunk().await?.context("the stream ended")?;
@@ -84,7 +85,7 @@ async fn a_framework_that_sends_too_much_is_told_when_to_go_on() -> anyhow::Resu
         assert!(!text.contains("\"ERROR\""), "{text}");
         heartbeats += usize::from(text.contains("\"HEARTBEAT\""));
     }
-    harness::eventually("the end of the wait", || async {
+    harness::eventually("the rate limit to admit a call", || async {
         greedy.revive().await.ok().filter(|answer| answer.status() == 202)
     })
     .await?;
@@ -98,7 +99,7 @@ async fn a_framework_that_sends_too_much_is_told_when_to_go_on() -> anyhow::Resu
 }
 
 #[test]
-fn a_mistake_in_the_flag_ends_the_start_and_names_the_field() -> anyhow::Result<()> {
+fn an_invalid_flag_fails_startup_and_names_the_field() -> anyhow::Result<()> {
     let folder = tempfile::tempdir()?;
     let limits = r#"{"limits":[{"principal":"a","qps":1},{"principal":"b","qps":-1}]}"#;
     let output = std::process::Command::new(TEPUI)

@@ -1,4 +1,5 @@
-//! Reads at standbys: redirected or answered as asked, and with `consistent=true` never behind what was acknowledged, whoever leads.
+//! Reads at standbys: redirected by default or served locally on request. With `consistent=true` they never miss an
+//! acknowledged write, even across a leader change.
 
 use reqwest::redirect::Policy;
 use serde_json::Value;
@@ -14,7 +15,7 @@ struct Masters {
 }
 
 impl Masters {
-    /// Sets the weight of a role at whoever leads; true once that was acknowledged.
+    /// Sets a role's weight at the current leader. Returns whether the write was acknowledged.
     async fn set(&self, weight: usize) -> bool {
         let body = format!(r#"[{{"role":"reads","weight":{weight}}}]"#);
         for master in &self.all {
@@ -26,7 +27,8 @@ impl Masters {
         false
     }
 
-    /// The weight as one master proves it; `None` if it cannot prove anything now.
+    /// Reads the weight from one master with `consistent=true`. Returns `None` if the master cannot serve such a read
+    /// now.
     async fn proven(&self, master: &str) -> anyhow::Result<Option<f64>> {
         let Ok(answer) = self.http.get(format!("http://{master}{PATH}")).send().await else {
             return Ok(None);
@@ -34,9 +36,9 @@ impl Masters {
         if answer.status() == 503 {
             return Ok(None);
         }
-        anyhow::ensure!(answer.status() == 200, "{master} answered {}", answer.status());
+        anyhow::ensure!(answer.status() == 200, "{master} responded with {}", answer.status());
         for header in ["tepui-applied-index", "tepui-applied-age-ms"] {
-            anyhow::ensure!(answer.headers().contains_key(header), "{master} does not say {header}");
+            anyhow::ensure!(answer.headers().contains_key(header), "{master} does not send {header}");
         }
         let weights: Value = answer.json().await?;
         let found = weights.as_array().into_iter().flatten().find(|weight| weight["role"] == "reads");
@@ -45,7 +47,7 @@ impl Masters {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_proven_read_is_never_behind_what_was_acknowledged() -> anyhow::Result<()> {
+async fn a_consistent_read_never_misses_an_acknowledged_write() -> anyhow::Result<()> {
     let mut test = harness::start(harness::options(TEPUI, 3, 0)).await?;
     let http = reqwest::Client::builder().no_proxy().redirect(Policy::none()).build()?;
     let masters = Masters { http, all: test.cluster.masters() };
@@ -66,9 +68,9 @@ async fn a_proven_read_is_never_behind_what_was_acknowledged() -> anyhow::Result
     let tag = local.headers()["etag"].clone();
     let again = masters.http.get(format!("http://{standby}/state?tepui_read=local"));
     let again = again.header("if-none-match", tag).send().await?.status();
-    assert!(again == 304 || again == 200, "{again}: changed in between, or not");
+    assert!(again == 304 || again == 200, "unexpected status {again}");
 
-    // Nobody proves anything of the past to whoever asks during and after a change of leader.
+    // No master serves a stale consistent read during or after a leader change.
     test.cluster.kill_master(leader);
     let others: Vec<&String> =
         masters.all.iter().enumerate().filter(|(index, _)| *index != leader).map(|(_, it)| it).collect();
@@ -79,14 +81,16 @@ async fn a_proven_read_is_never_behind_what_was_acknowledged() -> anyhow::Result
     }
     harness::eventually("acknowledged write", || async { masters.set(100).await.then_some(()) }).await?;
     for master in &others {
-        let found = harness::eventually("proof", || async { masters.proven(master).await.ok().flatten() });
+        let found = harness::eventually("a consistent read", || async {
+            masters.proven(master).await.ok().flatten()
+        });
         assert_eq!(found.await?, 100.0, "{master}");
     }
-    // Without a majority there is no proof, but the standby's own copy is there.
+    // Without a majority, consistent reads fail, but the standby still serves its local replica.
     let next = test.cluster.wait_for_leader(harness::PATIENCE).await?;
     let last = (0..3).find(|index| ![leader, next].contains(index)).unwrap_or_default();
     test.cluster.kill_master(next);
-    harness::eventually("refusal", || async {
+    harness::eventually("a rejected read", || async {
         let answer = masters.http.get(format!("http://{}{PATH}", masters.all[last])).send().await;
         answer.ok().filter(|answer| answer.status() == 503)
     })

@@ -1,4 +1,5 @@
-//! Receivers on real agents: a host that listens is lost, the driver and the leading master die, and everything that was acknowledged is in the output once.
+//! Receivers on real agents: a receiver's host, the driver and the leading master are killed, and every acknowledged
+//! record appears in the output exactly once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use crate::TEPUI;
 
 const JOB: &str = "events";
 const SENDERS: u64 = 3;
-/// Of each sender, at least.
+/// Minimum number of requests per sender.
 const REQUESTS: u64 = 400;
 const RECORDS: u64 = 5;
 
@@ -32,8 +33,8 @@ fn job(folder: &std::path::Path) -> anyhow::Result<Job> {
     Ok(Job::from_toml_str(&text)?)
 }
 
-/// Sends one request after the other, each until somebody has taken it, until the deaths are `over`: without input there are no batches.
-/// Returns how many records that were.
+/// Sends requests sequentially, retrying each until a receiver acknowledges it. Continues until the kills are `over`,
+/// because there are no batches without input. Returns the number of records sent.
 async fn send(job: Job, sender: u64, over: Arc<AtomicBool>) -> anyhow::Result<u64> {
     let http = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(3)).build()?;
     let mut number = 0_u64;
@@ -44,7 +45,7 @@ async fn send(job: Job, sender: u64, over: Arc<AtomicBool>) -> anyhow::Result<u6
         let body: String = lines.collect();
         let deadline = Instant::now() + PATIENCE;
         for turn in sender.. {
-            anyhow::ensure!(Instant::now() < deadline, "request {number} of sender {sender} is not taken");
+            anyhow::ensure!(Instant::now() < deadline, "request {number} of sender {sender} timed out");
             let doors = doors(&job);
             if let Some((_, door)) = doors.get(usize::try_from(turn)? % doors.len().max(1)) {
                 let request = http.post(format!("http://{door}/records")).body(body.clone());
@@ -73,7 +74,7 @@ async fn wait(test: &TestCluster, live: &mut Live, what: &str, batches: u64) -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_receivers_acknowledge_counts_once_whoever_dies() -> anyhow::Result<()> {
+async fn acknowledged_records_count_once_despite_host_driver_and_leader_crashes() -> anyhow::Result<()> {
     let mut test = harness::start(harness::options(TEPUI, 3, 3)).await?;
     let folder = tempfile::tempdir()?;
     let job = job(folder.path())?;
@@ -85,8 +86,8 @@ async fn what_receivers_acknowledge_counts_once_whoever_dies() -> anyhow::Result
     }
     wait(&test, &mut live, "first batches", 3).await?;
 
-    // The host of one that listens, with its log and whatever else was there.
-    let (listening, _) = doors(&job).pop().ok_or_else(|| anyhow::anyhow!("nobody listens"))?;
+    // Kill a receiver's host, with everything that runs on it.
+    let (listening, _) = doors(&job).pop().ok_or_else(|| anyhow::anyhow!("no receiver is listening"))?;
     let address = picture::agent_address(&live, &listening);
     let agent = test.cluster.agents().iter().position(|found| Some(found) == address.as_ref());
     let agent = agent.ok_or_else(|| anyhow::anyhow!("no agent at {address:?}"))?;
@@ -95,10 +96,10 @@ async fn what_receivers_acknowledge_counts_once_whoever_dies() -> anyhow::Result
     for pid in demo::driver_processes(test.cluster.dir(), 1) {
         kill(Pid::from_raw(pid), Signal::SIGKILL)?;
     }
-    wait(&test, &mut live, "batch after the driver's death", 3).await?;
+    wait(&test, &mut live, "batch after the driver was killed", 3).await?;
     let leader = test.cluster.wait_for_leader(PATIENCE).await?;
     test.cluster.kill_master(leader);
-    wait(&test, &mut live, "batch after the leader's death", 3).await?;
+    wait(&test, &mut live, "batch after the leader was killed", 3).await?;
     test.cluster.start_master(leader)?;
     test.cluster.start_agent(agent)?;
 

@@ -1,5 +1,5 @@
-//! Backup, restore and the loss of a majority, by the commands of `docs/operating.md`: tasks run on, agents come over, and the former
-//! cluster is a stranger.
+//! Backup, restore and recovery from the loss of a majority, using the commands in `docs/operations/masters.md`. Tasks
+//! keep running, agents move to the new cluster, and masters of the former cluster are rejected.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ const RECOVER: &str = "tepui raft recover /var/lib/tepui/master --into /var/lib/
 const ASIDE: &str = "mv /var/lib/tepui/master /var/lib/tepui/former";
 const IN_PLACE: &str = "mv /var/lib/tepui/recovered /var/lib/tepui/master";
 
-/// Where the page's places are: `/var/lib/tepui/…` is the cluster's own folder, `m1` the first master.
+/// Opens the page with local substitutes: `/var/lib/tepui/…` is the cluster's directory, `m1` the first master.
 fn page(test: &TestCluster) -> anyhow::Result<Page> {
     let masters = test.cluster.masters();
     let (peer, api) = (test.cluster.peer_ports()[0], masters[0].clone());
@@ -39,7 +39,7 @@ fn page(test: &TestCluster) -> anyhow::Result<Page> {
     ])
 }
 
-/// A task that writes down that it began, and runs until it is told to end.
+/// Returns a task that records its start and runs until a gate file appears.
 fn marked(folder: &Path, id: &str) -> tepui_sdk::v1::TaskInfo {
     let folder = folder.display();
     task(id, &format!("echo {id} >> {folder}/marks; while [ ! -e {folder}/gate ]; do sleep 0.1; done"))
@@ -57,15 +57,16 @@ async fn subscribed_again(framework: &mut TestFramework) -> anyhow::Result<()> {
     framework.wait("a new subscription", again).await
 }
 
-/// Waits until the masters hold exactly these tasks as running: the end of another is written down a moment after its framework hears of it.
+/// Waits until exactly these tasks are running at the masters. A terminal state is committed shortly after its
+/// framework receives it.
 async fn only_run(test: &TestCluster, ids: &[&str]) -> anyhow::Result<()> {
-    harness::eventually(&format!("{ids:?} alone"), || async {
+    harness::eventually(&format!("only {ids:?} to be running"), || async {
         running(test).await.is_ok_and(|found| found == ids).then_some(())
     })
     .await
 }
 
-/// The ids of the tasks that the masters hold as running.
+/// Returns the IDs of the tasks that are running according to the masters.
 async fn running(test: &TestCluster) -> anyhow::Result<Vec<String>> {
     let tasks = test.operator()?.get_tasks().await?.tasks;
     let live = tasks.iter().filter(|task| task.state() == TaskRunning);
@@ -74,19 +75,19 @@ async fn running(test: &TestCluster) -> anyhow::Result<Vec<String>> {
     Ok(ids)
 }
 
-/// A master that a test started by itself.
+/// A master that a test started outside the cluster. It is killed on drop.
 struct Extra(Child);
 
 impl Drop for Extra {
     fn drop(&mut self) {
-        // Gone already, which is as good.
+        // Errors mean that the process has already exited.
         drop(self.0.kill());
         drop(self.0.wait());
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_majority_is_lost_and_the_survivor_goes_on_with_every_task() -> anyhow::Result<()> {
+async fn the_survivor_of_a_lost_majority_recovers_with_every_task() -> anyhow::Result<()> {
     let mut test = harness::start(harness::options(TEPUI, 3, 2)).await?;
     let page = page(&test)?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "recovery").await?;
@@ -98,8 +99,11 @@ async fn a_majority_is_lost_and_the_survivor_goes_on_with_every_task() -> anyhow
     }
     let before = test.operator()?.get_raft(&test.cluster.masters()[0]).await?;
     let said = page.fail(COMPARE, &[])?;
-    assert!(said.contains("in use by another process"), "a running master is left alone: {said}");
-    // The survivor has to have what was acknowledged: without that the loss would be a real one.
+    assert!(
+        said.contains("in use by another process"),
+        "a running master's directory must not be touched: {said}"
+    );
+    // The survivor must have all committed entries, or acknowledged state would really be lost.
     let leader = test.cluster.wait_for_leader(PATIENCE).await?;
     let committed = test.operator()?.get_raft(&test.cluster.masters()[leader]).await?.committed_index();
     harness::eventually("the survivor's log", || async {
@@ -110,7 +114,7 @@ async fn a_majority_is_lost_and_the_survivor_goes_on_with_every_task() -> anyhow
     for master in 0..3 {
         test.cluster.kill_master(master);
     }
-    // The disk of one is gone; that of the other will come back when nobody needs it any more.
+    // One master's disk is lost; the other one returns after it is no longer needed.
     fs::remove_dir_all(test.cluster.master_dir(1))?;
 
     let survivors = page.json(COMPARE, &["--output", "json"])?;
@@ -119,7 +123,7 @@ async fn a_majority_is_lost_and_the_survivor_goes_on_with_every_task() -> anyhow
     assert!(survivors[0]["index"].as_u64() >= Some(committed), "{survivors}");
     assert_eq!(survivors[0]["tasks"], 4);
     let said = page.fail(RECOVER, &[])?;
-    assert!(said.contains("nobody is there to confirm"), "{said}");
+    assert!(said.contains("cannot confirm without a terminal"), "{said}");
     let founded = page.json(RECOVER, &["--yes", "--output", "json"])?;
     let cluster_id = founded["cluster_id"].as_str().unwrap_or_default().to_owned();
     assert_eq!(founded["former_cluster_id"], before.cluster_id());
@@ -139,15 +143,15 @@ async fn a_majority_is_lost_and_the_survivor_goes_on_with_every_task() -> anyhow
     framework.launch(vec![task("after", "true")]).await?;
     framework.wait_state("after", TaskFinished).await?;
 
-    // A master of the former cluster comes back: a stranger to the new one, and nobody follows it.
+    // A master of the former cluster returns. The new cluster rejects it, and no agent follows it.
     test.cluster.start_master(2)?;
-    harness::eventually("the refusal of the former master", || async {
+    harness::eventually("the rejection of the former master", || async {
         let log = test.cluster.log("master-1") + &test.cluster.log("master-3");
         log.contains("not to").then_some(())
     })
     .await?;
     test.wait_for_agents(2).await?;
-    // The others come in anew, with empty folders; then the recovered one is not needed any more.
+    // The other masters rejoin with empty directories; then the recovered master is no longer needed.
     test.cluster.stop_master(2, PATIENCE).await?;
     for master in [1, 2] {
         test.cluster.renew_master(master)?;
@@ -165,7 +169,7 @@ async fn a_majority_is_lost_and_the_survivor_goes_on_with_every_task() -> anyhow
     test.wait_for_agents(2).await?;
     for agent in ["agent-1", "agent-2"] {
         let log = test.cluster.log(agent);
-        assert!(log.contains(&format!("was founded anew as {cluster_id}")), "{log}");
+        assert!(log.contains(&format!("was bootstrapped again as {cluster_id}")), "{log}");
     }
     only_run(&test, &ids).await?;
     fs::write(folder.path().join("gate"), "")?;
@@ -177,7 +181,7 @@ async fn a_majority_is_lost_and_the_survivor_goes_on_with_every_task() -> anyhow
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_of_a_standby_begins_a_new_cluster() -> anyhow::Result<()> {
+async fn a_backup_from_a_standby_bootstraps_a_new_cluster() -> anyhow::Result<()> {
     let mut test = harness::start(harness::options(TEPUI, 3, 1)).await?;
     let page = page(&test)?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "restore").await?;
@@ -192,11 +196,11 @@ async fn a_backup_of_a_standby_begins_a_new_cluster() -> anyhow::Result<()> {
         (taken["index"].as_u64()? >= committed).then_some(taken)
     })
     .await?;
-    assert_ne!(taken["from"], test.cluster.masters()[leader], "a standby gave it: {taken}");
+    assert_ne!(taken["from"], test.cluster.masters()[leader], "the backup must come from a standby: {taken}");
     let file = PathBuf::from(taken["file"].as_str().unwrap_or_default());
     assert_eq!(taken["bytes"], fs::metadata(&file)?.len());
     let said = page.fail(BACKUP, &[])?;
-    assert!(said.contains("exists already"), "{said}");
+    assert!(said.contains("already exists"), "{said}");
     let verified = page.json(VERIFY, &[])?;
     for same in ["cluster_id", "index", "sha256", "bytes", "epoch"] {
         assert_eq!(verified[same], taken[same], "{same}");
@@ -204,18 +208,18 @@ async fn a_backup_of_a_standby_begins_a_new_cluster() -> anyhow::Result<()> {
     assert_eq!((&verified["tasks"], &verified["agents"]), (&1.into(), &1.into()), "{verified}");
     assert!(!folder.path().join("backup.partial").exists());
 
-    // Damage is found, and nothing is founded with it.
+    // A corrupt backup is detected, and no cluster is bootstrapped from it.
     let good = fs::read(&file)?;
     let mut bad = good.clone();
     bad[good.len() / 2] ^= 1;
     fs::write(&file, &bad)?;
     for line in [VERIFY, RESTORE] {
         let said = page.fail(line, &[])?;
-        assert!(said.contains("is damaged"), "{line}: {said}");
+        assert!(said.contains("is corrupt"), "{line}: {said}");
     }
     fs::write(&file, &good)?;
 
-    // The drill, while the real cluster works: another address, and no agent.
+    // Restore drill while the real cluster is running: a different address, and no agent.
     let restored = test.cluster.dir().join("restored");
     let ports = [(); 2].map(|()| tepui_testkit::reserve_port());
     let founded = page.json(RESTORE, &["--output", "json"])?;
@@ -223,7 +227,7 @@ async fn a_backup_of_a_standby_begins_a_new_cluster() -> anyhow::Result<()> {
     assert!(restored.join("raft").exists());
     drill(&page, &test, &ports).await?;
 
-    // In earnest. What is launched now is not in the backup, but its agent has it.
+    // Real restore. The task launched now is not in the backup, but its agent knows it.
     framework.launch(vec![marked(folder.path(), "later")]).await?;
     framework.wait_state("later", TaskRunning).await?;
     for master in 0..3 {
@@ -240,11 +244,11 @@ async fn a_backup_of_a_standby_begins_a_new_cluster() -> anyhow::Result<()> {
     framework.launch(vec![task("after", "true")]).await?;
     framework.wait_state("after", TaskFinished).await?;
 
-    // That cluster is lost too, before it had a backup of its own.
+    // The restored cluster is lost too, before it has its own backup.
     test.cluster.kill_master(0);
     fs::remove_dir_all(test.cluster.master_dir(0))?;
     let said = page.fail(RESTORE, &["--after", "yesterday's"])?;
-    assert!(said.contains("is no id of a cluster"), "{said}");
+    assert!(said.contains("is not a cluster ID"), "{said}");
     let lost = first["cluster_id"].as_str().unwrap_or_default();
     let second = page.json(RESTORE, &["--after", lost, "--output", "json"])?;
     assert_eq!(second["epoch"].as_u64(), first["epoch"].as_u64().map(|epoch| epoch + 1_000_000));
@@ -261,7 +265,7 @@ async fn a_backup_of_a_standby_begins_a_new_cluster() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A restored master beside the real cluster shows what is in the backup.
+/// Starts a restored master next to the real cluster and checks that it serves the backup's state.
 async fn drill(page: &Page, test: &TestCluster, ports: &[u16]) -> anyhow::Result<()> {
     let mut words = page.words(START)?;
     words.extend(["--ip".to_owned(), "127.0.0.1".to_owned()]);
@@ -274,6 +278,6 @@ async fn drill(page: &Page, test: &TestCluster, ports: &[u16]) -> anyhow::Result
     let tasks = client.get_tasks().await?.tasks;
     assert_eq!(tasks.len(), 1, "{tasks:?}");
     assert_eq!(client.get_agents().await?.recovered_agents.len(), 1);
-    assert_eq!(running(test).await?, ["kept"], "the real cluster does not notice");
+    assert_eq!(running(test).await?, ["kept"], "the real cluster is unaffected");
     Ok(())
 }

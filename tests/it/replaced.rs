@@ -1,5 +1,5 @@
-//! All masters are replaced, one by one, until none is left that anybody was started with. A task, a scheduler and an operator that only
-//! listens go on all the time; then every agent starts again with the list that it was started with first.
+//! Replacement of all masters, one by one, until none that clients and agents were configured with remains. A task, a
+//! scheduler and an event subscriber keep running throughout; then every agent restarts with its original master list.
 
 use std::fs;
 use std::path::Path;
@@ -13,7 +13,7 @@ use tepui_tests::harness::{self, PATIENCE, TestCluster, TestFramework, task};
 use crate::TEPUI;
 use crate::members::{done, end, join, voters, works};
 
-/// The ids of all agents that are active.
+/// Returns the sorted IDs of all active agents.
 async fn agents(operator: &Client) -> anyhow::Result<Vec<String>> {
     let agents = operator.get_agents().await?.agents;
     let active = agents.iter().filter(|agent| agent.active());
@@ -23,7 +23,7 @@ async fn agents(operator: &Client) -> anyhow::Result<Vec<String>> {
     Ok(ids)
 }
 
-/// Whether some file below the folder has this text in it.
+/// Returns whether any file under the directory contains `text`.
 fn is_written(folder: &Path, text: &str) -> bool {
     let Ok(entries) = fs::read_dir(folder) else { return false };
     entries.filter_map(Result::ok).any(|entry| {
@@ -36,7 +36,7 @@ fn is_written(folder: &Path, text: &str) -> bool {
     })
 }
 
-/// Listens to the leader's events until its leadership is over, as a program does that only wants to be told.
+/// Reads the leader's events until the stream ends, like a client that makes no other calls.
 fn listen(operator: Client) -> tokio::task::JoinHandle<anyhow::Result<()>> {
     #[expect(clippy::disallowed_methods, reason = "awaited by the test")]
     tokio::spawn(async move {
@@ -46,7 +46,7 @@ fn listen(operator: Client) -> tokio::task::JoinHandle<anyhow::Result<()>> {
     })
 }
 
-/// Removes a master, which ends by itself.
+/// Removes a master and waits for it to exit.
 async fn remove(test: &mut TestCluster, id: usize, left: &[u64]) -> anyhow::Result<()> {
     done(test, &["remove", &id.to_string()]).await?;
     let words = end(test, id - 1).await?;
@@ -55,7 +55,7 @@ async fn remove(test: &mut TestCluster, id: usize, left: &[u64]) -> anyhow::Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_masters_are_replaced_and_agents_that_start_with_the_first_list_come_back() -> anyhow::Result<()>
+async fn agents_with_the_original_master_list_reregister_after_all_masters_are_replaced() -> anyhow::Result<()>
 {
     let mut test = harness::start(harness::options(TEPUI, 3, 2)).await?;
     let first = test.cluster.masters();
@@ -70,12 +70,12 @@ async fn all_masters_are_replaced_and_agents_that_start_with_the_first_list_come
     let known = agents(&operator).await?;
     assert_eq!(known.len(), 2);
 
-    // The first to go leads.
+    // The first master to be removed is the leader.
     done(&test, &["transfer", "1"]).await?;
     join(&mut test, &[1, 2, 3, 4]).await?;
     remove(&mut test, 1, &[2, 3, 4]).await?;
     works(&mut framework, "without-1").await?;
-    // From here on the same one leads: whoever only listens sees neither a new leader nor the end of a stream.
+    // From here on the leader stays the same, so the subscriber sees neither a leader change nor the end of its stream.
     done(&test, &["transfer", "4"]).await?;
     let listening = listen(operator.clone());
     join(&mut test, &[2, 3, 4, 5]).await?;
@@ -84,9 +84,9 @@ async fn all_masters_are_replaced_and_agents_that_start_with_the_first_list_come
     join(&mut test, &[3, 4, 5, 6]).await?;
     remove(&mut test, 3, &[4, 5, 6]).await?;
     works(&mut framework, "without-3").await?;
-    assert!(!listening.is_finished(), "it listens to the fourth master all the time");
+    assert!(!listening.is_finished(), "the subscription to the fourth master stays open");
 
-    // Every agent is told, and writes it down.
+    // Every agent learns the new master list and checkpoints it.
     let last = test.cluster.masters().pop().context("the last master")?;
     for agent in 0..2 {
         let folder = test.cluster.agent_dir(agent).join("meta");
@@ -95,7 +95,7 @@ async fn all_masters_are_replaced_and_agents_that_start_with_the_first_list_come
         })
         .await?;
     }
-    // Nobody of those that the agents' flags name is left.
+    // None of the masters in the agents' flags is running.
     for address in &first {
         assert!(tokio::net::TcpStream::connect(address).await.is_err(), "{address}");
     }
@@ -109,10 +109,12 @@ async fn all_masters_are_replaced_and_agents_that_start_with_the_first_list_come
     test.wait_for_agents(2).await?;
     works(&mut framework, "again").await?;
 
-    // The one goes that has led since; the operator has heard of the others while it listened.
+    // Kill the leader. The operator client learned of the other masters while it was subscribed.
     test.cluster.kill_master(3);
-    tokio::time::timeout(PATIENCE, listening).await.context("the stream of a dead master goes on")???;
-    operator.get_agents().await.context("the operator finds the others")?;
+    tokio::time::timeout(PATIENCE, listening)
+        .await
+        .context("the stream of a killed master did not end")???;
+    operator.get_agents().await.context("find the remaining masters")?;
     let again = operator.subscribe().await?;
     assert!(test.cluster.masters()[4..].iter().any(|master| master == again.master()), "{again:?}");
     test.wait_for_agents(2).await?;
@@ -123,13 +125,13 @@ async fn all_masters_are_replaced_and_agents_that_start_with_the_first_list_come
         status.task_id.as_ref().is_some_and(|id| id.value() == "long")
             && !matches!(status.state(), TaskStaging | TaskStarting | TaskRunning)
     });
-    assert!(strange.is_none(), "the task never noticed: {strange:?}");
+    assert!(strange.is_none(), "the task was disrupted: {strange:?}");
     fs::write(&gate, "")?;
     framework.wait_state("long", TaskFinished).await?;
     assert_eq!(fs::read_to_string(&marks)?, "began\n", "it ran once");
     let other = framework.heard.iter().any(
         |event| matches!(event, Event::Subscribed { framework_id, .. } if *framework_id != framework.id),
     );
-    assert!(!other, "the scheduler stayed the same framework");
+    assert!(!other, "the framework ID changed");
     Ok(())
 }

@@ -1,5 +1,6 @@
-//! Every master is restarted while somebody writes, as `docs/operating.md` says: standbys first, the leader last, each waited for.
-//! The same with a build that can do more, and the way back that is none.
+//! Rolling restart of all masters under write load, as described in `docs/operations/masters.md`: standbys first, the
+//! leader last, waiting for each. Also a rolling upgrade to a higher feature level, which cannot be rolled back once it
+//! is complete.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,7 +21,7 @@ use crate::procedures::Page;
 const BACKUP: &str = "tepui raft backup /backup/before-upgrade --masters m1:5050,m2:5050,m3:5050";
 const ROLE: &str = "rolling";
 
-/// Sets the weight of a role to 1, 2, 3 …, one after the other, each until it is acknowledged.
+/// Background writer that sets a role's weight to 1, 2, 3, …, retrying each write until it is acknowledged.
 struct Writer {
     stop: Arc<AtomicBool>,
     acknowledged: Arc<AtomicU64>,
@@ -54,13 +55,13 @@ impl Writer {
         self.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Waits until so many more were acknowledged.
+    /// Waits until `more` further writes have been acknowledged.
     async fn goes_on(&self, more: u64) -> anyhow::Result<()> {
         let until = self.written() + more;
         harness::eventually("writes", || async { (self.written() >= until).then_some(()) }).await
     }
 
-    /// Stops, and holds the masters' word against what was acknowledged.
+    /// Stops writing and checks that the masters hold the last acknowledged value.
     async fn finish(self, client: &Client) -> anyhow::Result<u64> {
         self.stop.store(true, Ordering::Relaxed);
         self.writing.await??;
@@ -70,7 +71,7 @@ impl Writer {
         #[expect(clippy::cast_precision_loss, reason = "a test writes no 2^52 weights")]
         let expected = written as f64;
         let found = weights.iter().find(|one| one.role() == ROLE).map(WeightInfo::weight);
-        assert_eq!(found, Some(expected), "the last acknowledged write counts");
+        assert_eq!(found, Some(expected), "the last acknowledged write is visible");
         Ok(written)
     }
 }
@@ -79,7 +80,8 @@ async fn status(test: &TestCluster, master: usize) -> Option<GetRaft> {
     test.operator().ok()?.get_raft(&test.cluster.masters()[master]).await.ok()
 }
 
-/// Stops one master, changes what it is started with, starts it, and waits until it has what the leader had by then.
+/// Stops one master, changes its arguments, starts it, and waits until it has applied everything that the leader had
+/// committed by then.
 pub(crate) async fn restart(
     test: &mut TestCluster,
     master: usize,
@@ -89,7 +91,7 @@ pub(crate) async fn restart(
     change(test.cluster.master_arguments(master));
     test.cluster.start_master(master)?;
     let leader = test.cluster.wait_for_leader(PATIENCE).await?;
-    let committed = harness::eventually("the leader's word", || async {
+    let committed = harness::eventually("the leader's commit index", || async {
         Some(status(test, leader).await?.committed_index())
     })
     .await?;
@@ -99,7 +101,7 @@ pub(crate) async fn restart(
     .await
 }
 
-/// Standbys first.
+/// Returns the restart order: standbys first, the leader last.
 pub(crate) async fn order(test: &TestCluster) -> anyhow::Result<Vec<usize>> {
     let leader = test.cluster.wait_for_leader(PATIENCE).await?;
     let mut order: Vec<usize> = (0..3).filter(|master| *master != leader).collect();
@@ -108,7 +110,7 @@ pub(crate) async fn order(test: &TestCluster) -> anyhow::Result<Vec<usize>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rolling_restart_loses_nothing_and_nobody() -> anyhow::Result<()> {
+async fn a_rolling_restart_loses_no_write_task_or_agent() -> anyhow::Result<()> {
     let mut test = harness::start(harness::options(TEPUI, 3, 1)).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "rolling").await?;
     framework.launch(vec![task("long", "exec sleep 1000")]).await?;
@@ -121,7 +123,7 @@ async fn a_rolling_restart_loses_nothing_and_nobody() -> anyhow::Result<()> {
     }
     let last = order[2];
     let log = test.cluster.log(&format!("master-{}", last + 1));
-    assert!(log.contains("handed the leadership over"), "the leader was the last, and handed over:\n{log}");
+    assert!(log.contains("transferred leadership to="), "no leadership transfer in the log:\n{log}");
     writer.goes_on(5).await?;
     let written = writer.finish(&test.operator()?).await?;
     assert!(written >= 20, "{written}");
@@ -132,14 +134,14 @@ async fn a_rolling_restart_loses_nothing_and_nobody() -> anyhow::Result<()> {
         status.task_id.as_ref().is_some_and(|id| id.value() == "long")
             && !matches!(status.state(), TaskStarting | TaskRunning)
     });
-    assert_eq!(spurious.count(), 0, "the task never noticed");
+    assert_eq!(spurious.count(), 0, "the task was disrupted");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_level_rises_with_the_last_master_and_there_is_no_way_back() -> anyhow::Result<()> {
+async fn the_feature_level_rises_with_the_last_master_and_prevents_a_rollback() -> anyhow::Result<()> {
     let mut options = harness::options(TEPUI, 3, 1);
-    // What stands for the older build.
+    // This flag simulates the older build.
     options.master_args.extend(["--feature-level".to_owned(), "0".to_owned()]);
     let mut test = harness::start(options).await?;
     let masters = test.cluster.masters().join(",");
@@ -160,17 +162,18 @@ async fn the_level_rises_with_the_last_master_and_there_is_no_way_back() -> anyh
         levels.sort_unstable();
         anyhow::Ok((status.cluster_feature_level(), levels))
     };
-    // A master that starts may find on its disk all that is committed, before the leader has heard what it can do now.
+    // A restarted master may already have all committed entries on disk before the leader learns its new feature level.
     let stays_at_zero = async |test: &TestCluster, expected: &[u32]| {
         let heard = || async { levels(test).await.ok().filter(|(_, heard)| heard == expected) };
-        let (level, _) = harness::eventually(&format!("masters of the levels {expected:?}"), heard).await?;
-        assert_eq!(level, 0, "one of them is older");
+        let (level, _) =
+            harness::eventually(&format!("masters at feature levels {expected:?}"), heard).await?;
+        assert_eq!(level, 0, "one master is still on the older build");
         anyhow::Ok(())
     };
     for (number, master) in order.iter().enumerate() {
         writer.goes_on(5).await?;
         if number == 1 {
-            // There is a way back as long as one of them is older.
+            // A rollback is possible as long as one master is still on the older build.
             restart(&mut test, order[0], |arguments| {
                 arguments.extend(["--feature-level".to_owned(), "0".to_owned()]);
             })
@@ -199,15 +202,15 @@ async fn the_level_rises_with_the_last_master_and_there_is_no_way_back() -> anyh
     test.cluster.stop_master(victim, PATIENCE).await?;
     test.cluster.master_arguments(victim).extend(["--feature-level".to_owned(), "0".to_owned()]);
     test.cluster.start_master(victim)?;
-    harness::eventually("the end of the older build", || {
+    harness::eventually("the older build to exit", || {
         let ended = test.cluster.master_has_ended(victim);
         async move { ended.then_some(()) }
     })
     .await?;
     let log = test.cluster.log(&format!("master-{}", victim + 1));
-    let words = format!("the cluster is at feature level {FEATURE_LEVEL}, this build can only do 0");
+    let words = format!("the cluster is at feature level {FEATURE_LEVEL}, this build supports only 0");
     assert!(log.rsplit("--- start of").next().is_some_and(|log| log.contains(&words)), "{log}");
-    // Its folder is as it was.
+    // The failed start left its directory intact.
     newer(test.cluster.master_arguments(victim));
     restart(&mut test, victim, |_| {}).await?;
     Ok(())

@@ -1,4 +1,5 @@
-//! Savepoints by command, of a stream whose driver the masters supervise: one job stops, another one goes on, and every record counts once.
+//! Savepoint commands on a supervised stream: one job stops, another resumes from its savepoint, and every record is
+//! counted once.
 
 use std::path::Path;
 
@@ -13,7 +14,7 @@ use tepui_tests::harness;
 use crate::TEPUI;
 use crate::drivers::tepui;
 
-/// The number of the last committed batch.
+/// Returns the number of the last committed batch.
 async fn batch(operator: &Client, job: &str) -> u64 {
     let Ok(found) = operator.state_get(job, "stream").await else { return 0 };
     let register: Value = serde_json::from_slice(found.value()).unwrap_or_default();
@@ -25,7 +26,8 @@ async fn beyond(operator: &Client, job: &str, wanted: u64) -> anyhow::Result<()>
     harness::eventually(&what, || async { (batch(operator, job).await > wanted).then_some(()) }).await
 }
 
-/// Writes the description of the same job under another name, with folders of its own. Its output lies below that of the first.
+/// Writes a job file for the same job under another name, with its own directories. Its output is below that of the
+/// first job.
 fn renamed(files: &demo::Files, folder: &Path, name: &str) -> anyhow::Result<String> {
     let path = |path: std::path::PathBuf| toml::Value::String(path.display().to_string());
     let changes = [
@@ -39,7 +41,7 @@ fn renamed(files: &demo::Files, folder: &Path, name: &str) -> anyhow::Result<Str
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_stops_and_goes_on_under_another_name() -> anyhow::Result<()> {
+async fn a_stream_stops_and_resumes_under_another_name() -> anyhow::Result<()> {
     let test = harness::start(harness::options(TEPUI, 1, 2)).await?;
     let (masters, operator) = (test.cluster.masters(), test.operator()?);
     let folder = tempfile::tempdir()?;
@@ -57,9 +59,13 @@ async fn a_stream_stops_and_goes_on_under_another_name() -> anyhow::Result<()> {
     let refused = tepui(&masters, &["submit", "--replace", &other.display().to_string()]).await.unwrap_err();
     assert!(refused.to_string().contains("differs in `window`"), "{refused}");
     tepui(&masters, &["stream", "stop", "flights", "--savepoint", "/proc/x/y"]).await.unwrap_err();
-    assert_eq!(operator.get_drivers(Some("flights")).await?[0].generation(), 1, "it was left alone");
+    assert_eq!(
+        operator.get_drivers(Some("flights")).await?[0].generation(),
+        1,
+        "the driver was not restarted"
+    );
 
-    // The job runs on, and gets the same description again.
+    // Replace the running job with the same spec, taking a savepoint.
     tepui(&masters, &["submit", "--replace", "--savepoint", &live, &job]).await?;
     let before = batch(&operator, "flights").await;
     beyond(&operator, "flights", before).await?;
@@ -71,17 +77,17 @@ async fn a_stream_stops_and_goes_on_under_another_name() -> anyhow::Result<()> {
     let refused = tepui(&masters, &["submit", &job, "--from", &last]).await.unwrap_err().to_string();
     assert!(refused.contains("flights has a position already"), "{refused}");
     let again = renamed(&files, folder.path(), "again")?;
-    // No agent has room for it, so it gets another description before it has begun.
+    // No agent can fit the driver, so the job is replaced before it has started.
     tepui(&masters, &["submit", &again, "--from", &last, "--resources", "cpus:1000;mem:64"]).await?;
     tepui(&masters, &["submit", "--replace", &again]).await?;
-    harness::eventually("end of the stream", || async {
+    harness::eventually("the stream to finish", || async {
         let drivers = operator.get_drivers(Some("again")).await.ok()?;
         drivers.first().is_some_and(|driver| driver.state() == DriverState::DriverFinished).then_some(())
     })
     .await?;
-    assert_eq!(batch(&operator, "flights").await, stopped, "the first one rests");
+    assert_eq!(batch(&operator, "flights").await, stopped, "the first job stays stopped");
     let count = demo::recount(&files.input, &files.output)?;
-    assert!(count.agrees(), "{} lost, {} twice: {:?}", count.lost, count.duplicated, count.differences);
+    assert!(count.agrees(), "{} lost, {} duplicated: {:?}", count.lost, count.duplicated, count.differences);
     assert_eq!(count.records_in, demo::RECORDS);
     Ok(())
 }

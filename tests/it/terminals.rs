@@ -1,5 +1,5 @@
-//! `tepui exec` and `tepui attach` as somebody at a terminal meets them: every key and every change of size goes to the container, and the
-//! terminal is left as it was found.
+//! `tepui exec` and `tepui attach` on a real pseudo-terminal: keystrokes and window size changes reach the container,
+//! and the terminal modes are restored on exit.
 
 use std::fs::File;
 use std::future::ready;
@@ -18,21 +18,21 @@ use tokio::process::{Child, Command};
 
 use crate::TEPUI;
 
-/// The other side of [`Seat::converse`]; Ctrl-C ends it afterwards.
+/// Script that responds to [`Seat::converse`] and then runs until Ctrl-C.
 const PARTNER: &str = r#"read word; echo "$word at $(stty size)"
 until [ "$(stty size)" = "50 132" ]; do sleep 0.05; done
 trap 'exit 7' INT; echo resized; while :; do sleep 0.05; done"#;
 
-/// A task with a terminal of its own.
+/// Returns a task with its own terminal.
 pub(crate) fn at_terminal(id: &str, line: &str) -> v1::TaskInfo {
     let (kind, tty_info) = (Some(v1::container_info::Type::Mesos as i32), Some(v1::TtyInfo::default()));
     let container = Some(v1::ContainerInfo { r#type: kind, tty_info, ..v1::ContainerInfo::default() });
     v1::TaskInfo { container, ..task(id, line) }
 }
 
-/// A pseudo-terminal with one command of ours at it.
+/// A `tepui` command running on a pseudo-terminal.
 struct Seat {
-    /// Keyboard and screen.
+    /// The master side, which acts as keyboard and screen.
     ours: File,
     theirs: File,
     modes_before: String,
@@ -40,7 +40,7 @@ struct Seat {
 }
 
 impl Seat {
-    /// Starts the command, and waits until it has made the terminal raw.
+    /// Starts the command and waits until it has put the terminal into raw mode.
     async fn take(masters: &[String], words: &[&str]) -> anyhow::Result<Self> {
         let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
         let ours = File::from(openpt(flags)?);
@@ -49,7 +49,7 @@ impl Seat {
         resize(&ours, 31, 97)?;
         let theirs = File::from(ioctl_tiocgptpeer(&ours, flags)?);
         let modes_before = modes(&theirs)?;
-        // Only of its controlling terminal does a process get signals.
+        // A process receives terminal signals only from its controlling terminal.
         let command = Command::new("setsid")
             .args(["--ctty", TEPUI])
             .args(words)
@@ -72,7 +72,7 @@ impl Seat {
         self.see("resized\r\n").await.map(drop)
     }
 
-    /// Returns what comes on the screen until this text is there.
+    /// Reads the screen until it contains `text`, and returns what was read.
     async fn see(&mut self, text: &str) -> anyhow::Result<String> {
         let mut screen = String::new();
         let seen = eventually(text, || {
@@ -83,7 +83,7 @@ impl Seat {
         Ok(screen)
     }
 
-    /// Returns the exit code of the command, which has to have restored the terminal.
+    /// Waits for the command to exit, checks that it restored the terminal, and returns its exit code.
     async fn leave(mut self) -> anyhow::Result<Option<i32>> {
         let status = tokio::time::timeout(PATIENCE, self.command.wait()).await??;
         assert_eq!(modes(&self.theirs)?, self.modes_before, "after {status}");
@@ -100,7 +100,7 @@ fn resize(terminal: &File, ws_row: u16, ws_col: u16) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_and_sizes_are_passed_on_and_the_terminal_is_restored() -> anyhow::Result<()> {
+async fn keys_and_window_sizes_are_forwarded_and_the_terminal_is_restored() -> anyhow::Result<()> {
     let mut test = harness::start(harness::options(TEPUI, 1, 1)).await?;
     let masters = test.cluster.masters();
     let mut framework = TestFramework::subscribe(masters.clone(), "screens").await?;
@@ -111,7 +111,7 @@ async fn keys_and_sizes_are_passed_on_and_the_terminal_is_restored() -> anyhow::
     let mut seat = Seat::take(&masters, &["attach", "partner"]).await?;
     seat.converse().await?;
     seat.ours.write_all(b"\x10\x11")?;
-    seat.see("left; the task goes on\r\n").await?;
+    seat.see("detached; the task is still running\r\n").await?;
     assert_eq!(seat.leave().await?, Some(0));
 
     let mut seat = Seat::take(&masters, &["exec", "partner", "--", "sh", "-c", PARTNER]).await?;
@@ -121,7 +121,10 @@ async fn keys_and_sizes_are_passed_on_and_the_terminal_is_restored() -> anyhow::
 
     for command in ["exec", "attach"] {
         let seat = Seat::take(&masters, &[command, "idle"]).await?;
-        kill(Pid::from_raw(seat.command.id().context("it runs")?.cast_signed()), Signal::SIGTERM)?;
+        kill(
+            Pid::from_raw(seat.command.id().context("the command has exited")?.cast_signed()),
+            Signal::SIGTERM,
+        )?;
         assert_eq!(seat.leave().await?, Some(130), "{command}");
     }
 

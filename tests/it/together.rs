@@ -1,5 +1,5 @@
-//! Several calls of a framework in one request, by hand and over real sockets: the leading master says that it takes them, carries out those that are
-//! right, and names the one that is not.
+//! Batched scheduler calls over real sockets: the leading master advertises its batch limit, executes the valid calls
+//! of a request, and reports the invalid one.
 
 use anyhow::Context;
 use reqwest::header::CONTENT_TYPE;
@@ -9,7 +9,7 @@ use tepui_tests::harness;
 
 use crate::TEPUI;
 
-/// A stream in JSON.
+/// A RecordIO stream of JSON records.
 struct Records {
     response: reqwest::Response,
     decoder: Decoder,
@@ -20,7 +20,7 @@ impl Records {
         Records { response, decoder: Decoder::new(1 << 20) }
     }
 
-    /// The next record that `pick` takes.
+    /// Waits for the next record for which `pick` returns `Some`.
     async fn wait<T>(&mut self, what: &str, pick: impl Fn(&Value) -> Option<T>) -> anyhow::Result<T> {
         let found = async {
             loop {
@@ -38,7 +38,7 @@ impl Records {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_that_travel_together_are_carried_out_in_one_request() -> anyhow::Result<()> {
+async fn batched_calls_are_executed_in_one_request() -> anyhow::Result<()> {
     let test = harness::start(harness::options(TEPUI, 1, 1)).await?;
     let master = test.cluster.masters()[0].clone();
     let client = reqwest::Client::builder().no_proxy().build()?;
@@ -65,7 +65,7 @@ async fn calls_that_travel_together_are_carried_out_in_one_request() -> anyhow::
     let answer = post("/tepui/v1/scheduler", body).header("mesos-stream-id", stream_id).send().await?;
     assert_eq!(answer.status(), 200);
     let told: Value = serde_json::from_str(&answer.text().await?)?;
-    let outcomes = told["outcomes"].as_array().context("what became of the calls")?;
+    let outcomes = told["outcomes"].as_array().context("no outcomes in the response")?;
     assert_eq!(outcomes.len(), 1, "{told}");
     assert_eq!((&outcomes[0]["index"], &outcomes[0]["status"]), (&json!(1), &json!(400)), "{told}");
     let update = |event: &Value| event["update"]["status"]["task_id"]["value"].as_str().map(str::to_owned);

@@ -1,5 +1,6 @@
-//! Scenario 16: a master that asks for credentials, in each of its three realms. It is a master of its own: the shared clusters ask
-//! nobody.
+//! Scenario 16: HTTP authentication in each of the master's three realms.
+//!
+//! The scenario starts its own master, because the shared clusters do not require authentication.
 
 use anyhow::Context as _;
 use bytes::Bytes;
@@ -14,7 +15,7 @@ use crate::conformance::wire::messages::{Named, framework_id, lasting, of, subsc
 use crate::conformance::wire::{SCHEDULER, Stream, next_in_time};
 use crate::conformance::{Context, PATIENCE};
 
-/// Paths that are protected, and the end of their realm's name.
+/// Method, path and realm suffix of the protected endpoints.
 const PROTECTED: [(&str, &str, &str); 11] = [
     ("POST", SCHEDULER, "scheduler"),
     ("POST", "/master/api/v1/scheduler", "scheduler"),
@@ -29,7 +30,7 @@ const PROTECTED: [(&str, &str, &str); 11] = [
     ("GET", "/files/debug", "readonly"),
 ];
 
-/// One master that knows alice and bob.
+/// Starts a master with credentials for alice and bob.
 async fn guarded(cx: &Context) -> anyhow::Result<(LocalCluster, String)> {
     let credentials = cx.scratch("credentials");
     let json = serde_json::json!({ "credentials": [
@@ -55,7 +56,7 @@ async fn guarded(cx: &Context) -> anyhow::Result<(LocalCluster, String)> {
     cluster.wait_for_leader(PATIENCE).await?;
     let master = cluster.masters().into_iter().next().context("no master")?;
     let shown = authorization("alice", "open:sesame");
-    cx.eventually("a master that serves", async || {
+    cx.eventually("a serving master", async || {
         let headers = [("authorization", shown.as_str())];
         let answer = cx.http.send("GET", &master, "/state", &headers, Bytes::new()).await.ok()?;
         (answer.status == 200).then_some(())
@@ -72,7 +73,7 @@ pub(crate) async fn realms(cx: &mut Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Nobody comes in without the right pair, and nobody is kept out of what is open.
+/// Checks that protected endpoints require valid credentials and that open endpoints require none.
 async fn strangers(cx: &Context, master: &str) -> anyhow::Result<()> {
     let alice = authorization("alice", "open:sesame");
     let wrong = [
@@ -96,7 +97,7 @@ async fn strangers(cx: &Context, master: &str) -> anyhow::Result<()> {
             );
         }
         let answer = cx.http.send(method, master, path, &[("authorization", &alice)], Bytes::new()).await?;
-        // An empty body is wrong in its own way, but whoever sends it has come in.
+        // A POST with an empty body is invalid, but 400 shows that it passed authentication.
         anyhow::ensure!(answer.status == if method == "GET" { 200 } else { 400 }, "{path}: {answer:?}");
     }
     for (path, status) in [("/health", 200), ("/version", 200), ("/redirect", 307), ("/nothing", 404)] {
@@ -112,12 +113,12 @@ async fn open(cx: &Context, master: &str, who: &str, call: &Call) -> anyhow::Res
     Ok((stream, first.subscribed.unwrap_or_default().framework_id.named().to_owned()))
 }
 
-/// A framework belongs to whom it came with.
+/// Checks that a framework is bound to the principal that subscribed it.
 async fn principals(cx: &Context, master: &str) -> anyhow::Result<()> {
     let alice = authorization("alice", "open:sesame");
     let bob = authorization("bob", "other");
     let named = FrameworkInfo { principal: Some("bob".to_owned()), ..lasting("named") };
-    // SUBSCRIBE without credentials gets no stream; with another principal than its own it is wrong.
+    // SUBSCRIBE is rejected without credentials, and if it names a principal other than the authenticated one.
     let call = subscribe(named.clone());
     cx.http.post(master, SCHEDULER, &[], &call).await?.refuses(401)?;
     cx.http
@@ -144,7 +145,7 @@ async fn principals(cx: &Context, master: &str) -> anyhow::Result<()> {
     let headers = [("mesos-stream-id", stream_id.as_str())];
     cx.http.post(master, SCHEDULER, &headers, &revive).await?.refuses(401)?;
 
-    // The operator API and its forms: without a header nobody ends anything.
+    // Teardown requires credentials, both in the operator API and at the form endpoint.
     let teardown = master::Call {
         r#type: Some(master::call::Type::Teardown as i32),
         teardown: Some(master::call::Teardown { framework_id: Some(framework_id(&id)) }),

@@ -1,4 +1,4 @@
-//! Scenarios 17, 18, 22: where requests go that a standby must not answer, and the operator API's outer form.
+//! Scenarios 17, 18, 22: redirects from standbys to the leader, and request handling in the operator API.
 
 use bytes::Bytes;
 use tepui_proto::MediaType;
@@ -10,7 +10,7 @@ use crate::conformance::Context;
 use crate::conformance::wire::SCHEDULER;
 use crate::conformance::wire::messages::{info, subscribe};
 
-/// Paths that only the leading master answers.
+/// Paths that only the leading master serves.
 const REDIRECTED: [&str; 13] = [
     "/api/v1/scheduler",
     "/api/v1",
@@ -27,7 +27,7 @@ const REDIRECTED: [&str; 13] = [
     "/state.json",
 ];
 
-/// Paths that every master answers.
+/// Paths that every master serves.
 const LOCAL: [&str; 12] = [
     "/health",
     "/version",
@@ -48,7 +48,7 @@ pub(crate) async fn followers(cx: &mut Context) -> anyhow::Result<()> {
     let masters = cx.cluster.masters();
     for follower in masters.iter().filter(|master| **master != leader) {
         for path in REDIRECTED {
-            // An empty POST is a probe of some clients, and nothing is examined before the leadership.
+            // Some clients probe with an empty POST, so leadership is checked before the request is validated.
             for method in ["GET", "POST"] {
                 let answer = cx.http.send(method, follower, path, &[], Bytes::new()).await?.expect(307)?;
                 let expected = format!("//{leader}{path}");
@@ -66,7 +66,7 @@ pub(crate) async fn followers(cx: &mut Context) -> anyhow::Result<()> {
             cx.http.get(follower, path).await?.expect(200)?;
         }
     }
-    // A standby without anybody to follow.
+    // A standby without a leader responds with 503.
     let lonely = masters.iter().find(|master| **master != leader).cloned().unwrap_or_default();
     for (index, master) in masters.iter().enumerate() {
         if *master != lonely {
@@ -101,7 +101,7 @@ pub(crate) async fn redirect_endpoint(cx: &mut Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Reads without parameters, and whether the answer has the member of that name.
+/// A read call without parameters, and a check that the response has the corresponding field.
 type Read = (Type, fn(&Response) -> bool);
 
 const READS: [Read; 14] = [
@@ -125,17 +125,17 @@ pub(crate) async fn operator_calls(cx: &mut Context) -> anyhow::Result<()> {
     let master = cx.leader().await?;
     let (media, path) = (cx.media, "/api/v1");
     for (kind, fits) in READS {
-        // The form of the answer (type, length) is checked where it is decoded.
+        // The response's content type and length are checked when it is decoded.
         let answer = cx.http.ask(&master, kind).await?;
         let name = kind.as_str_name();
         anyhow::ensure!(fits(&answer), "{name}: {answer:?}");
         anyhow::ensure!(
             answer.r#type().as_str_name() == name,
-            "{name} was answered by {:?}",
+            "{name} got a response of type {:?}",
             answer.r#type()
         );
     }
-    // The other encoding may be asked for.
+    // A client may request the other encoding.
     let call = master::Call { r#type: Some(Type::GetHealth as i32), ..Default::default() };
     let other = if media == MediaType::Json { MediaType::Protobuf } else { MediaType::Json };
     let headers = [("content-type", media.as_str()), ("accept", other.as_str())];
@@ -185,13 +185,13 @@ pub(crate) async fn operator_calls(cx: &mut Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The level of the log is raised for a while, and falls back by itself.
+/// Checks that a raised logging level reverts after its duration.
 async fn logging_level(cx: &Context, master: &str) -> anyhow::Result<()> {
     let level = async || {
         let answer = cx.http.ask(master, Type::GetLoggingLevel).await?;
         anyhow::Ok(answer.get_logging_level.unwrap_or_default().level())
     };
-    anyhow::ensure!(level().await? == 0, "the level at the start");
+    anyhow::ensure!(level().await? == 0, "the initial logging level is not 0");
     let duration = Some(tepui_proto::v1::DurationInfo { nanoseconds: Some(500_000_000) });
     let set = master::call::SetLoggingLevel { level: Some(1), duration };
     let call = master::Call {
@@ -200,5 +200,5 @@ async fn logging_level(cx: &Context, master: &str) -> anyhow::Result<()> {
         ..Default::default()
     };
     cx.http.post(master, "/api/v1", &[], &call).await?.expect(202)?.empty()?;
-    cx.eventually("the level as it was", async || (level().await.ok()? == 0).then_some(())).await
+    cx.eventually("the original logging level", async || (level().await.ok()? == 0).then_some(())).await
 }

@@ -1,4 +1,4 @@
-//! Scenarios 1–5, 7–10, 15, 19: what is examined before a call is understood, and the form of what comes back.
+//! Scenarios 1–5, 7–10, 15, 19: validation of scheduler API requests, and the format of responses.
 
 use bytes::Bytes;
 use tepui_proto::MediaType;
@@ -92,7 +92,7 @@ pub(crate) async fn accept_header(cx: &mut Context) -> anyhow::Result<()> {
     for (accept, expected) in cases.chain(protobuf.map(|accept| (accept, MediaType::Protobuf))) {
         let mut headers = vec![("content-type", cx.media.as_str())];
         headers.extend(accept.map(|accept| ("accept", accept)));
-        // The type of the answer is checked where the stream is opened.
+        // The response's content type is checked when the stream is opened.
         let mut stream = cx.http.open_raw(&master, SCHEDULER, &headers, body.clone(), expected).await?;
         let first: Option<v1::scheduler::Event> = stream.next().await?;
         anyhow::ensure!(first.is_some_and(|event| event.subscribed.is_some()), "{accept:?}: no SUBSCRIBED");
@@ -162,7 +162,7 @@ pub(crate) async fn unknown_and_disconnected(cx: &mut Context) -> anyhow::Result
 pub(crate) async fn tolerant_json(cx: &mut Context) -> anyhow::Result<()> {
     let kind = [("content-type", "application/json")];
     let master = cx.leader().await?;
-    // Unset fields as null, unknown fields at every depth, a number as text, one value instead of a list.
+    // Accepted: null for unset fields, unknown fields at any depth, a number as a string, a single value for a list.
     let odd = r#"{"type":"SUBSCRIBE","framework_id":null,"accept":null,"made_up":{"x":[1,{"y":null}]},
         "subscribe":{"credentials":{"principal":"p"},"suppressed_roles":null,"framework_info":{"user":"root","name":"odd",
         "id":null,"roles":null,"failover_timeout":"1.5","checkpoint":"true","webui_url":null,"labels":null,
@@ -173,7 +173,7 @@ pub(crate) async fn tolerant_json(cx: &mut Context) -> anyhow::Result<()> {
     let known = cx.frameworks().await?.pop().and_then(|one| one.framework_info).unwrap_or_default();
     anyhow::ensure!(known.failover_timeout() == 1.5 && known.checkpoint(), "{known:?}");
     anyhow::ensure!(known.capabilities.len() == 1, "{known:?}");
-    // An enum is a name; camel case is an unknown field, so the required one is missing.
+    // Enum values must be names. A camel-case key is an unknown field, so the required field is missing.
     let refused = [
         r#"{"type":1,"subscribe":{"framework_info":{"user":"u","name":"n"}}}"#,
         r#"{"type":"SUBSCRIBE","subscribe":{"frameworkInfo":{"user":"u","name":"n"}}}"#,
@@ -183,7 +183,7 @@ pub(crate) async fn tolerant_json(cx: &mut Context) -> anyhow::Result<()> {
     for body in refused {
         cx.post_raw(&kind, body).await?.refuses(400)?;
     }
-    // Each kind of wrong value of the mapping, and the field that the answer names.
+    // Each kind of invalid value in the JSON mapping, with the field that the error must name.
     let named = [
         (r#"{"type":"NO_CALL","framework_id":{"value":"f"}}"#, "type"),
         (r#"{"type":null,"framework_id":{"value":"f"}}"#, "type"),
@@ -241,14 +241,14 @@ pub(crate) async fn tolerant_json(cx: &mut Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Text beyond ASCII, which some clients measure in characters.
+/// Non-ASCII text, whose length some clients measure in characters.
 const NAME: &str = "Überprüfung 測試 🜁";
 
 pub(crate) async fn record_per_chunk(cx: &mut Context) -> anyhow::Result<()> {
     let media = cx.media;
     // Two roles: at least four offers in two or more events besides SUBSCRIBED and HEARTBEAT.
     let body = wire::encode(media, &subscribe(in_roles(info(NAME), &["a", "b"])));
-    // Streams are not compressed, whoever could unpack them.
+    // Streams are not compressed, even if the client accepts gzip.
     let headers = [
         ("Content-Type", media.as_str()),
         ("Accept", media.as_str()),
@@ -282,7 +282,7 @@ pub(crate) async fn record_per_chunk(cx: &mut Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Used by other groups: a call of this framework that its master must not take.
+/// Sends a call of this framework that the master must reject with `status`. Used by other scenario groups.
 pub(crate) async fn must_refuse(framework: &Framework, call: Call, status: u16) -> anyhow::Result<()> {
     let call = Call { framework_id: Some(framework_id(&framework.id)), ..call };
     framework.post(&call).await?.expect(status)?;

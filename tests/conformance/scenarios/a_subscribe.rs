@@ -1,4 +1,4 @@
-//! Scenarios 6, 11–14: how a subscription begins, and how it is refused inside its stream.
+//! Scenarios 6, 11–14: the first events of a subscription, and its rejection with an ERROR event.
 
 use tepui_proto::v1;
 use tepui_proto::v1::framework_info::capability::Type::MultiRole;
@@ -38,7 +38,7 @@ pub(crate) async fn first_events(cx: &mut Context) -> anyhow::Result<()> {
     anyhow::ensure!(address.port.map(|port| port.to_string()).as_deref() == Some(port), "{leader:?}");
     anyhow::ensure!(leader.port.is_some_and(|own| own.to_string() == port), "{leader:?}");
     anyhow::ensure!(leader.pid.as_deref() == Some(&format!("master@{master}")), "{leader:?}");
-    // Clients take the version apart into numbers.
+    // Clients parse the version as numbers.
     let version = leader.version.unwrap_or_default();
     let numeric =
         version.split('.').count() == 3 && version.split('.').all(|part| part.parse::<u32>().is_ok());
@@ -70,14 +70,14 @@ pub(crate) async fn contradicting_roles(cx: &mut Context) -> anyhow::Result<()> 
     let roles = |info| v1::FrameworkInfo { roles: vec!["two".to_owned()], ..info };
     let cases = [
         ("role with MULTI_ROLE", role(able(info("x"), &[MultiRole]))),
-        ("role beside roles", role(in_roles(info("x"), &["two"]))),
+        ("both role and roles", role(in_roles(info("x"), &["two"]))),
         ("roles without MULTI_ROLE", roles(info("x"))),
-        ("a role twice", in_roles(info("x"), &["two", "three", "two"])),
+        ("a duplicate role", in_roles(info("x"), &["two", "three", "two"])),
     ];
     for (what, info) in cases {
         cx.refused(&subscribe(info)).await.map_err(|error| error.context(what))?;
     }
-    // Suppressed roles are among the subscribed ones.
+    // Suppressed roles must be a subset of the subscribed roles.
     let mut call = subscribe(in_roles(info("x"), &["two"]));
     call.subscribe.get_or_insert_default().suppressed_roles = vec!["three".to_owned()];
     cx.refused(&call).await.map_err(|error| error.context("a suppressed role that is not subscribed"))?;

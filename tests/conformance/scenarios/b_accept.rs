@@ -1,4 +1,4 @@
-//! Scenarios 30, 42–45: offers that are used together, wrongly, too late, or to the last thousandth.
+//! Scenarios 30, 42–45: ACCEPT with combined, invalid and stale offers, and rounding of scalar resources.
 
 use tepui_proto::v1;
 use tepui_proto::v1::TaskState;
@@ -13,7 +13,7 @@ use crate::conformance::wire::messages::{
     task,
 };
 
-/// The task with the agent of this offer.
+/// Assigns the task to the agent of this offer.
 fn on(offer: &v1::Offer, task: v1::TaskInfo) -> v1::TaskInfo {
     v1::TaskInfo { agent_id: offer.agent_id.clone(), ..task }
 }
@@ -30,7 +30,7 @@ pub(crate) async fn error_returns_offer(cx: &mut Context) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Brings about two offers of one agent.
+/// Obtains two outstanding offers for the same agent.
 async fn two_of_one_agent(framework: &mut Framework) -> anyhow::Result<(v1::Offer, v1::Offer)> {
     let whole = framework.offer().await?;
     let agent = whole.agent_id.named().to_owned();
@@ -54,7 +54,7 @@ pub(crate) async fn combined_offers(cx: &mut Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Sends an ACCEPT that is wrong as a whole, and checks what becomes of its task.
+/// Sends an ACCEPT with invalid offers and checks the resulting state of its task.
 async fn lost(
     framework: &mut Framework,
     id: &str,
@@ -82,7 +82,7 @@ pub(crate) async fn invalid_combinations(cx: &mut Context) -> anyhow::Result<()>
         let mut framework = cx.subscribe(who).await?;
         let offers = framework.offers_of_agents(2).await?;
         lost(&mut framework, "across", &[&offers[0], &offers[1]], expected).await?;
-        // What was named wrongly comes back in new offers.
+        // The resources of the misused offers are offered again.
         let offers = framework.offers_of_agents(2).await?;
         lost(&mut framework, "twice", &[&offers[0], &offers[0]], expected).await?;
         let again = framework.offer_of(offers[0].agent_id.named()).await?;
@@ -95,7 +95,8 @@ pub(crate) async fn invalid_combinations(cx: &mut Context) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Two offers of one agent for different roles, brought about by a task that ends while the rest is offered.
+/// Combines two offers of one agent for different roles. The second offer comes from killing a task while the agent's
+/// other resources are on offer.
 async fn different_roles(cx: &Context, framework: &mut Framework, expected: TaskState) -> anyhow::Result<()> {
     let role = |offer: &v1::Offer| {
         offer.allocation_info.as_ref().map(|one| one.role().to_owned()).unwrap_or_default()
@@ -124,17 +125,17 @@ pub(crate) async fn stale_offers(cx: &mut Context) -> anyhow::Result<()> {
     let offer = framework.offer().await?;
     framework.decline(&offer, 0.0).await?;
     let fresh = framework.offer_of(offer.agent_id.named()).await?;
-    // Declining what is gone, or what never was, is no error.
+    // Declining a stale or unknown offer is not an error.
     framework.decline(&offer, 3_600.0).await?;
     let invented = v1::Offer { id: Some(offer_id("made-up-O1")), ..offer.clone() };
     framework.call(decline(&[&invented, &offer], None)).await?;
     lost(&mut framework, "stale", &[&offer], TaskState::TaskLost).await?;
-    // One stale offer spoils the call; the good one is returned.
+    // One stale offer invalidates the call; the valid offer's resources are offered again.
     lost(&mut framework, "mixed", &[&fresh, &offer], TaskState::TaskLost).await?;
     let again = framework.offer_of(offer.agent_id.named()).await?;
     framework.launch_on(&again, vec![task("good", "true")]).await?;
     framework.state("good", TaskState::TaskFinished).await?;
-    // Nobody can use another framework's offer.
+    // A framework cannot use another framework's offer.
     let mut other = cx.subscribe(info("thief")).await?;
     let mine = framework.offers_of_agents(1).await?.remove(0);
     lost(&mut other, "stolen", &[&mine], TaskState::TaskLost).await?;
@@ -147,7 +148,7 @@ pub(crate) async fn rounding(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(info("rounds")).await?;
     let offer = framework.offer().await?;
     let agent = offer.agent_id.named().to_owned();
-    // Leaves exactly 0.3 CPUs, of which 0.1 and 0.2 fit, although their sum as doubles is more.
+    // Leaves exactly 0.3 CPUs. Both 0.1 and 0.2 fit, although their floating-point sum is larger.
     let mut most = on(&offer, sized(sleeper("most"), AGENT.0 - 0.3, 64.0));
     most.resources.push(scalar("gpus", 0.0));
     framework.call(accept(&[&offer], vec![launch(vec![most])])).await?;
@@ -165,7 +166,7 @@ pub(crate) async fn rounding(cx: &mut Context) -> anyhow::Result<()> {
     framework.state("fifth", TaskState::TaskRunning).await?;
     let status = framework.state("more", TaskState::TaskError).await?;
     anyhow::ensure!(status.reason() == Reason::TaskInvalid, "{status:?}");
-    // Less than half a thousandth is nothing.
+    // Amounts below 0.0005 round to zero.
     let other = framework.offer().await?;
     let mut nothing = sized(sleeper("nothing"), 0.0004, 32.0);
     nothing.resources.truncate(1);

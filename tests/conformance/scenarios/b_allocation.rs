@@ -1,4 +1,5 @@
-//! Scenarios 34, 37–39, 41, 110: weights, what hides agents from frameworks, and what only some of them are offered.
+//! Scenarios 34, 37–39, 41, 110: weights, capabilities, regions, the agent whitelist, offer constraints and
+//! oversubscription.
 
 use std::collections::BTreeMap;
 
@@ -27,17 +28,17 @@ pub(crate) async fn weights(cx: &mut Context) -> anyhow::Result<()> {
         frameworks.push(cx.subscribe(in_roles(info(role), &[role])).await?);
     }
     let mut counts = [0_usize; 2];
-    // Each takes a tenth of a CPU of what it is offered and gives the rest back.
+    // Each framework uses 0.1 CPUs of an offer and returns the rest.
     for round in 0..18 {
         let (whose, offer) = next_of(&mut frameworks).await?;
         counts[whose] += 1;
         frameworks[whose].launch_on(&offer, vec![sized(sleeper(&format!("t{round}")), 0.1, 32.0)]).await?;
     }
-    anyhow::ensure!(counts[0].abs_diff(6) <= 1, "one to two, not {counts:?}");
+    anyhow::ensure!(counts[0].abs_diff(6) <= 1, "expected a ratio of 1:2, got {counts:?}");
     Ok(())
 }
 
-/// Hosts of the agents that are offered, until it is quiet.
+/// Collects offers for a quiet period after the first one, and returns them by hostname.
 async fn hosts(framework: &mut Framework) -> anyhow::Result<BTreeMap<String, v1::Offer>> {
     framework.wait("an offer", |this| (!this.offers.is_empty()).then_some(())).await?;
     framework.listen(QUIET).await?;
@@ -62,7 +63,7 @@ pub(crate) async fn excluded_from_fairness(cx: &mut Context) -> anyhow::Result<(
     let mut rich = cx.subscribe(in_role("rich")).await?;
     let offers = hosts(&mut rich).await?;
     only(&offers, &[GPUS, PLAIN])?;
-    // It holds every GPU of the cluster, and hardly anything else.
+    // This framework holds all GPUs of the cluster and almost nothing else.
     let mut all = sized(sleeper("all"), TINY.0, TINY.1);
     all.resources.push(scalar("gpus", 2.0));
     all.agent_id.clone_from(&offers[GPUS].agent_id);
@@ -75,9 +76,9 @@ pub(crate) async fn excluded_from_fairness(cx: &mut Context) -> anyhow::Result<(
     let mut half = sized(sleeper("half"), 0.5, 64.0);
     half.agent_id.clone_from(&offer.agent_id);
     other.call(accept(&[&offer], vec![launch(vec![half])])).await?;
-    // A twentieth of the CPUs against an eighth: GPUs would have made it everything against an eighth.
+    // The dominant shares are 1/20 against 1/8 of the CPUs. If GPUs counted, they would be 1 against 1/8.
     let (whose, offer) = next_of(&mut [other, rich]).await?;
-    anyhow::ensure!(whose == 1, "GPUs count for shares: {offer:?}");
+    anyhow::ensure!(whose == 1, "GPUs counted toward the fair share: {offer:?}");
     Ok(())
 }
 
@@ -91,7 +92,7 @@ pub(crate) async fn gpu_capability(cx: &mut Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Processors that others may have are offered to whoever can do without them, and counted apart.
+/// Checks that revocable CPUs are offered only to frameworks with the capability, and are accounted separately.
 pub(crate) async fn oversubscription(cx: &mut Context) -> anyhow::Result<()> {
     let mut plain = cx.subscribe(info("plain")).await?;
     let offers = hosts(&mut plain).await?;
@@ -110,14 +111,14 @@ pub(crate) async fn oversubscription(cx: &mut Context) -> anyhow::Result<()> {
     let numbers = cx.http.get_json(&cx.leader().await?, "/metrics/snapshot").await?;
     let used = ["master/cpus_revocable_used", "master/cpus_used"].map(|name| numbers[name].as_f64());
     anyhow::ensure!(used == [Some(0.5), Some(0.0)], "{used:?}");
-    // Whoever allocates does so out of both.
+    // The allocator's total includes both kinds.
     let number = |name: &str| numbers[name].as_f64().unwrap_or_default();
     let both = number("master/cpus_total") + number("master/cpus_revocable_total");
     anyhow::ensure!(number("allocator/mesos/resources/cpus/total") == both, "{both}");
     Ok(())
 }
 
-/// Why the framework does not get the agents that it does not get, with the number of agents.
+/// Returns the reasons why agents are not offered to the framework, each with its number of agents.
 async fn obstacles(cx: &Context, framework: &str) -> anyhow::Result<BTreeMap<String, u64>> {
     let call = operator::Call {
         r#type: Some(operator::call::Type::ExplainOffers as i32),
@@ -135,7 +136,7 @@ pub(crate) async fn whitelist_and_regions(cx: &mut Context) -> anyhow::Result<()
     let mut plain = cx.subscribe(info("plain")).await?;
     only(&hosts(&mut plain).await?, &[PLAIN])?;
     let reasons = obstacles(cx, &plain.id).await?;
-    // The one that it has still lends a processor, which needs a capability.
+    // The offered agent still has a revocable CPU, which requires a capability.
     for (reason, agents) in [("OTHER_REGION", 1), ("GPU_AGENT", 1), ("RESERVED_FOR_OTHERS", 1)] {
         anyhow::ensure!(reasons.get(reason) == Some(&agents), "{reasons:?} instead of {reason}");
     }
@@ -148,18 +149,19 @@ pub(crate) async fn whitelist_and_regions(cx: &mut Context) -> anyhow::Result<()
     aware.tear_down().await?;
     plain.tear_down().await?;
 
-    // The list of hosts is read again by itself. Offers that are out stay out; what comes back of them is not offered again.
+    // The whitelist is reloaded automatically. Outstanding offers stay valid, but their resources are not offered
+    // again.
     let mut aware = cx.subscribe(able(info("aware"), &[RegionAware, GpuResources])).await?;
     let before = hosts(&mut aware).await?;
     only(&before, &MIXED_HOSTS)?;
     cx.whitelist(&[SOUTH])?;
-    cx.eventually("a list of one host", async || {
+    cx.eventually("the whitelist to be reloaded", async || {
         let reasons = obstacles(cx, &aware.id).await.ok()?;
         (reasons.get("NOT_LISTED") == Some(&2)).then_some(())
     })
     .await?;
     aware.listen(QUIET).await?;
-    anyhow::ensure!(aware.rescinded().is_empty(), "offers that are out stay out");
+    anyhow::ensure!(aware.rescinded().is_empty(), "outstanding offers were rescinded");
     for offer in before.values() {
         aware.decline(offer, 0.0).await?;
     }
@@ -183,7 +185,7 @@ fn attribute(name: &str) -> Which {
     Which::AttributeName(name.to_owned())
 }
 
-/// What has to hold of an agent: all of one of these groups.
+/// Offer constraints: an agent must satisfy all predicates of at least one group.
 type Groups = Vec<Vec<(Which, predicate::Predicate)>>;
 
 fn constraints(groups: Groups) -> OfferConstraints {
@@ -207,13 +209,13 @@ pub(crate) async fn offer_constraints(cx: &mut Context) -> anyhow::Result<()> {
     let pseudo = |kind: PseudoattributeType| Which::PseudoattributeType(kind as i32);
     let table: Vec<(Groups, &[&str])> = vec![
         (vec![vec![(attribute("rack"), equals("r1"))]], &[PLAIN]),
-        // The first attribute with the name counts.
+        // Only the first attribute with the name counts.
         (vec![vec![(attribute("rack"), equals("r9"))], vec![(attribute("rack"), equals("r2"))]], &[SOUTH]),
         (vec![vec![(attribute("rack"), matches("r[0-9]"))]], &[PLAIN, SOUTH]),
-        // Whole texts are matched.
+        // A regular expression must match the whole value.
         (vec![vec![(attribute("rack"), matches("r|g1"))]], &[GPUS]),
         (vec![vec![(attribute("row"), not_exists)]], &[GPUS, PLAIN]),
-        // A number passes every test of texts.
+        // A scalar attribute satisfies every text predicate.
         (vec![vec![(attribute("row"), equals("no number"))]], &[SOUTH]),
         (vec![vec![(pseudo(PseudoattributeType::Hostname), matches("(gpus|south)[.].*"))]], &[GPUS, SOUTH]),
         (vec![vec![(pseudo(PseudoattributeType::Region), equals("south"))]], &[SOUTH]),
@@ -231,7 +233,7 @@ pub(crate) async fn offer_constraints(cx: &mut Context) -> anyhow::Result<()> {
         only(&offers, wanted).map_err(|error| error.context(format!("{groups:?}")))?;
         framework.tear_down().await?;
     }
-    // What cannot be used is refused by name.
+    // Invalid constraints are rejected with a message that names the problem.
     for (bad, says) in [
         (constraints(vec![vec![(attribute("rack"), matches("(a{50}){50}"))]]), "too complex"),
         (constraints(vec![vec![(attribute("rack"), matches("("))]]), "("),
@@ -241,7 +243,7 @@ pub(crate) async fn offer_constraints(cx: &mut Context) -> anyhow::Result<()> {
         let reason = cx.refused(&constrained(bad)).await?;
         anyhow::ensure!(reason.contains(says), "{reason} does not name {says}");
     }
-    // A change holds for offers to come, and is shown.
+    // Updated constraints apply to future offers, and the operator API reports them.
     let first = constraints(vec![vec![(attribute("rack"), equals("r1"))]]);
     let mut framework = cx.subscribe_call(&constrained(first)).await?;
     let offers = hosts(&mut framework).await?;
@@ -264,9 +266,13 @@ pub(crate) async fn offer_constraints(cx: &mut Context) -> anyhow::Result<()> {
     let shown = cx.framework(&framework.id).await?.and_then(|shown| shown.offer_constraints);
     anyhow::ensure!(shown.as_ref() == Some(&second), "{shown:?}");
     only(&hosts(&mut framework).await?, &[SOUTH])?;
-    anyhow::ensure!(framework.rescinded().is_empty(), "offers that are out stay out");
+    anyhow::ensure!(framework.rescinded().is_empty(), "outstanding offers were rescinded");
     framework.decline(&offers[PLAIN], 0.0).await?;
     framework.listen(QUIET).await?;
-    anyhow::ensure!(framework.offers.is_empty(), "what fits no longer: {:?}", framework.offers);
+    anyhow::ensure!(
+        framework.offers.is_empty(),
+        "offers that violate the new constraints: {:?}",
+        framework.offers
+    );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Scenarios 24–27, 31, 32: what a framework that refused, suppressed or ignored an offer hears next.
+//! Scenarios 24–27, 31, 32: decline filters, suppression and offer timeouts.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use crate::conformance::wire::messages::{
     Named, accept, amount, decline, in_roles, info, launch, revive, sized, sleeper, subscribe, suppress, task,
 };
 
-/// Takes one offer of each of the cluster's two agents.
+/// Waits for an offer from each of the cluster's two agents.
 async fn both(framework: &mut Framework) -> anyhow::Result<()> {
     let offers = framework.offers_of_agents(2).await?;
     for offer in offers {
@@ -21,7 +21,7 @@ async fn both(framework: &mut Framework) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Fails if the framework is offered anything for a while.
+/// Fails if the framework receives an offer during a quiet period.
 async fn nothing(framework: &mut Framework, why: &str) -> anyhow::Result<()> {
     framework.listen(QUIET).await?;
     anyhow::ensure!(framework.offers.is_empty(), "offers {why}: {:?}", framework.offers);
@@ -35,7 +35,7 @@ pub(crate) async fn decline_and_revive(cx: &mut Context) -> anyhow::Result<()> {
     let offer = framework.offer_of(&agent).await?;
     framework.decline(&offer, 0.0).await?;
     let again = framework.offer_of(&agent).await?;
-    anyhow::ensure!(again.id != offer.id, "an offer id came twice");
+    anyhow::ensure!(again.id != offer.id, "an offer ID was reused");
     anyhow::ensure!(again.resources == offer.resources, "{again:?} instead of {offer:?}");
     framework.offers.push_back(again);
     framework.decline_all(3_600.0).await?;
@@ -75,15 +75,15 @@ pub(crate) async fn odd_filters(cx: &mut Context) -> anyhow::Result<()> {
     both(&mut framework).await?;
     let offers: Vec<_> = framework.offers.drain(..).collect();
     let declined = Instant::now();
-    // Unset and negative both mean five seconds, the largest number more than anybody waits.
+    // An unset or negative duration means five seconds; the largest value outlasts the test.
     framework.call(decline(&[&offers[0]], Some(Filters { refuse_seconds: Some(-1.0) }))).await?;
     framework.decline(&offers[1], 4_294_967_295.0).await?;
     let back = framework.offer().await?;
-    anyhow::ensure!(back.agent_id == offers[0].agent_id, "the filter of 136 years is over");
+    anyhow::ensure!(back.agent_id == offers[0].agent_id, "the filter of 136 years expired");
     let lasted = declined.elapsed();
     anyhow::ensure!(lasted >= Duration::from_secs(5), "a filter of -1 s lasted {lasted:?} instead of 5 s");
     framework.call(decline(&[&back], None)).await?;
-    nothing(&mut framework, "after a refusal without filters").await
+    nothing(&mut framework, "after a DECLINE without filters").await
 }
 
 pub(crate) async fn offer_timeout(cx: &mut Context) -> anyhow::Result<()> {
@@ -96,8 +96,8 @@ pub(crate) async fn offer_timeout(cx: &mut Context) -> anyhow::Result<()> {
     let lasted = began.elapsed();
     anyhow::ensure!(lasted + Duration::from_millis(500) >= OFFER_TIMEOUT, "rescinded after {lasted:?}");
     let second = framework.offer_of(first.agent_id.named()).await?;
-    anyhow::ensure!(second.id != first.id, "an offer id came twice");
-    // Neither a used nor a declined offer is rescinded later.
+    anyhow::ensure!(second.id != first.id, "an offer ID was reused");
+    // An offer that was used or declined is not rescinded later.
     framework.launch_on(&second, vec![task("used", "true")]).await?;
     framework.state("used", TaskState::TaskFinished).await?;
     let third = framework.offer().await?;
@@ -115,18 +115,18 @@ pub(crate) async fn suppression(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(info("quiet")).await?;
     both(&mut framework).await?;
     framework.call(suppress(&[])).await?;
-    // What is out stays out and can be used.
+    // Outstanding offers stay valid and can be used.
     let offer = framework.offer().await?;
     framework.launch_on(&offer, vec![task("late", "true")]).await?;
     framework.state("late", TaskState::TaskFinished).await?;
     framework.decline_all(0.0).await?;
     nothing(&mut framework, "to a suppressed framework").await?;
-    anyhow::ensure!(framework.rescinded().is_empty(), "SUPPRESS rescinds nothing");
+    anyhow::ensure!(framework.rescinded().is_empty(), "SUPPRESS rescinded offers");
     framework.call(revive(&[])).await?;
     both(&mut framework).await?;
     framework.tear_down().await?;
 
-    // Suppressed from the start, role by role.
+    // Roles can be suppressed at subscription and revived individually.
     let mut call: Call = subscribe(in_roles(info("roles"), &["a", "b"]));
     call.subscribe.get_or_insert_with(call::Subscribe::default).suppressed_roles =
         vec!["a".to_owned(), "b".to_owned()];
@@ -143,7 +143,7 @@ pub(crate) async fn suppression(cx: &mut Context) -> anyhow::Result<()> {
         framework.decline(offer, 0.0).await?;
     }
     nothing(&mut framework, "although all roles are suppressed again").await?;
-    // One role that is not subscribed spoils the whole call.
+    // A single unsubscribed role invalidates the whole call.
     framework.call(revive(&["b", "c"])).await?;
     nothing(&mut framework, "after a REVIVE of an unknown role").await?;
     framework.call(revive(&["b"])).await?;
@@ -163,7 +163,7 @@ pub(crate) async fn unused_part_returns(cx: &mut Context) -> anyhow::Result<()> 
     let rest = framework.offer_of(&agent).await?;
     let found = (amount(&rest.resources, "cpus"), amount(&rest.resources, "mem"));
     anyhow::ensure!(found == (AGENT.0 / 2.0, AGENT.1 / 2.0), "the rest is {found:?}");
-    // An ACCEPT without operations refuses.
+    // An ACCEPT without operations declines the offer.
     framework.call(accept(&[&rest], Vec::new())).await?;
     let again = framework.offer_of(&agent).await?;
     anyhow::ensure!(again.resources == rest.resources && again.id != rest.id, "{again:?}");

@@ -1,4 +1,4 @@
-//! Scenarios 23, 29, 33, 35, 36, 40: what is offered to whom.
+//! Scenarios 23, 29, 33, 35, 36, 40: the content of offers, and fair sharing between frameworks and roles.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ pub(crate) async fn whole_agents(cx: &mut Context) -> anyhow::Result<()> {
         anyhow::ensure!(ports.len() == 1 && ports[0].range[0].begin() == 31_000, "{ports:?}");
         anyhow::ensure!(offer.framework_id.named() == framework.id, "{offer:?}");
         anyhow::ensure!(offer.executor_ids.is_empty(), "{offer:?}");
-        // Without MULTI_ROLE there is no trace of an allocation.
+        // Without MULTI_ROLE, offers carry no allocation info.
         anyhow::ensure!(offer.allocation_info.is_none(), "{offer:?}");
         anyhow::ensure!(offer.resources.iter().all(|one| one.allocation_info.is_none()), "{offer:?}");
         let master = cx.ask(v1::master::call::Type::GetMaster).await?.get_master.unwrap_or_default();
@@ -66,7 +66,7 @@ pub(crate) async fn teardown_frees(cx: &mut Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Fills one agent, so that there is one left to be offered to one framework at a time.
+/// Fills one agent, so that only the other one is offered, to one framework at a time.
 pub(super) async fn one_agent(cx: &Context) -> anyhow::Result<Framework> {
     let mut filler = cx.subscribe(in_roles(info("filler"), &["filler"])).await?;
     let offers = filler.offers_of_agents(2).await?;
@@ -77,7 +77,7 @@ pub(super) async fn one_agent(cx: &Context) -> anyhow::Result<Framework> {
     Ok(filler)
 }
 
-/// Waits for the next offer of any of these frameworks and returns whose it is.
+/// Waits for the next offer to any of these frameworks, and returns it with the framework's index.
 pub(super) async fn next_of(frameworks: &mut [Framework]) -> anyhow::Result<(usize, v1::Offer)> {
     let began = std::time::Instant::now();
     loop {
@@ -87,7 +87,7 @@ pub(super) async fn next_of(frameworks: &mut [Framework]) -> anyhow::Result<(usi
                 return Ok((index, offer));
             }
         }
-        anyhow::ensure!(began.elapsed() < crate::conformance::PATIENCE, "nobody is offered anything");
+        anyhow::ensure!(began.elapsed() < crate::conformance::PATIENCE, "no framework received an offer");
     }
 }
 
@@ -115,7 +115,7 @@ pub(crate) async fn nested_roles(cx: &mut Context) -> anyhow::Result<()> {
         frameworks.push(cx.subscribe(in_roles(info(role), &[role])).await?);
     }
     let mut counts = [0_usize; 3];
-    // Each takes a tenth of a CPU of what it is offered and gives the rest back.
+    // Each framework uses 0.1 CPUs of an offer and returns the rest.
     for round in 0..16 {
         let (whose, offer) = next_of(&mut frameworks).await?;
         counts[whose] += 1;
@@ -127,7 +127,7 @@ pub(crate) async fn nested_roles(cx: &mut Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Too little of everything to be worth an offer.
+/// CPUs and memory below the minimum allocatable resources.
 const CRUMBS: (f64, f64) = (0.005, 16.0);
 
 pub(crate) async fn smallest_offer(cx: &mut Context) -> anyhow::Result<()> {
@@ -140,8 +140,12 @@ pub(crate) async fn smallest_offer(cx: &mut Context) -> anyhow::Result<()> {
     framework.state("most", TaskState::TaskRunning).await?;
     framework.decline(other, 3_600.0).await?;
     framework.listen(QUIET).await?;
-    anyhow::ensure!(framework.offers.is_empty(), "crumbs were offered: {:?}", framework.offers);
-    // For a role whose framework says that anything will do they are enough.
+    anyhow::ensure!(
+        framework.offers.is_empty(),
+        "resources below the minimum were offered: {:?}",
+        framework.offers
+    );
+    // They are offered to a framework that sets an empty minimum for its role.
     let mut modest = info("modest");
     let anything = v1::OfferFilters { min_allocatable_resources: Some(Default::default()) };
     modest.offer_filters.insert("*".to_owned(), anything);
@@ -171,7 +175,7 @@ pub(crate) async fn several_roles(cx: &mut Context) -> anyhow::Result<()> {
         }
         by_role.insert(role_of(&offer), offer);
     }
-    // Roles take turns; one that got nothing yet gets something when the other refuses for long.
+    // Roles take turns: a role without an offer gets one when the other declines with a long filter.
     for (missing, other) in [("a", "b"), ("b", "a")] {
         if !by_role.contains_key(missing) {
             let held = by_role.get(other).cloned().unwrap_or_default();
@@ -185,7 +189,7 @@ pub(crate) async fn several_roles(cx: &mut Context) -> anyhow::Result<()> {
     let role = role_of(&wanted);
     framework.launch_on(&wanted, vec![sleeper("kept")]).await?;
     framework.state("kept", TaskState::TaskRunning).await?;
-    // The framework leaves the role; its task goes on, and nothing of the role is offered any more.
+    // The framework leaves the role. Its task keeps running, and it gets no more offers for that role.
     let other = if role == "a" { "b" } else { "a" };
     let info =
         v1::FrameworkInfo { id: Some(framework_id(&framework.id)), ..in_roles(lasting("roles"), &[other]) };
@@ -196,7 +200,7 @@ pub(crate) async fn several_roles(cx: &mut Context) -> anyhow::Result<()> {
     let running = |task: &v1::Task| task.task_id.named() == "kept" && task.state() == TaskState::TaskRunning;
     anyhow::ensure!(tasks.iter().any(running), "{tasks:?}");
     let used = tasks.iter().flat_map(|task| &task.resources).filter_map(|one| one.allocation_info.as_ref());
-    anyhow::ensure!(used.clone().count() > 0, "a task's resources are allocated to a role");
+    anyhow::ensure!(used.clone().count() > 0, "the task's resources are not allocated to a role");
     anyhow::ensure!(used.into_iter().all(|allocation| allocation.role() == role), "{tasks:?}");
     successor.launch_on(&offers[0], vec![task("new", "true")]).await?;
     successor.state("new", TaskState::TaskFinished).await?;

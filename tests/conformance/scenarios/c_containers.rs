@@ -1,4 +1,4 @@
-//! Scenarios 59, 62 to 65: what agents do around commands: groups, checks, limits, files.
+//! Scenarios 59, 62–65: task groups, health checks, checks, resource limits and the fetcher.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,7 +20,7 @@ use crate::conformance::wire::messages::{
 };
 use crate::conformance::{Context, Skipped};
 
-/// The executor that agents bring along.
+/// Returns the info of the agent's built-in default executor.
 pub(super) fn default_executor(id: &str) -> v1::ExecutorInfo {
     v1::ExecutorInfo {
         r#type: Some(v1::executor_info::Type::Default as i32),
@@ -34,7 +34,7 @@ pub(crate) async fn groups(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(lasting("pods")).await?;
     let offer = framework.offer().await?;
     let pod = default_executor("pod");
-    // Both see one folder of their executor, each under a name of its own.
+    // Both tasks mount the same directory of their executor, each at its own path.
     let sharing = |id: &str, line: &str, place: &str| {
         let path = volume::source::SandboxPath {
             r#type: Some(volume::source::sandbox_path::Type::Parent as i32),
@@ -74,7 +74,7 @@ pub(crate) async fn groups(cx: &mut Context) -> anyhow::Result<()> {
     anyhow::ensure!(failed.message().contains('3'), "{failed:?}");
     anyhow::ensure!(failed.executor_id.named() == "pod", "{failed:?}");
     anyhow::ensure!(cx.written("word").await? == "hello\n", "{:?}", cx.written("word").await?);
-    // One that fails takes its group along, and nobody else.
+    // A failed task kills the rest of its task group, and no other task.
     framework.state("bystander", TaskState::TaskKilled).await?;
     for id in ["writer", "reader"] {
         let states = framework.states_of(id);
@@ -101,7 +101,7 @@ fn quick() -> v1::HealthCheck {
     }
 }
 
-/// A server on a free port that answers 200, or 500 if it is told to.
+/// Starts a server on a free port that responds with 200, or with 500 while the returned counter is not zero.
 async fn service() -> anyhow::Result<(u32, Arc<AtomicUsize>, tokio::task::JoinHandle<()>)> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let port = u32::from(listener.local_addr()?.port());
@@ -136,7 +136,7 @@ pub(crate) async fn health_checks(cx: &mut Context) -> anyhow::Result<()> {
     let mark = cx.scratch("well");
     let command = shell(&format!("test -e {}", mark.display()));
     let tasks = vec![
-        // Without a type: that it is HTTP shows in its member.
+        // Without a type, HTTP is inferred from the field that is set.
         with("http", v1::HealthCheck { http: Some(http), ..quick() }),
         with("tcp", by_tcp),
         with(
@@ -160,11 +160,14 @@ pub(crate) async fn health_checks(cx: &mut Context) -> anyhow::Result<()> {
     let killed = framework.state("http", TaskState::TaskKilled).await?;
     anyhow::ensure!(killed.healthy == Some(false), "{killed:?}");
     let bad = framework.updates_of("http").filter(|status| status.healthy == Some(false)).count();
-    anyhow::ensure!(bad == 3, "two failures and the end, not {bad}");
-    // It failed all the time, within its grace.
-    anyhow::ensure!(framework.updates_of("late").all(|status| status.healthy.is_none()), "it has its grace");
+    anyhow::ensure!(bad == 3, "expected two failed checks and the terminal update, got {bad}");
+    // This check has failed all along, but within its grace period.
+    anyhow::ensure!(
+        framework.updates_of("late").all(|status| status.healthy.is_none()),
+        "health was reported during the grace period"
+    );
     std::fs::write(&mark, "")?;
-    framework.wait("a task that got well", healthy("late", true)).await?;
+    framework.wait("the task to become healthy", healthy("late", true)).await?;
     serving.abort();
     Ok(())
 }
@@ -225,8 +228,8 @@ pub(crate) async fn checks(cx: &mut Context) -> anyhow::Result<()> {
         let fits = |status: &&v1::TaskStatus| status.check_status.as_ref().and_then(http) == Some(500);
         this.updates_of("http").find(fits).cloned()
     };
-    framework.wait("another status", changed).await?;
-    // One that does not end in time has no result, and a check kills nobody.
+    framework.wait("a changed HTTP status", changed).await?;
+    // A check that times out has no result, and a check never kills its task.
     let hanging: Vec<_> = framework.updates_of("hangs").cloned().collect();
     anyhow::ensure!(hanging.len() == 2, "STARTING and RUNNING: {hanging:?}");
     anyhow::ensure!(hanging[1].check_status.is_some(), "{hanging:?}");
@@ -236,7 +239,7 @@ pub(crate) async fn checks(cx: &mut Context) -> anyhow::Result<()> {
 
 pub(crate) async fn limits(cx: &mut Context) -> anyhow::Result<()> {
     if !nix::unistd::Uid::effective().is_root() || !std::path::Path::new("/sys/fs/cgroup").exists() {
-        anyhow::bail!(Skipped("limits need root and control groups".to_owned()));
+        anyhow::bail!(Skipped("resource limits require root and cgroups".to_owned()));
     }
     let mut framework = cx.subscribe(info("limits")).await?;
     let offer = framework.offer().await?;
@@ -256,7 +259,8 @@ pub(crate) async fn limits(cx: &mut Context) -> anyhow::Result<()> {
     let states = framework.states_of("modest");
     anyhow::ensure!(states.last() == Some(&TaskState::TaskRunning), "{states:?}");
 
-    // So have tasks of a group, if they do not want to share those of their executor. That goes on, and ends the rest of the group.
+    // Tasks in a group have their own limits if they do not share their executor's cgroups. The executor survives and
+    // kills the rest of the group.
     let offer = framework.offer_with_cpus(0.5).await?;
     let apart = |task: v1::TaskInfo| {
         let container = v1::ContainerInfo {
@@ -327,8 +331,8 @@ pub(crate) async fn fetcher(cx: &mut Context) -> anyhow::Result<()> {
     anyhow::ensure!(failed.reason() == Reason::ContainerLaunchFailed, "{failed:?}");
     anyhow::ensure!(failed.message().contains("404"), "{failed:?}");
     let asked = requests.load(Ordering::Relaxed);
-    anyhow::ensure!(asked == 3, "a cached file is fetched once: {asked} requests");
-    // There is room for one of the two.
+    anyhow::ensure!(asked == 3, "a cached file must be fetched only once: {asked} requests");
+    // The cache has room for only one of the two files.
     for (step, (name, fetched)) in [("one", 1), ("one", 0), ("two", 1), ("one", 1)].into_iter().enumerate() {
         let (id, before) = (format!("step{step}"), requests.load(Ordering::Relaxed));
         let here = framework.offer_of(offer.agent_id.named()).await?;

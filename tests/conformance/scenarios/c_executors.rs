@@ -1,4 +1,4 @@
-//! Scenarios 20, 54, 55, 58, 60, 68 and the executors' part of 50, 53, 56, 57, 66: custom executors.
+//! Scenarios 20, 54, 55, 58, 60, 68 and the executor parts of 50, 53, 56, 57, 66: custom executors.
 
 use bytes::Bytes;
 use tepui_proto::MediaType;
@@ -15,17 +15,17 @@ use crate::conformance::wire::executor::{EXECUTOR, Executor, agent_of};
 use crate::conformance::wire::messages::{Named, accept, amount, lasting, of, scalar, shell, shutdown, task};
 use crate::conformance::wire::{Answer, Framework, messages};
 
-/// What an executor of a scenario runs: it waits to be ended.
+/// Command of a scenario's executor: sleeps until it is killed.
 pub(super) const WAITS: &str = "exec sleep 1000";
 
-/// What makes a status wrong.
+/// Modification that makes a status invalid.
 type Change = fn(&mut v1::TaskStatus);
 
 fn executor_id(id: &str) -> Option<v1::ExecutorId> {
     Some(messages::executor_id(id))
 }
 
-/// An executor of a quarter of a CPU that runs this line.
+/// Returns a custom executor with 0.25 CPUs that runs this shell command.
 pub(super) fn executor(id: &str, line: &str) -> v1::ExecutorInfo {
     v1::ExecutorInfo {
         executor_id: executor_id(id),
@@ -41,7 +41,7 @@ pub(super) fn with(id: &str, executor: &v1::ExecutorInfo) -> v1::TaskInfo {
     v1::TaskInfo { command: None, executor: Some(executor.clone()), ..task(id, "") }
 }
 
-/// The executor `e` of a framework, which has subscribed and got its first task.
+/// Subscribes as the framework's executor `e` and waits for its first task.
 async fn started(cx: &Context, framework: &Framework, offer: &v1::Offer) -> anyhow::Result<Executor> {
     let mut executor = Executor::new(&cx.http, &agent_of(offer), &framework.id, "e");
     executor.subscribe().await?;
@@ -77,7 +77,7 @@ pub(crate) async fn endpoint(cx: &mut Context) -> anyhow::Result<()> {
         (answer.status == 403).then_some(())
     })
     .await?;
-    // Only now the agent is sure to know the framework.
+    // Only now is the agent certain to know the framework.
     stranger.post(&stranger.call(call::Type::Subscribe)).await?.refuses(400)?.saying("executor")?;
     let wrong: [(&str, Change); 5] = [
         ("source", |status| status.source = Some(Source::Agent as i32)),
@@ -101,7 +101,7 @@ pub(crate) async fn endpoint(cx: &mut Context) -> anyhow::Result<()> {
     );
     anyhow::ensure!(subscribed.agent_info.unwrap_or_default().id == offer.agent_id, "another agent");
     known.next(event::Type::Launch).await?;
-    // Another stream ends this one, also without the member that some clients leave out.
+    // A new subscription closes this stream, even without the `subscribe` field, which some clients omit.
     let mut again = Executor::new(&cx.http, &agent, &framework.id, "e");
     if cx.media == MediaType::Json {
         let stream = cx.http.open(&agent, EXECUTOR, &[], &again.call(call::Type::Subscribe)).await?;
@@ -135,17 +135,19 @@ pub(crate) async fn reuse(cx: &mut Context) -> anyhow::Result<()> {
     executor.report("b", TaskState::TaskRunning).await?;
     let rest = framework.offer_of(&agent).await?;
     anyhow::ensure!(near(amount(&rest.resources, "cpus"), AGENT.0 - 0.45), "charged again: {rest:?}");
-    // Without tasks it stays, and so does its share.
+    // An executor without tasks keeps running and keeps its resources.
     executor.report("a", TaskState::TaskFinished).await?;
     executor.report("b", TaskState::TaskFinished).await?;
     framework.state("b", TaskState::TaskFinished).await?;
     framework.decline(&rest, 0.0).await?;
     framework
-        .wait("all but the executor's share", |this| near(free(this, &agent), AGENT.0 - 0.25).then_some(()))
+        .wait("all resources except the executor's", |this| {
+            near(free(this, &agent), AGENT.0 - 0.25).then_some(())
+        })
         .await
 }
 
-/// CPUs of an agent that are offered, in however many pieces.
+/// Returns an agent's offered CPUs, summed over all outstanding offers.
 fn free(framework: &Framework, agent: &str) -> f64 {
     let offers = framework.offers.iter().filter(|offer| offer.agent_id.named() == agent);
     offers.map(|offer| amount(&offer.resources, "cpus")).sum()
@@ -157,7 +159,7 @@ pub(crate) async fn invalid(cx: &mut Context) -> anyhow::Result<()> {
     Box::pin(differing(cx)).await
 }
 
-/// The part of 53 that concerns executors: one id, two descriptions in one LAUNCH. The first counts.
+/// Executor part of scenario 53: if one LAUNCH has different `ExecutorInfo`s with the same ID, the first one wins.
 async fn differing(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(lasting("differs")).await?;
     let offer = framework.offer().await?;
@@ -208,7 +210,7 @@ pub(crate) async fn shutdowns(cx: &mut Context) -> anyhow::Result<()> {
     Box::pin(shut_down(cx)).await
 }
 
-/// The part of 56 that concerns an executor of the framework's own.
+/// Custom executor part of scenario 56.
 async fn shut_down(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(lasting("ends it")).await?;
     let offer = framework.offer().await?;
@@ -228,7 +230,7 @@ async fn shut_down(cx: &mut Context) -> anyhow::Result<()> {
     let failure = framework.failure(offer.agent_id.named()).await?;
     anyhow::ensure!(failure.executor_id == executor_id("e") && failure.status == Some(9), "{failure:?}");
     let waited = asked.elapsed();
-    anyhow::ensure!(waited >= grace, "it was killed after {waited:?}, although it has {grace:?}");
+    anyhow::ensure!(waited >= grace, "it was killed after {waited:?}, within its grace period of {grace:?}");
     Ok(())
 }
 
@@ -238,7 +240,7 @@ pub(crate) async fn lost(cx: &mut Context) -> anyhow::Result<()> {
     Box::pin(crash(cx)).await
 }
 
-/// The part of 57 that concerns an executor of the framework's own: it ends by itself.
+/// Custom executor part of scenario 57: the executor exits on its own.
 async fn crash(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(lasting("bereaved")).await?;
     let offer = framework.offer().await?;
@@ -261,12 +263,12 @@ async fn crash(cx: &mut Context) -> anyhow::Result<()> {
     Box::pin(refused(cx)).await
 }
 
-/// The part of 57 that concerns executors that an agent cannot start: nothing of them stays on the books.
+/// Part of scenario 57: executors that the agent cannot launch leave no record and hold no resources.
 async fn refused(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(lasting("refused")).await?;
     let offer = framework.offer().await?;
     let agent = offer.agent_id.named().to_owned();
-    // Nobody listens there.
+    // Nothing listens on this port.
     let fetches = |id: &str| {
         let mut executor = executor(id, WAITS);
         let uri =
@@ -292,7 +294,7 @@ async fn refused(cx: &mut Context) -> anyhow::Result<()> {
         anyhow::ensure!(failed.reason() == Reason::ContainerLaunchFailed, "{failed:?}");
     }
     framework
-        .wait("a FAILURE of each", |this| {
+        .wait("a FAILURE for each executor", |this| {
             let failures = this.heard.iter().filter_map(|event| event.failure.as_ref());
             let failed =
                 failures.filter(|failure| failure.status == Some(-1) && failure.executor_id.is_some());
@@ -311,7 +313,7 @@ pub(crate) async fn labels(cx: &mut Context) -> anyhow::Result<()> {
     Box::pin(labels_of_a_status(cx)).await
 }
 
-/// The part of 66 that concerns what an executor says.
+/// Part of scenario 66: labels in an executor's status update.
 async fn labels_of_a_status(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(lasting("labels")).await?;
     let offer = framework.offer().await?;
@@ -343,7 +345,7 @@ pub(crate) async fn killed_during_launch(cx: &mut Context) -> anyhow::Result<()>
     Box::pin(killed_while_it_starts(cx)).await
 }
 
-/// The part of 50 that concerns an executor that is starting.
+/// Part of scenario 50: a task is killed while its executor is starting.
 async fn killed_while_it_starts(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(lasting("hasty")).await?;
     let offer = framework.offer().await?;
@@ -352,14 +354,14 @@ async fn killed_while_it_starts(cx: &mut Context) -> anyhow::Result<()> {
     let killed = framework.state("t", TaskState::TaskKilled).await?;
     anyhow::ensure!(killed.reason() == Reason::TaskKilledDuringLaunch, "{killed:?}");
     anyhow::ensure!(framework.states_of("t") == [TaskState::TaskKilled], "{:?}", framework.states_of("t"));
-    // The executor has nothing to do: it goes, too, if it was there at all.
-    cx.eventually("the end of the executor", async || {
+    // The executor has no tasks, so it is terminated too, if it had started.
+    cx.eventually("the executor to exit", async || {
         let id = std::path::Path::new(&framework.id);
         let found = tepui::cluster::find_processes(&[("MESOS_FRAMEWORK_ID", id)]);
         found.is_empty().then_some(())
     })
     .await?;
-    cx.eventually("no executor on record", async || {
+    cx.eventually("the executor's removal from /state", async || {
         let state = cx.state().await.ok()?;
         state["frameworks"][0]["executors"].as_array()?.is_empty().then_some(())
     })
@@ -375,12 +377,12 @@ pub(crate) async fn timeouts(cx: &mut Context) -> anyhow::Result<()> {
     let failure = framework.failure(offer.agent_id.named()).await?;
     anyhow::ensure!(failure.executor_id == executor_id("mute"), "{failure:?}");
     drop(framework);
-    // Otherwise what the executor had comes back in an offer of its own, too small for the next one.
+    // Without a reset, the executor's resources return in a separate offer that is too small for the next executor.
     Box::pin(cx.mend()).await?;
     Box::pin(shut_down(cx)).await
 }
 
-/// The tasks, on the agent of this offer.
+/// Assigns the tasks to the agent of this offer.
 fn on(offer: &v1::Offer, mut tasks: Vec<v1::TaskInfo>) -> Vec<v1::TaskInfo> {
     for task in &mut tasks {
         task.agent_id.clone_from(&offer.agent_id);

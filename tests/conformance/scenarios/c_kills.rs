@@ -1,4 +1,4 @@
-//! Scenarios 48–50, 56: how tasks are ended before they end.
+//! Scenarios 48–50, 56: killing tasks and shutting down executors.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use crate::conformance::wire::messages::{
     Named, able, amount, grace, info, kill, lasting, shutdown, sleeper, task,
 };
 
-/// A command that notes SIGTERM in a file and then does what `then` says.
+/// Returns a task that records SIGTERM in a file and then runs the shell command `then`.
 fn trapping(cx: &Context, id: &str, then: &str) -> v1::TaskInfo {
     let (term, up) = (cx.scratch(&format!("{id}.term")), cx.scratch(&format!("{id}.up")));
     let command = format!(
@@ -32,7 +32,7 @@ pub(crate) async fn killing(cx: &mut Context) -> anyhow::Result<()> {
         framework.run(vec![trapping(cx, &polite, "exit 0"), trapping(cx, &stubborn, ":")]).await?;
         cx.written(&format!("{polite}.up")).await?;
         cx.written(&format!("{stubborn}.up")).await?;
-        // Long enough that only the task itself can have ended it.
+        // The grace period is so long that the task must have exited on its own.
         framework.call(kill(&polite, None, Some(grace(600_000)))).await?;
         framework.state(&polite, TaskState::TaskKilled).await?;
         cx.written(&format!("{polite}.term")).await?;
@@ -47,7 +47,7 @@ pub(crate) async fn killing(cx: &mut Context) -> anyhow::Result<()> {
         anyhow::ensure!(announced == [knows; 2], "TASK_KILLING: {announced:?} with capability: {knows}");
         framework.tear_down().await?;
     }
-    // A second kill with a shorter grace wins, one with a longer grace is ignored.
+    // A second kill with a shorter grace period takes effect; one with a longer grace period is ignored.
     let mut framework = cx.subscribe(info("kills")).await?;
     let own = v1::TaskInfo { kill_policy: Some(grace(300)), ..trapping(cx, "own", ":") };
     framework.run(vec![trapping(cx, "twice", ":"), own]).await?;
@@ -58,7 +58,7 @@ pub(crate) async fn killing(cx: &mut Context) -> anyhow::Result<()> {
     framework.call(kill("twice", None, Some(grace(100)))).await?;
     framework.call(kill("twice", None, Some(grace(600_000)))).await?;
     framework.state("twice", TaskState::TaskKilled).await?;
-    // Without one in the call, the task's own grace counts.
+    // If the call has no grace period, the task's own kill policy applies.
     framework.kill("own").await?;
     let killed = framework.state("own", TaskState::TaskKilled).await?;
     anyhow::ensure!(killed.uuid.is_some() && killed.source() == Source::Executor, "{killed:?}");
@@ -87,7 +87,7 @@ pub(crate) async fn unknown_tasks(cx: &mut Context) -> anyhow::Result<()> {
                 "{id}: {status:?}"
             );
         }
-        // The task is elsewhere: nothing happens.
+        // A kill that names the wrong agent has no effect.
         framework.call(kill("t", Some(there), None)).await?;
         framework.call(kill("t", Some("strange"), None)).await?;
         framework.listen(QUIET / 2).await?;
@@ -110,11 +110,11 @@ pub(crate) async fn killed_on_the_way(cx: &mut Context) -> anyhow::Result<()> {
     let sent = async {
         framework.launch_on(&offer, vec![task("t", &command)]).await?;
         framework.kill("t").await?;
-        // A 202 commits nothing, and the kill leaves only once it is committed: it is, when something later is.
+        // A 202 does not imply a commit, and the kill is sent only once committed. A later commit proves that it is.
         cx.subscribe(info("later")).await.map(drop)
     };
     let sent = sent.await;
-    // Both orders are on their way before the agent reads the first.
+    // Both the launch and the kill must be in flight before the agent reads the first.
     tokio::time::sleep(Duration::from_millis(200)).await;
     cx.thaw_agent(index);
     sent?;
@@ -123,7 +123,7 @@ pub(crate) async fn killed_on_the_way(cx: &mut Context) -> anyhow::Result<()> {
     let states = framework.states_of("t");
     anyhow::ensure!(!states.contains(&TaskState::TaskRunning), "{states:?}");
     anyhow::ensure!(!mark.exists(), "the command ran");
-    // All of it comes back, in one offer or in two: what the launch left may have been offered before the kill was known.
+    // All resources return, in one offer or two: the launch's remainder may have been offered before the kill.
     let agent = offer.agent_id.clone();
     framework
         .wait("the whole agent on offer", |this| {
@@ -141,9 +141,9 @@ pub(crate) async fn shutdown_of_an_executor(cx: &mut Context) -> anyhow::Result<
     framework.call(shutdown("nobody", &agent)).await?;
     framework.listen(QUIET / 2).await?;
     anyhow::ensure!(framework.states_of("t").len() == 2, "{:?}", framework.states_of("t"));
-    // A command's executor has the id of its task.
+    // A command executor has the ID of its task.
     framework.call(shutdown("t", &agent)).await?;
-    let status = framework.wait("the end of t", |this| {
+    let status = framework.wait("a terminal update for t", |this| {
         this.updates_of("t").find(|status| status.state().is_terminal()).cloned()
     });
     let status = status.await?;

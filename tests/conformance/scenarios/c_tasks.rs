@@ -1,4 +1,4 @@
-//! Scenarios 46, 47, 51, 52, 57, 66, 67: the life of a command task and the reliability of its updates.
+//! Scenarios 46, 47, 51, 52, 57, 66, 67: the lifecycle of a command task and reliable delivery of its status updates.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ pub(crate) async fn running(cx: &mut Context) -> anyhow::Result<()> {
     let offer = framework.offer().await?;
     let agent = offer.agent_id.named().to_owned();
     let index = cx.agent_index(&agent).await?;
-    // Frozen, the agent cannot report anything, so the state between launch and first update can be seen.
+    // The paused agent cannot report, so the state between the launch and the first update is observable.
     cx.freeze_agent(index);
     framework.launch_on(&offer, vec![sleeper("t")]).await?;
     let staging = cx
@@ -93,7 +93,7 @@ pub(crate) async fn repeated_updates(cx: &mut Context) -> anyhow::Result<()> {
     framework.acknowledges = false;
     let offer = framework.offer().await?;
     framework.launch_on(&offer, vec![task("t", "true")]).await?;
-    // Only the first is in flight; it comes again, ever later, until it is acknowledged.
+    // Only the first update is in flight. It is retried with backoff until it is acknowledged.
     let first = framework.next_update("t", 0).await?;
     let began = Instant::now();
     framework.next_update("t", 1).await?;
@@ -106,7 +106,7 @@ pub(crate) async fn repeated_updates(cx: &mut Context) -> anyhow::Result<()> {
     anyhow::ensure!(twice - once >= once.mul_f64(1.5), "repeated after {once:?} and {:?}", twice - once);
     let known = framework.updates_of("t").count();
     framework.acknowledge(&first).await?;
-    // Repetitions that were on their way may still come.
+    // Retries that were already in flight may still arrive.
     let second = framework.state("t", TaskState::TaskRunning).await?;
     anyhow::ensure!(second.uuid != first.uuid, "two updates have one uuid");
     framework.acknowledge(&second).await?;
@@ -130,7 +130,7 @@ pub(crate) async fn unacknowledged_end(cx: &mut Context) -> anyhow::Result<()> {
     let agent = offer.agent_id.named().to_owned();
     framework.launch_on(&offer, vec![sized(task("t", "true"), AGENT.0 / 2.0, AGENT.1 / 2.0)]).await?;
     let starting = framework.next_update("t", 0).await?;
-    // The task has ended long ago: what it used is offered, although the framework has not even acknowledged its start.
+    // The task has already exited, so its resources are offered although not even TASK_STARTING is acknowledged.
     framework
         .wait("the whole agent", |this| {
             let free: f64 = this
@@ -155,7 +155,7 @@ pub(crate) async fn unacknowledged_end(cx: &mut Context) -> anyhow::Result<()> {
     framework.listen(Duration::from_millis(400)).await?;
     anyhow::ensure!(
         places().await == Some((true, false)),
-        "before its acknowledgement the end is not the end"
+        "the task was completed before its terminal update was acknowledged"
     );
     framework.acknowledge(&finished).await?;
     cx.eventually("a completed task", async || (places().await? == (false, true)).then_some(())).await
@@ -173,8 +173,8 @@ pub(crate) async fn lost_executor(cx: &mut Context) -> anyhow::Result<()> {
     anyhow::ensure!(status.source() == Source::Agent && status.uuid.is_some(), "{status:?}");
     let whole = framework.offer_of(&agent).await?;
     anyhow::ensure!(amount(&whole.resources, "cpus") == AGENT.0, "{whole:?}");
-    // Nothing of it may be left behind.
-    cx.eventually("the end of the orphaned command", async || {
+    // No process of the task may survive.
+    cx.eventually("the orphaned command to exit", async || {
         let marker = std::path::PathBuf::from("t");
         tepui::cluster::find_processes(&[("MESOS_TASK_ID", &marker)])
             .into_iter()
@@ -184,7 +184,7 @@ pub(crate) async fn lost_executor(cx: &mut Context) -> anyhow::Result<()> {
     .await
 }
 
-/// Whether a process is a task of this framework and alive.
+/// Returns whether a process is alive and belongs to this framework.
 fn belongs(pid: i32, framework: &str) -> bool {
     let environment = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
     let wanted = format!("MESOS_FRAMEWORK_ID={framework}");
@@ -233,7 +233,7 @@ pub(crate) async fn commands(cx: &mut Context) -> anyhow::Result<()> {
         ..Default::default()
     };
     let out = |name: &str| cx.scratch(name).display().to_string();
-    // The first argument is the program's own name, and no shell looks at the others.
+    // The first argument is the program's name, and the others are not interpreted by a shell.
     let plain = v1::CommandInfo {
         shell: Some(false),
         value: Some("/bin/sh".to_owned()),
@@ -289,11 +289,11 @@ pub(crate) async fn longest_run(cx: &mut Context) -> anyhow::Result<()> {
     let status = framework.state("long", TaskState::TaskFailed).await?;
     let took = began.elapsed();
     anyhow::ensure!(status.reason() == Reason::MaxCompletionTimeReached, "{status:?}");
-    anyhow::ensure!(took >= Duration::from_millis(600), "ended after {took:?} instead of 600 ms");
+    anyhow::ensure!(took >= Duration::from_millis(600), "killed after {took:?} instead of 600 ms");
     let states = framework.states_of("patient");
     anyhow::ensure!(states.last() == Some(&TaskState::TaskRunning), "{states:?}");
     framework.tear_down().await?;
-    // The executor that agents bring along keeps to it as well.
+    // The default executor enforces the limit too.
     let mut framework = cx.subscribe(info("grouped limits")).await?;
     let offer = framework.offer().await?;
     let operations = vec![group(&default_executor("e"), vec![limit("grouped", 600)], &offer)];

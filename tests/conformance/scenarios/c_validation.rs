@@ -1,4 +1,4 @@
-//! Scenario 53: tasks that are wrong, each of which is refused alone.
+//! Scenario 53: task validation. An invalid task is rejected without affecting the other tasks of its call.
 
 use tepui_proto::v1;
 use tepui_proto::v1::TaskState;
@@ -10,7 +10,7 @@ use crate::conformance::wire::messages::{
     Named, accept, agent_id, grace, info, lasting, launch, scalar, shell, sized, sleeper, task, task_id,
 };
 
-/// A task that is wrong in one way, by the name of the way.
+/// Returns tasks with one defect each, labeled by the defect.
 fn wrong() -> Vec<(&'static str, v1::TaskInfo)> {
     let executor = v1::ExecutorInfo {
         executor_id: Some(v1::ExecutorId { value: Some("e".to_owned()) }),
@@ -36,7 +36,7 @@ fn wrong() -> Vec<(&'static str, v1::TaskInfo)> {
         ("another agent", v1::TaskInfo { agent_id: Some(agent_id("another")), ..t() }),
         ("command and executor", v1::TaskInfo { executor: Some(executor), ..t() }),
         ("neither command nor executor", v1::TaskInfo { command: None, ..t() }),
-        ("a negative grace", v1::TaskInfo { kill_policy: Some(grace(-1)), ..t() }),
+        ("a negative grace period", v1::TaskInfo { kill_policy: Some(grace(-1)), ..t() }),
         (
             "a negative completion time",
             v1::TaskInfo { max_completion_time: Some(v1::DurationInfo { nanoseconds: Some(-1) }), ..t() },
@@ -78,7 +78,7 @@ pub(crate) async fn invalid_tasks(cx: &mut Context) -> anyhow::Result<()> {
 pub(crate) async fn duplicate_ids(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(info("repeats")).await?;
     let offers = framework.offers_of_agents(2).await?;
-    // Twice in one LAUNCH: the first runs.
+    // The same ID twice in one LAUNCH: the first task runs.
     let twice: Vec<_> = [sleeper("twice"), sleeper("twice")]
         .into_iter()
         .map(|task| v1::TaskInfo { agent_id: offers[0].agent_id.clone(), ..task })
@@ -86,7 +86,7 @@ pub(crate) async fn duplicate_ids(cx: &mut Context) -> anyhow::Result<()> {
     framework.call(accept(&[&offers[0]], vec![launch(twice)])).await?;
     framework.state("twice", TaskState::TaskError).await?;
     framework.state("twice", TaskState::TaskRunning).await?;
-    // Again while it runs, on another agent.
+    // The same ID on another agent while the first task runs.
     framework.launch_on(&offers[1], vec![sleeper("twice")]).await?;
     framework
         .wait("the second TASK_ERROR", |this| {
@@ -94,7 +94,7 @@ pub(crate) async fn duplicate_ids(cx: &mut Context) -> anyhow::Result<()> {
             (errors.count() == 2).then_some(())
         })
         .await?;
-    // An id that has ended may be used again, and another framework's ids are its own.
+    // The ID of a completed task can be reused, and IDs are scoped to their framework.
     framework.kill("twice").await?;
     framework.state("twice", TaskState::TaskKilled).await?;
     cx.eventually("the completed task", async || {

@@ -1,4 +1,4 @@
-//! Scenarios 73, 74, 76: what of a framework may change, and how an operator ends one.
+//! Scenarios 73, 74, 76: updates of `FrameworkInfo`, and teardown by an operator.
 
 use tepui_proto::v1;
 use tepui_proto::v1::TaskState;
@@ -25,7 +25,7 @@ pub(crate) async fn changed_on_return(cx: &mut Context) -> anyhow::Result<()> {
         webui_url: Some("http://new.example/".to_owned()),
         hostname: Some("new.example".to_owned()),
         failover_timeout: Some(7_200.0),
-        // These two are kept as they were, without a word.
+        // Changes to these two fields are silently ignored.
         user: Some("somebody".to_owned()),
         checkpoint: Some(false),
         ..able(again(old.clone(), &first.id), &[PartitionAware])
@@ -40,17 +40,17 @@ pub(crate) async fn changed_on_return(cx: &mut Context) -> anyhow::Result<()> {
     anyhow::ensure!(framework["webui_url"] == "http://new.example/", "{framework}");
     anyhow::ensure!(framework["capabilities"][0] == "PARTITION_AWARE", "{framework}");
     anyhow::ensure!(framework["user"] == "root" && framework["checkpoint"] == true, "{framework}");
-    // Another principal is refused, and so is none.
+    // A different or missing principal is rejected.
     for principal in [Some("bob".to_owned()), None] {
         let other = v1::FrameworkInfo { principal, ..again(old.clone(), &first.id) };
         cx.refused(&subscribe(other)).await?;
     }
     let alive = cx.framework(&first.id).await?.is_some_and(|one| one.connected());
-    anyhow::ensure!(alive, "a refused successor ended the framework");
+    anyhow::ensure!(alive, "a rejected subscription disconnected the framework");
     Ok(())
 }
 
-/// An UPDATE_FRAMEWORK of this framework.
+/// Builds an UPDATE_FRAMEWORK call for this framework.
 fn update(framework: &Framework, info: v1::FrameworkInfo, suppressed: &[&str]) -> Call {
     let update = call::UpdateFramework {
         framework_info: Some(again(info, &framework.id)),
@@ -85,7 +85,7 @@ pub(crate) async fn update_call(cx: &mut Context) -> anyhow::Result<()> {
     framework.post(&update(&framework, named, &[])).await?.expect(200)?.empty()?;
     let shown = cx.framework(&framework.id).await?.and_then(|one| one.framework_info).unwrap_or_default();
     anyhow::ensure!(shown.name() == "changed", "{shown:?}");
-    // A role more: offers for it come. A role less: its offers are taken back, its task goes on.
+    // Adding a role brings offers for it. Removing a role rescinds its offers, and tasks keep running.
     let agent = framework.run(vec![sleeper("kept")]).await?;
     framework.wait("the other agent", |this| (!this.offers.is_empty()).then_some(())).await?;
     framework.decline_all(3_600.0).await?;
@@ -103,7 +103,7 @@ pub(crate) async fn update_call(cx: &mut Context) -> anyhow::Result<()> {
     framework.listen(QUIET / 2).await?;
     let states = framework.states_of("kept");
     anyhow::ensure!(states.last() == Some(&TaskState::TaskRunning), "{states:?} on {agent}");
-    // Suppressed and unsuppressed by the same call; the latter drops the filters.
+    // The same call suppresses and unsuppresses roles; unsuppressing clears the decline filters.
     framework.post(&update(&framework, base.clone(), &["a"])).await?.expect(200)?;
     framework.decline_all(3_600.0).await?;
     framework.listen(QUIET / 2).await?;
@@ -113,7 +113,7 @@ pub(crate) async fn update_call(cx: &mut Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The same by a form, as scripts send it.
+/// Tears down a framework through the form endpoint `/teardown`, as scripts do.
 async fn form(cx: &Context, master: &str) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(lasting("by form")).await?;
     let header = [("content-type", "application/x-www-form-urlencoded")];
@@ -145,11 +145,11 @@ pub(crate) async fn operator_teardown(cx: &mut Context) -> anyhow::Result<()> {
     cx.http.post(&master, "/api/v1", &[], &teardown(&framework.id)).await?.expect(200)?.empty()?;
     framework.end().await?;
     anyhow::ensure!(cx.completed().await?.contains(&framework.id), "the framework is not completed");
-    // Once completed it is unknown to this call.
+    // A completed framework is unknown to this call.
     cx.http.post(&master, "/api/v1", &[], &teardown(&framework.id)).await?.refuses(400)?;
     cx.eventually("no active task", async || cx.tasks().await.ok()?.tasks.is_empty().then_some(())).await?;
     form(cx, &master).await?;
-    // The operator API says so if it is not told how to read the call.
+    // The operator API rejects a call without a content type.
     let body = tepui_proto::wire::encode(cx.media, &teardown(&other.id));
     cx.http.send("POST", &master, "/api/v1", &[], body).await?.refuses(400)?;
     framework.heard.clear();

@@ -1,4 +1,4 @@
-//! Scenarios 69–72, 75: frameworks that are replaced, leave, come back in time or too late.
+//! Scenarios 69–72, 75: framework failover, and resubscription before and after the failover timeout.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ use crate::conformance::wire::messages::{
     Named, framework_id, info, lasting, of, revive, sleeper, subscribe, task,
 };
 
-/// The same framework with its id.
+/// Sets the framework ID, for resubscribing.
 fn again(info: v1::FrameworkInfo, id: &str) -> v1::FrameworkInfo {
     v1::FrameworkInfo { id: Some(framework_id(id)), ..info }
 }
@@ -29,13 +29,16 @@ pub(crate) async fn replaced(cx: &mut Context) -> anyhow::Result<()> {
     first.end().await?;
     must_refuse(&first, revive(&[]), 400).await?;
     must_refuse(&first, of(call::Type::Teardown), 400).await?;
-    // The predecessor's offers are gone, silently.
+    // The previous scheduler's offers are invalidated without a RESCIND.
     second.launch_on(&held, vec![task("old offer", "true")]).await?;
     let status = second.state("old offer", TaskState::TaskLost).await?;
     anyhow::ensure!(status.reason() == Reason::InvalidOffers, "{status:?}");
     second.offer_of(held.agent_id.named()).await?;
     second.listen(QUIET / 2).await?;
-    anyhow::ensure!(second.rescinded().is_empty(), "the successor was told of offers that it never had");
+    anyhow::ensure!(
+        second.rescinded().is_empty(),
+        "the successor got a RESCIND for offers that it never had"
+    );
     anyhow::ensure!(second.updates_of("t").count() == 0, "{:?}", second.states_of("t"));
     let tasks = cx.tasks().await?.tasks;
     let running = |task: &v1::Task| task.agent_id.named() == agent && task.state() == TaskState::TaskRunning;
@@ -45,7 +48,7 @@ pub(crate) async fn replaced(cx: &mut Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A task that says in a file that it is there; nobody but an agent ends it.
+/// Returns a task that writes its PID to a file and runs until an agent kills it.
 fn marked(cx: &Context) -> v1::TaskInfo {
     task("t", &format!("echo $$ > {}; exec sleep 1000", cx.scratch("pid").display()))
 }
@@ -72,14 +75,14 @@ pub(crate) async fn failover_timeout(cx: &mut Context) -> anyhow::Result<()> {
         .await?;
     let lasted = left.elapsed();
     anyhow::ensure!(lasted >= timeout, "removed after {lasted:?} instead of {timeout:?}");
-    cx.eventually("the end of the task", async || (!alive(pid)).then_some(())).await?;
+    cx.eventually("the task to exit", async || (!alive(pid)).then_some(())).await?;
     let shown = cx.eventually("the completed task", async || {
         let tasks = cx.tasks().await.ok()?;
         tasks.completed_tasks.into_iter().find(|task| task.framework_id.named() == id)
     });
     let shown = shown.await?;
     anyhow::ensure!(shown.state() == TaskState::TaskKilled, "{shown:?}");
-    // Neither after the timeout nor after a TEARDOWN does an id come back.
+    // An ID cannot be reused after the failover timeout or after a TEARDOWN.
     cx.refused(&subscribe(again(brief, &id))).await?;
     let mut second = cx.subscribe(lasting("torn")).await?;
     let mut task = marked(cx);
@@ -89,13 +92,13 @@ pub(crate) async fn failover_timeout(cx: &mut Context) -> anyhow::Result<()> {
     let pid = marked_pid(cx).await?;
     let id = second.id.clone();
     second.tear_down().await?;
-    cx.eventually("the end of the task", async || (!alive(pid)).then_some(())).await?;
+    cx.eventually("the task to exit", async || (!alive(pid)).then_some(())).await?;
     cx.refused(&subscribe(again(lasting("torn"), &id))).await?;
-    anyhow::ensure!(cx.completed().await?.contains(&id), "a framework that was torn down is completed");
+    anyhow::ensure!(cx.completed().await?.contains(&id), "the torn-down framework is not completed");
     Ok(())
 }
 
-/// Waits until the master shows the framework as connected or not.
+/// Waits until the master reports the framework with this connection state.
 async fn shown_connected(cx: &Context, id: &str, connected: bool) -> anyhow::Result<()> {
     cx.eventually("the framework's state", async || {
         (cx.framework(id).await.ok()??.connected() == connected).then_some(())
@@ -115,9 +118,9 @@ pub(crate) async fn back_in_time(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(again(patient.clone(), &id)).await?;
     // The first deadline passes without effect.
     framework.listen(timeout).await?;
-    anyhow::ensure!(!framework.ended, "the framework was removed although it is back");
+    anyhow::ensure!(!framework.ended, "the framework was removed although it resubscribed");
     anyhow::ensure!(framework.updates.is_empty(), "{:?}", framework.updates);
-    // A second cut begins a new and whole timeout.
+    // A second disconnection starts the full timeout again.
     let left = Instant::now();
     drop(framework);
     cx.eventually("a completed framework", async || cx.completed().await.ok()?.contains(&id).then_some(()))
@@ -137,7 +140,7 @@ pub(crate) async fn missed_update(cx: &mut Context) -> anyhow::Result<()> {
     drop(framework);
     shown_connected(cx, &id, false).await?;
     std::fs::write(&gate, "")?;
-    cx.eventually("the end in the master's view", async || {
+    cx.eventually("TASK_FINISHED at the master", async || {
         let tasks = cx.tasks().await.ok()?.tasks;
         tasks.iter().any(|task| task.state() == TaskState::TaskFinished).then_some(())
     })
@@ -161,7 +164,7 @@ pub(crate) async fn own_id(cx: &mut Context) -> anyhow::Result<()> {
     let mut successor = cx.subscribe(again(lasting("own"), &id)).await?;
     successor.kill("t").await?;
     successor.state("t", TaskState::TaskKilled).await?;
-    // The id at the top of the call and that of the info must be the same.
+    // The framework ID of the call must equal the one in `FrameworkInfo`.
     let mut call = subscribe(again(lasting("own"), &id));
     call.framework_id = Some(framework_id("other"));
     let answer = cx.http.post(&cx.leader().await?, "/api/v1/scheduler", &[], &call).await?;

@@ -1,4 +1,4 @@
-//! Scenario 80: what a framework is told when it asks for operations.
+//! Scenario 80: reconciliation of offer operations.
 
 use tepui_proto::v1;
 use tepui_proto::v1::OperationState;
@@ -16,16 +16,16 @@ use crate::conformance::wire::operations::{
     acknowledge_operation, named, reconcile_operations, reserve, reserved,
 };
 
-/// Asks for one operation and returns the answer, which is never to be acknowledged.
+/// Reconciles one operation and returns its status, which must not require an acknowledgement.
 async fn ask(framework: &mut Framework, id: &str, agent: &str) -> anyhow::Result<v1::OperationStatus> {
     let known = framework.operation_updates(id).len();
     framework.call(reconcile_operations(&[(id, agent)])).await?;
     let status = framework.operation(id, known).await?;
-    anyhow::ensure!(status.uuid.is_none(), "an answer with a uuid: {status:?}");
+    anyhow::ensure!(status.uuid.is_none(), "a reconciliation update with a uuid: {status:?}");
     Ok(status)
 }
 
-/// Waits until the agent shows these operations.
+/// Waits until the agent lists exactly these operations.
 async fn shown_by_agent(cx: &Context, index: usize, expected: &[&v1::OperationStatus]) -> anyhow::Result<()> {
     cx.eventually("the agent's list of operations", async || {
         let shown = ask_agent(cx, index, Type::GetOperations).await.ok()?.get_operations?.operations;
@@ -54,7 +54,7 @@ pub(crate) async fn reconcile(cx: &mut Context) -> anyhow::Result<()> {
     let offer = framework.offer().await?;
     let agent = offer.agent_id.named().to_owned();
     let index = cx.agent_index(&agent).await?;
-    // As long as nobody can commit it, an operation is pending.
+    // An operation is pending while there is no majority to commit it.
     let leader = cx.leader().await?;
     let masters = cx.cluster.masters();
     let followers: Vec<usize> = (0..masters.len()).filter(|index| masters[*index] != leader).collect();
@@ -72,27 +72,27 @@ pub(crate) async fn reconcile(cx: &mut Context) -> anyhow::Result<()> {
     anyhow::ensure!(status.state() == OperationFinished, "{status:?}");
     expect(&mut framework, &agent, OperationUnknown).await?;
     expect(&mut framework, "nobody", OperationUnknown).await?;
-    // Nobody has acknowledged it: the next leader tells it again, with the same uuid, and shows it.
+    // The status is unacknowledged, so the next leader resends it with the same UUID and lists the operation.
     let leader = kill_leader(cx).await?;
     let mut framework = resubscribe(cx, &leader, &framework.id, info.clone()).await?;
     let again = framework.operation("one", 0).await?;
     anyhow::ensure!(again == told, "{again:?} instead of {told:?}");
     let shown = cx.ask(v1::master::call::Type::GetOperations).await?.get_operations.unwrap_or_default();
     anyhow::ensure!(shown.operations.len() == 1, "{shown:?}");
-    // Its agent is told again when it is back, with this leader or after a restart of its own.
+    // The agent receives the status again when it re-registers, after a leader change or after its own restart.
     active_agents(cx, 2).await?;
     cx.cluster.kill_agent(index);
     cx.cluster.start_agent(index)?;
     shown_by_agent(cx, index, &[&again]).await?;
     framework.call(acknowledge_operation(&again)).await?;
-    cx.eventually("the end of the operation", async || {
+    cx.eventually("the operation to be removed", async || {
         let shown = cx.ask(v1::master::call::Type::GetOperations).await.ok()?.get_operations?;
         shown.operations.is_empty().then_some(())
     })
     .await?;
     shown_by_agent(cx, index, &[]).await?;
     expect(&mut framework, "nobody", OperationUnknown).await?;
-    // An agent that does not answer is unreachable after a while.
+    // An unresponsive agent becomes unreachable.
     active_agents(cx, 2).await?;
     cx.freeze_agent(index);
     framework.failure(&agent).await?;
@@ -104,7 +104,7 @@ pub(crate) async fn reconcile(cx: &mut Context) -> anyhow::Result<()> {
             cx.cluster.start_master(master)?;
         }
     }
-    // One that has not come back to a new leader yet may know.
+    // An agent that has not yet re-registered with the new leader may know the operation.
     cx.cluster.kill_agent(index);
     let leader = kill_leader(cx).await?;
     let mut framework = resubscribe(cx, &leader, &framework.id, info).await?;
@@ -112,7 +112,7 @@ pub(crate) async fn reconcile(cx: &mut Context) -> anyhow::Result<()> {
     cx.cluster.start_agent(index)?;
     active_agents(cx, 2).await?;
     expect(&mut framework, &agent, OperationUnknown).await?;
-    // And of one that is gone for good, so are its operations.
+    // The operations of an agent that is marked gone are gone too.
     cx.operate(&mark_gone(&agent)).await?.expect(200)?.empty()?;
     expect(&mut framework, &agent, OperationGoneByOperator).await?;
     framework.tear_down().await?;

@@ -1,4 +1,4 @@
-//! Scenarios 77–79: what a framework is told when it asks.
+//! Scenarios 77–79: explicit and implicit task reconciliation.
 
 use tepui_proto::v1;
 use tepui_proto::v1::TaskState;
@@ -12,7 +12,7 @@ use crate::conformance::wire::messages::{
     Named, able, framework_id, info, lasting, reconcile, sleeper, subscribe, task,
 };
 
-/// Asks for one task and returns the answer.
+/// Reconciles one task explicitly and returns the resulting update.
 pub(super) async fn ask(
     framework: &mut Framework,
     id: &str,
@@ -25,14 +25,14 @@ pub(super) async fn ask(
     Ok(answer)
 }
 
-/// Checks what every answer has in common.
+/// Checks the source, reason and missing UUID that identify a reconciliation update.
 fn answered(status: &v1::TaskStatus) -> anyhow::Result<()> {
     let form = status.source() == Source::Master && status.reason() == Reason::Reconciliation;
-    anyhow::ensure!(form && status.uuid.is_none(), "not an answer to a question: {status:?}");
+    anyhow::ensure!(form && status.uuid.is_none(), "not a reconciliation update: {status:?}");
     Ok(())
 }
 
-/// Asks for all tasks and returns what was answered, by task.
+/// Reconciles implicitly and returns the reported states, sorted by task ID.
 async fn ask_all(framework: &mut Framework) -> anyhow::Result<Vec<(String, TaskState)>> {
     let known = framework.updates.len();
     framework.call(reconcile(&[])).await?;
@@ -48,7 +48,7 @@ async fn ask_all(framework: &mut Framework) -> anyhow::Result<Vec<(String, TaskS
 
 pub(crate) async fn known_tasks(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(lasting("asks")).await?;
-    anyhow::ensure!(ask_all(&mut framework).await?.is_empty(), "answers about nothing");
+    anyhow::ensure!(ask_all(&mut framework).await?.is_empty(), "updates for a framework without tasks");
     let gate = cx.scratch("gate");
     let command = format!("while [ ! -e {} ]; do sleep 0.05; done", gate.display());
     let agent = framework.run(vec![sleeper("long"), task("short", &command)]).await?;
@@ -60,7 +60,7 @@ pub(crate) async fn known_tasks(cx: &mut Context) -> anyhow::Result<()> {
     let running = |id: &str| (id.to_owned(), TaskState::TaskRunning);
     let all = ask_all(&mut framework).await?;
     anyhow::ensure!(all == [running("long"), running("short")], "{all:?}");
-    // The end of a task that the framework has not acknowledged is still an answer, an acknowledged one is not.
+    // A terminal state is reported until the framework acknowledges it.
     framework.acknowledges = false;
     std::fs::write(&gate, "")?;
     let end = framework.state("short", TaskState::TaskFinished).await?;
@@ -77,7 +77,7 @@ pub(crate) async fn known_tasks(cx: &mut Context) -> anyhow::Result<()> {
 }
 
 pub(crate) async fn forwarded_state(cx: &mut Context) -> anyhow::Result<()> {
-    // What counts is what the framework was told, not what the agent knows: the start is not acknowledged yet.
+    // Reconciliation reports the last forwarded state, not the agent's: TASK_STARTING is still unacknowledged.
     let mut framework = cx.subscribe(lasting("behind")).await?;
     framework.acknowledges = false;
     let offer = framework.offer().await?;
@@ -113,12 +113,12 @@ pub(crate) async fn unknown_tasks(cx: &mut Context) -> anyhow::Result<()> {
                 anyhow::ensure!(answer.agent_id.named() == agent, "{id}: {answer:?}");
             }
         }
-        // Several at once, one of them known.
+        // Several tasks in one call, one of them known.
         framework.launch_on(&offer, vec![sleeper("t")]).await?;
         framework.state("t", TaskState::TaskRunning).await?;
         let known = framework.updates.len();
         framework.call(reconcile(&[("t", None), ("u1", Some(&agent)), ("u4", None)])).await?;
-        framework.wait("three answers", |this| (this.updates.len() == known + 3).then_some(())).await?;
+        framework.wait("three updates", |this| (this.updates.len() == known + 3).then_some(())).await?;
         let states: Vec<_> = framework.updates[known..].iter().map(v1::TaskStatus::state).collect();
         anyhow::ensure!(states == [TaskState::TaskRunning, here, nowhere], "{states:?}");
         framework.tear_down().await?;
@@ -155,7 +155,7 @@ pub(crate) async fn agent_not_back(cx: &mut Context) -> anyhow::Result<()> {
     let agent = framework.run(vec![sleeper("t")]).await?;
     let index = cx.agent_index(&agent).await?;
     cx.committed(&framework.id, 1).await?;
-    // The agent cannot come back to the new leader yet.
+    // The paused agent cannot re-register with the new leader yet.
     cx.freeze_agent(index);
     let former = framework.master.clone();
     cx.cluster.kill_master(cx.master_index(&former)?);
@@ -165,17 +165,22 @@ pub(crate) async fn agent_not_back(cx: &mut Context) -> anyhow::Result<()> {
         ..able(lasting("asks"), &[PartitionAware])
     };
     let mut framework = Framework::subscribe(&cx.http, &leader, &subscribe(info)).await?;
-    // The last leader may have told more than it lived to commit, so nobody but the absent agent can know anything.
+    // The previous leader may have forwarded updates that it never committed, so only the absent agent knows the
+    // states.
     framework.call(reconcile(&[("t", Some(&agent)), ("u1", Some(&agent)), ("u2", None)])).await?;
     framework.listen(QUIET).await?;
-    anyhow::ensure!(framework.updates.is_empty(), "answers that nobody can know: {:?}", framework.updates);
+    anyhow::ensure!(
+        framework.updates.is_empty(),
+        "updates before the agent re-registered: {:?}",
+        framework.updates
+    );
     cx.thaw_agent(index);
     cx.eventually("both agents", async || {
         let agents = cx.agents().await.ok()?;
         (agents.iter().filter(|agent| agent.active()).count() == 2).then_some(())
     })
     .await?;
-    // Now it is back, and nobody has to ask again.
+    // After re-registration, the pending requests are served without a new RECONCILE.
     for (id, expected) in [("t", TaskState::TaskRunning), ("u1", TaskState::TaskGone)] {
         let answer = framework.next_update(id, 0).await?;
         anyhow::ensure!(answer.state() == expected, "{answer:?}");

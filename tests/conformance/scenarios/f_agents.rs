@@ -1,4 +1,4 @@
-//! Scenarios 85, 86, 88: agents whose process ends, with and without coming back.
+//! Scenarios 85, 86, 88: agent crashes, with and without a timely restart.
 
 use std::time::Duration;
 
@@ -18,10 +18,13 @@ pub(crate) async fn never_back(cx: &mut Context) -> anyhow::Result<()> {
     told_lost(&mut pair).await?;
     let state = cx.state().await?;
     anyhow::ensure!(state["unreachable_slaves"] == 1, "{}", state["unreachable_slaves"]);
-    // Late is better than never.
+    // An agent may still re-register after it was marked unreachable.
     cx.cluster.start_agent(pair.index)?;
     active_agents(cx, 2).await?;
-    anyhow::ensure!(cx.agent_index(&pair.agent).await? == pair.index, "the agent came back with another id");
+    anyhow::ensure!(
+        cx.agent_index(&pair.agent).await? == pair.index,
+        "the agent re-registered with a different ID"
+    );
     Ok(())
 }
 
@@ -33,7 +36,7 @@ pub(crate) async fn brief_absence(cx: &mut Context) -> anyhow::Result<()> {
     let index = cx.agent_index(&agent).await?;
     let known = framework.updates.len();
     cx.cluster.kill_agent(index);
-    // The connection breaks, the offers of the agent go, and nothing else happens.
+    // The disconnection rescinds the agent's offers and has no other effect.
     cx.eventually("an inactive agent", async || {
         let agents = cx.agents().await.ok()?;
         agents.iter().any(|agent| !agent.active()).then_some(())
@@ -55,7 +58,7 @@ pub(crate) async fn brief_absence(cx: &mut Context) -> anyhow::Result<()> {
     without_checkpoint(cx).await
 }
 
-/// What does not checkpoint is lost with the connection of its agent, long before that agent is given up.
+/// Checks that tasks without checkpointing are lost when their agent disconnects, long before it is marked unreachable.
 async fn without_checkpoint(cx: &mut Context) -> anyhow::Result<()> {
     let loose = |name: &str| v1::FrameworkInfo { failover_timeout: Some(3_600.0), ..info(name) };
     let mut aware = cx.subscribe(able(loose("aware"), &[PartitionAware])).await?;
@@ -74,9 +77,9 @@ async fn without_checkpoint(cx: &mut Context) -> anyhow::Result<()> {
     }
     let tasks = cx.tasks_of(&aware.id).await?;
     anyhow::ensure!(tasks.tasks.is_empty() && tasks.unreachable_tasks.is_empty(), "{tasks:?}");
-    // What was called lost has ended, although nobody could say goodbye to it, and does not come back.
+    // Tasks reported as lost exit even though no agent is running to kill them, and they do not return.
     for id in [aware.id.clone(), plain.id.clone()] {
-        cx.eventually("the end of the processes", async || {
+        cx.eventually("the processes to exit", async || {
             let found = tepui::cluster::find_processes(&[("MESOS_FRAMEWORK_ID", std::path::Path::new(&id))]);
             found.is_empty().then_some(())
         })
@@ -99,7 +102,7 @@ pub(crate) async fn lost_launch(cx: &mut Context) -> anyhow::Result<()> {
     let agent = offer.agent_id.named().to_owned();
     let index = cx.agent_index(&agent).await?;
     let mark = cx.scratch("starts");
-    // The launch is on its way to an agent that dies before it reads it.
+    // The agent is killed before it reads the launch.
     cx.freeze_agent(index);
     let command = format!("echo x >> {}; exec sleep 1000", mark.display());
     framework.launch_on(&offer, vec![task("t", &command)]).await?;
@@ -110,9 +113,9 @@ pub(crate) async fn lost_launch(cx: &mut Context) -> anyhow::Result<()> {
     cx.cluster.kill_agent(index);
     cx.cluster.start_agent(index)?;
     active_agents(cx, 2).await?;
-    // Either it is delivered again and runs once, or the framework hears that it never ran.
+    // Either the launch is redelivered and runs once, or the framework learns that the task never ran.
     let status = framework
-        .wait("what became of the task", |this| {
+        .wait("a running or terminal state", |this| {
             let decided = |status: &&v1::TaskStatus| {
                 status.state() == TaskState::TaskRunning || status.state().is_terminal()
             };
@@ -121,7 +124,7 @@ pub(crate) async fn lost_launch(cx: &mut Context) -> anyhow::Result<()> {
         .await?;
     match status.state() {
         TaskState::TaskRunning => {
-            // It is said to run as soon as its shell does.
+            // TASK_RUNNING is sent as soon as the shell starts, so wait for the file.
             let starts = cx.written("starts").await?.lines().count();
             anyhow::ensure!(starts == 1, "{starts} starts of one task");
         }
@@ -131,7 +134,7 @@ pub(crate) async fn lost_launch(cx: &mut Context) -> anyhow::Result<()> {
     kill_survives(cx, &mut framework).await
 }
 
-/// A kill that an absent agent could not get is given to it when it is back.
+/// Checks that a kill for a disconnected agent is delivered when the agent re-registers.
 async fn kill_survives(
     cx: &mut Context,
     framework: &mut crate::conformance::wire::Framework,

@@ -1,5 +1,4 @@
-//! Scenarios 84, 89, 92: how fast silent agents are given up, agents that are gone by an operator's word, and agents that are
-//! forgotten.
+//! Scenarios 84, 89, 92: the rate limit on agent removal, marking agents gone, and pruning of unreachable agents.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +13,7 @@ use crate::conformance::context::{QUIET, REMOVAL_PAUSE};
 use crate::conformance::wire::Framework;
 use crate::conformance::wire::messages::{Named, able, info, lasting, mark_gone, sleeper};
 
-/// Ids of the agents that failed so far.
+/// Returns the agent IDs of the FAILURE events received so far.
 fn failures(framework: &Framework) -> Vec<String> {
     let failures = framework.heard.iter().filter_map(|event| event.failure.as_ref());
     failures.map(|failure| failure.agent_id.named().to_owned()).collect()
@@ -27,29 +26,31 @@ pub(crate) async fn limited_removals(cx: &mut Context) -> anyhow::Result<()> {
     for index in 0..count {
         cx.freeze_agent(index);
     }
-    framework.wait("the first agent that is given up", |this| failures(this).first().cloned()).await?;
+    framework.wait("the first agent removal", |this| failures(this).first().cloned()).await?;
     let first = Instant::now();
-    // One of the others speaks up before its turn comes.
+    // One of the other agents responds again before the rate limit allows its removal.
     let given_up = failures(&framework);
     let agents = cx.agents().await?;
     let left = agents.iter().filter_map(|agent| Some(agent.agent_info.as_ref()?.id.named().to_owned()));
     let left: Vec<String> = left.filter(|id| !given_up.contains(id)).collect();
-    anyhow::ensure!(left.len() == 2, "{left:?} are left after one was given up");
+    anyhow::ensure!(left.len() == 2, "{left:?} remain after the first removal");
     let spared = &left[1];
     cx.thaw_agent(cx.agent_index(spared).await?);
-    let second =
-        framework.wait("the second agent that is given up", |this| failures(this).get(1).cloned()).await?;
+    let second = framework.wait("the second agent removal", |this| failures(this).get(1).cloned()).await?;
     let apart = first.elapsed();
-    anyhow::ensure!(apart >= REMOVAL_PAUSE.mul_f64(0.7), "the second was given up {apart:?} after the first");
-    anyhow::ensure!(second == left[0], "{second} instead of the one that kept silent");
+    anyhow::ensure!(
+        apart >= REMOVAL_PAUSE.mul_f64(0.7),
+        "the second agent was removed {apart:?} after the first"
+    );
+    anyhow::ensure!(second == left[0], "{second} was removed instead of the unresponsive agent");
     framework.listen(REMOVAL_PAUSE + Duration::from_millis(500)).await?;
-    anyhow::ensure!(!failures(&framework).contains(spared), "one that spoke up was given up");
+    anyhow::ensure!(!failures(&framework).contains(spared), "an agent that responded again was removed");
     let state = cx.state().await?;
     anyhow::ensure!(state["activated_slaves"] == 1, "{}", state["activated_slaves"]);
     Ok(())
 }
 
-/// Starts an agent anew whose former self is gone: with an empty folder.
+/// Replaces an agent that was marked gone with a new one, by deleting its metadata directory.
 pub(super) async fn renew(cx: &mut Context, index: usize) -> anyhow::Result<()> {
     cx.cluster.kill_agent_host(index);
     std::fs::remove_dir_all(cx.cluster.agent_dir(index).join("meta"))?;
@@ -57,7 +58,7 @@ pub(super) async fn renew(cx: &mut Context, index: usize) -> anyhow::Result<()> 
     active_agents(cx, cx.cluster.agents().len()).await
 }
 
-/// Checks what both frameworks hear of an agent that was marked gone.
+/// Checks the updates that both frameworks receive for an agent that was marked gone.
 async fn told_gone(cx: &mut Context, pair: &mut Pair, was_lost: bool) -> anyhow::Result<()> {
     let status = pair.aware.state("t", TaskState::TaskGoneByOperator).await?;
     anyhow::ensure!(status.reason() == Reason::AgentRemovedByOperator && status.uuid.is_none(), "{status:?}");
@@ -89,16 +90,13 @@ async fn registered_agent_gone(cx: &mut Context) -> anyhow::Result<()> {
     let agents = cx.agents().await?;
     let shown = agents.iter().filter_map(|agent| agent.agent_info.as_ref());
     anyhow::ensure!(shown.clone().all(|info| info.id.named() != pair.agent), "a gone agent is shown");
-    // It is told to leave, and with its old data it is told so again.
+    // The agent is shut down, and again when it restarts with its old state.
     for _ in 0..2 {
         let log = format!("agent-{}", pair.index + 1);
-        cx.eventually("the end of the agent's process", async || {
-            cx.agent_has_exited(pair.index).then_some(())
-        })
-        .await?;
+        cx.eventually("the agent to exit", async || cx.agent_has_exited(pair.index).then_some(())).await?;
         anyhow::ensure!(
             cx.cluster.log(&log).contains("gone") || cx.cluster.log(&log).contains("removed"),
-            "no word"
+            "the agent's log does not give the reason"
         );
         cx.cluster.kill_agent(pair.index);
         cx.cluster.start_agent(pair.index)?;
@@ -119,8 +117,7 @@ async fn unreachable_agent_gone(cx: &mut Context) -> anyhow::Result<()> {
     let state = cx.state().await?;
     anyhow::ensure!(state["unreachable_slaves"] == 0, "{}", state["unreachable_slaves"]);
     cx.thaw_agent(pair.index);
-    cx.eventually("the end of the agent's process", async || cx.agent_has_exited(pair.index).then_some(()))
-        .await?;
+    cx.eventually("the agent to exit", async || cx.agent_has_exited(pair.index).then_some(())).await?;
     active_agents(cx, 1).await?;
     renew(cx, pair.index).await
 }
@@ -130,9 +127,9 @@ pub(crate) async fn forgotten_agents(cx: &mut Context) -> anyhow::Result<()> {
     for index in 0..2 {
         cx.freeze_agent(index);
     }
-    framework.wait("two agents that are given up", |this| (failures(this).len() == 2).then_some(())).await?;
+    framework.wait("two agent removals", |this| (failures(this).len() == 2).then_some(())).await?;
     let lost = failures(&framework);
-    // One may be remembered: the older one is forgotten, and with it what could be said of its tasks.
+    // The registry keeps only one unreachable agent: the older one is pruned, and its tasks become unknown.
     let until = Instant::now() + crate::conformance::PATIENCE;
     loop {
         let answer = ask(&mut framework, "t", Some(&lost[0])).await?;
@@ -141,12 +138,12 @@ pub(crate) async fn forgotten_agents(cx: &mut Context) -> anyhow::Result<()> {
             break;
         }
         anyhow::ensure!(answer.state() == TaskState::TaskUnreachable, "{answer:?}");
-        anyhow::ensure!(Instant::now() < until, "the older one is not forgotten");
+        anyhow::ensure!(Instant::now() < until, "the older agent was not pruned");
         framework.listen(Duration::from_millis(100)).await?;
     }
     let newer = ask(&mut framework, "u", Some(&lost[1])).await?;
     anyhow::ensure!(newer.state() == TaskState::TaskUnreachable, "{newer:?}");
-    // The other one is forgotten for its age.
+    // The other one is pruned because of its age.
     let mut number = 0;
     loop {
         number += 1;
@@ -154,13 +151,13 @@ pub(crate) async fn forgotten_agents(cx: &mut Context) -> anyhow::Result<()> {
         if answer.state() == TaskState::TaskUnknown {
             break;
         }
-        anyhow::ensure!(Instant::now() < until, "the newer one is not forgotten");
+        anyhow::ensure!(Instant::now() < until, "the newer agent was not pruned");
         framework.listen(Duration::from_millis(200)).await?;
     }
     let mut plain = cx.subscribe(info("plain")).await?;
     let answer = ask(&mut plain, "t", Some(&lost[0])).await?;
     anyhow::ensure!(answer.state() == TaskState::TaskLost, "{answer:?}");
-    // They may come back all the same, under the ids that they have.
+    // Pruned agents may still re-register with their IDs.
     for index in 0..2 {
         cx.thaw_agent(index);
     }

@@ -1,4 +1,4 @@
-//! Scenarios 81–83: an agent that cannot be reached for a while, and comes back.
+//! Scenarios 81–83: an agent that is temporarily partitioned from the master.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use crate::conformance::context::{GIVEN_UP, QUIET};
 use crate::conformance::wire::Framework;
 use crate::conformance::wire::messages::{Named, able, lasting, revive, sleeper, task};
 
-/// Two frameworks with one task each on one agent: one knows of partitions, the other does not.
+/// A partition-aware and a plain framework, each with one task on the same agent.
 pub(super) struct Pair {
     pub(super) aware: Framework,
     pub(super) plain: Framework,
@@ -20,7 +20,7 @@ pub(super) struct Pair {
     pub(super) index: usize,
 }
 
-/// Launches `command` for both on the same agent.
+/// Subscribes both frameworks and launches `command` for each on the same agent.
 pub(super) async fn pair(cx: &Context, command: &str) -> anyhow::Result<Pair> {
     let mut aware = cx.subscribe(able(lasting("aware"), &[PartitionAware])).await?;
     let agent = aware.run(vec![task("t", command)]).await?;
@@ -33,7 +33,7 @@ pub(super) async fn pair(cx: &Context, command: &str) -> anyhow::Result<Pair> {
     Ok(Pair { aware, plain, agent, index })
 }
 
-/// Waits until both frameworks were told that the agent is lost, and checks how.
+/// Waits for and checks the events that both frameworks receive when the agent becomes unreachable.
 pub(super) async fn told_lost(pair: &mut Pair) -> anyhow::Result<()> {
     for (framework, expected) in
         [(&mut pair.aware, TaskState::TaskUnreachable), (&mut pair.plain, TaskState::TaskLost)]
@@ -48,7 +48,7 @@ pub(super) async fn told_lost(pair: &mut Pair) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until so many agents are active.
+/// Waits until exactly `count` agents are active.
 pub(super) async fn active_agents(cx: &Context, count: usize) -> anyhow::Result<()> {
     cx.eventually(&format!("{count} active agents"), async || {
         let agents = cx.agents().await.ok()?;
@@ -63,20 +63,20 @@ pub(crate) async fn partitioned(cx: &mut Context) -> anyhow::Result<()> {
     cx.freeze_agent(pair.index);
     told_lost(&mut pair).await?;
     let lasted = began.elapsed();
-    // The first ping may have been on its way already.
+    // The first ping may already have been in flight.
     let least = GIVEN_UP.mul_f64(0.6);
-    anyhow::ensure!(lasted >= least, "given up after {lasted:?}, on the first silence");
+    anyhow::ensure!(lasted >= least, "the agent was marked unreachable after only {lasted:?}");
     let state = cx.state().await?;
     anyhow::ensure!(state["unreachable_slaves"] == 1, "{}", state["unreachable_slaves"]);
     anyhow::ensure!(state["activated_slaves"] == 1, "{}", state["activated_slaves"]);
     let agents = cx.agents().await?;
     let shown =
         agents.iter().filter_map(|agent| agent.agent_info.as_ref()).any(|info| info.id.named() == pair.agent);
-    anyhow::ensure!(!shown, "an unreachable agent is shown as one");
+    anyhow::ensure!(!shown, "an unreachable agent is listed as registered");
     let tasks = cx.tasks().await?;
     anyhow::ensure!(tasks.tasks.is_empty(), "{:?}", tasks.tasks);
     anyhow::ensure!(tasks.unreachable_tasks.len() == 2, "{:?}", tasks.unreachable_tasks);
-    // Its id is in use all the same.
+    // The ID of an unreachable task is still in use.
     pair.aware.call(revive(&[])).await?;
     let other = pair.aware.offer().await?;
     let known = pair.aware.updates_of("t").count();
@@ -93,10 +93,13 @@ pub(crate) async fn comes_back(cx: &mut Context) -> anyhow::Result<()> {
     told_lost(&mut pair).await?;
     cx.thaw_agent(pair.index);
     active_agents(cx, 2).await?;
-    anyhow::ensure!(cx.agent_index(&pair.agent).await? == pair.index, "the agent came back with another id");
+    anyhow::ensure!(
+        cx.agent_index(&pair.agent).await? == pair.index,
+        "the agent re-registered with a different ID"
+    );
     for framework in [&mut pair.aware, &mut pair.plain] {
         let status = framework
-            .wait("RUNNING after the return", |this| {
+            .wait("RUNNING after re-registration", |this| {
                 let back = |status: &&v1::TaskStatus| status.reason() == Reason::AgentReregistered;
                 this.updates_of("t").filter(|status| status.reason.is_some()).find(back).cloned()
             })
@@ -106,7 +109,7 @@ pub(crate) async fn comes_back(cx: &mut Context) -> anyhow::Result<()> {
     let tasks = cx.tasks().await?;
     let running = tasks.tasks.iter().filter(|task| task.state() == TaskState::TaskRunning).count();
     anyhow::ensure!(running == 2 && tasks.unreachable_tasks.is_empty(), "{tasks:?}");
-    // They are the same processes, and they can still be killed.
+    // The tasks were not restarted, and they can still be killed.
     let starts = std::fs::read_to_string(&mark)?.lines().count();
     anyhow::ensure!(starts == 2, "{starts} starts of two tasks");
     for framework in [&mut pair.aware, &mut pair.plain] {

@@ -1,4 +1,4 @@
-//! Scenario 91: reservations and volumes outlive the agent's process and the leading master.
+//! Scenario 91: reservations and persistent volumes survive agent restarts and master failovers.
 
 use anyhow::Context as _;
 use tepui_proto::v1;
@@ -14,7 +14,7 @@ use crate::conformance::wire::Framework;
 use crate::conformance::wire::messages::{Named, able, accept, in_roles, lasting, launch};
 use crate::conformance::wire::operations::{create, made, reserve, reserved, volume};
 
-/// The next offer with everything that was reserved.
+/// Waits for an offer that contains the reserved CPUs and the volume.
 async fn whole_offer(framework: &mut Framework, agent: &str) -> anyhow::Result<v1::Offer> {
     framework
         .wait("an offer of the reservation", |this| {
@@ -29,8 +29,8 @@ async fn whole_offer(framework: &mut Framework, agent: &str) -> anyhow::Result<v
         .await
 }
 
-/// What a master shows of the reservations on an agent, in whichever list the agent stands: one that is not back yet at a new leader
-/// is in the second.
+/// Returns an agent's reservations from `/slaves`. An agent that has not yet re-registered with a new leader is listed
+/// in `recovered_slaves`.
 async fn shown(cx: &Context, agent: &str) -> anyhow::Result<serde_json::Value> {
     let all = cx.http.get_json(&cx.leader().await?, "/slaves").await?;
     let mut agents = ["slaves", "recovered_slaves"].iter().filter_map(|list| all[*list].as_array()).flatten();
@@ -56,7 +56,7 @@ pub(crate) async fn survive(cx: &mut Context) -> anyhow::Result<()> {
     anyhow::ensure!(before.len() == 2, "{before:?}");
     let reserved_before = shown(cx, &agent).await?;
     anyhow::ensure!(reserved_before["web"].as_array().is_some_and(|all| all.len() == 2), "{reserved_before}");
-    // The agent's process ends and comes back.
+    // Restart the agent.
     cx.cluster.kill_agent(index);
     framework.offers.clear();
     cx.eventually("an inactive agent", async || {
@@ -70,20 +70,23 @@ pub(crate) async fn survive(cx: &mut Context) -> anyhow::Result<()> {
     let after = made(&cx.total(&agent).await?);
     anyhow::ensure!(after == before, "{after:?} after the agent's restart");
     whole_offer(&mut framework, &agent).await?;
-    // So does the leading master, and both at once.
+    // Kill the leading master, then the leader and the agent together.
     for together in [false, true] {
         if together {
             cx.cluster.kill_agent(index);
         }
         let leader = kill_leader(cx).await?;
         let after = shown(cx, &agent).await?;
-        anyhow::ensure!(after == reserved_before, "{after} at the next leader, before the agent is back");
+        anyhow::ensure!(
+            after == reserved_before,
+            "{after} at the next leader, before the agent re-registered"
+        );
         if together {
             cx.cluster.start_agent(index)?;
         }
         active_agents(cx, 2).await?;
         let after = made(&cx.total(&agent).await?);
-        anyhow::ensure!(after == before, "{after:?} after the agent is back");
+        anyhow::ensure!(after == before, "{after:?} after the agent re-registered");
         framework = resubscribe(cx, &leader, &framework.id, info.clone()).await?;
         whole_offer(&mut framework, &agent).await?;
         for master in 0..cx.cluster.masters().len() {
@@ -102,7 +105,7 @@ pub(crate) async fn survive(cx: &mut Context) -> anyhow::Result<()> {
     framework
         .call(accept(&[&offer], vec![launch(vec![with_volume("reads", &command, &offer, data)])]))
         .await?;
-    anyhow::ensure!(cx.written("read").await?.trim() == "kept", "the file is not there");
+    anyhow::ensure!(cx.written("read").await?.trim() == "kept", "the volume lost its file");
     framework.state("reads", TaskState::TaskFinished).await?;
     framework.tear_down().await
 }

@@ -1,4 +1,4 @@
-//! Scenarios 87 and 90: agents that start again, beside executors that went on, and with other resources.
+//! Scenarios 87, 90: agent recovery with surviving executors, and agent restarts with different resources.
 
 use tepui_proto::v1;
 use tepui_proto::v1::TaskState;
@@ -35,7 +35,7 @@ pub(crate) async fn recovery(cx: &mut Context) -> anyhow::Result<()> {
     cx.cluster.kill_agent(index);
     let pid: i32 = cx.written("dies").await?.trim().parse()?;
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL)?;
-    // What happened while nobody listened.
+    // An update that the executor produced while the agent was down.
     let ill = v1::TaskStatus { healthy: Some(false), ..lives.status("goes-on", TaskState::TaskRunning) };
     let missed = call::Update { status: Some(ill) };
     cx.cluster.start_agent(index)?;
@@ -60,7 +60,7 @@ pub(crate) async fn recovery(cx: &mut Context) -> anyhow::Result<()> {
     rebooted(cx, &mut framework).await
 }
 
-/// Nothing of a task outlives the host, whoever has its process id now.
+/// Checks that a host reboot fails a task, even if another process now has its PID.
 async fn rebooted(cx: &mut Context, framework: &mut Framework) -> anyhow::Result<()> {
     let agent = framework.run(vec![sleeper("unlucky")]).await?;
     let index = cx.agent_index(&agent).await?;
@@ -72,7 +72,7 @@ async fn rebooted(cx: &mut Context, framework: &mut Framework) -> anyhow::Result
     let lost = framework.state("unlucky", TaskState::TaskFailed).await?;
     anyhow::ensure!(lost.message().contains("restarted"), "{lost:?}");
     active_agents(cx, 2).await?;
-    anyhow::ensure!(cx.agent_index(&agent).await? == index, "the agent came back with another id");
+    anyhow::ensure!(cx.agent_index(&agent).await? == index, "the agent re-registered with a different ID");
     Ok(())
 }
 
@@ -90,19 +90,18 @@ pub(crate) async fn reconfigured(cx: &mut Context) -> anyhow::Result<()> {
     cx.cluster.kill_agent(index);
     cx.cluster.agent_arguments(index)[place] = with_cpus(cpus / 2.0);
     cx.cluster.start_agent(index)?;
-    cx.eventually("the end of an agent that has shrunk", async || cx.agent_has_exited(index).then_some(()))
-        .await?;
+    cx.eventually("the shrunken agent to exit", async || cx.agent_has_exited(index).then_some(())).await?;
     let log = cx.cluster.log(&format!("agent-{}", index + 1));
-    anyhow::ensure!(log.contains("resources were"), "it does not say why: {log}");
+    anyhow::ensure!(log.contains("resources were"), "the log does not give the reason: {log}");
 
-    // The same task finds more around it.
-    anyhow::ensure!(cx.cluster.agent_has_ended(index), "it still runs");
+    // The agent may grow while the task keeps running.
+    anyhow::ensure!(cx.cluster.agent_has_ended(index), "the agent is still running");
     cx.cluster.agent_arguments(index)[place] = with_cpus(cpus + 1.0);
     cx.cluster.start_agent(index)?;
     let offered = |all: &[v1::Resource]| (amount(all, "cpus") - cpus - 1.0).abs() < 0.000_5;
     cx.eventually("more resources", async || offered(&cx.total(&agent).await.ok()?).then_some(())).await?;
     framework
-        .wait("an offer of more", |this| {
+        .wait("an offer of the added CPUs", |this| {
             let free = |offer: &v1::Offer| amount(&offer.resources, "cpus");
             let all = this.offers.iter().filter(|offer| offer.agent_id.named() == agent).map(free);
             (all.sum::<f64>() > cpus).then_some(())
@@ -116,13 +115,11 @@ pub(crate) async fn reconfigured(cx: &mut Context) -> anyhow::Result<()> {
     framework.kill("t").await?;
     framework.state("t", TaskState::TaskKilled).await?;
 
-    // Nobody relies on it any more: it may shrink.
+    // With no task left, the agent may shrink.
     cx.cluster.stop_agent(index, crate::conformance::PATIENCE).await?;
     cx.cluster.agent_arguments(index)[place] = before;
     cx.cluster.start_agent(index)?;
     let as_before = |all: &[v1::Resource]| (amount(all, "cpus") - cpus).abs() < 0.000_5;
-    cx.eventually("as many resources as before", async || {
-        as_before(&cx.total(&agent).await.ok()?).then_some(())
-    })
-    .await
+    cx.eventually("the original resources", async || as_before(&cx.total(&agent).await.ok()?).then_some(()))
+        .await
 }

@@ -1,4 +1,4 @@
-//! Scenarios 94–96, 100: the leading master is killed, at the worst moments that can be arranged from outside.
+//! Scenarios 94–96, 100: master failover, with the leader killed at the worst moments that a client can arrange.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -16,21 +16,21 @@ use crate::conformance::wire::messages::{
     Named, able, framework_id, lasting, reconcile, sized, sleeper, subscribe, task,
 };
 
-/// Kills the leading master and returns the address of the next.
+/// Kills the leading master and returns the address of its successor.
 pub(super) async fn kill_leader(cx: &mut Context) -> anyhow::Result<String> {
     let former = cx.leader().await?;
     let killed = cx.cluster.kill_master(cx.master_index(&former)?);
     successor(cx, &former, killed).await
 }
 
-/// Waits for the next leading master and notes how long that took. Returns its address.
+/// Waits for the next leading master, records the failover time, and returns its address.
 pub(super) async fn successor(cx: &mut Context, former: &str, since: Instant) -> anyhow::Result<String> {
     let leader = cx.new_leader(former).await?;
-    cx.timings.push(("to an answer of the next leader", since.elapsed()));
+    cx.timings.push(("to the new leader's first response", since.elapsed()));
     Ok(leader)
 }
 
-/// The framework, subscribed with its id at another master.
+/// Resubscribes a framework with its ID at the given master.
 pub(super) async fn resubscribe(
     cx: &Context,
     leader: &str,
@@ -41,7 +41,7 @@ pub(super) async fn resubscribe(
     Framework::subscribe(&cx.http, leader, &subscribe(info)).await
 }
 
-/// Lines of a file that each start of a task adds to, counted.
+/// Counts the starts of each task in a file to which every start appends the task's ID.
 fn starts(path: &std::path::Path) -> BTreeMap<String, usize> {
     let mut counted = BTreeMap::new();
     for line in std::fs::read_to_string(path).unwrap_or_default().lines() {
@@ -82,11 +82,16 @@ pub(crate) async fn tasks_survive(cx: &mut Context) -> anyhow::Result<()> {
     for (name, mut framework) in names.into_iter().zip(frameworks) {
         framework.end().await?;
         let known = framework.updates.iter().filter(|status| status.state().is_terminal()).count();
-        anyhow::ensure!(known == 0, "{name}: terminal updates before the end: {:?}", framework.updates);
+        anyhow::ensure!(
+            known == 0,
+            "{name}: terminal updates before the stream ended: {:?}",
+            framework.updates
+        );
         let resubscribed = resubscribe(cx, &leader, &framework.id, lasting(name)).await?;
-        anyhow::ensure!(resubscribed.id == framework.id, "another id");
-        // What SUBSCRIBED answers is committed: this is the first write, too.
-        let what = if again.is_empty() { "to the first framework, a write" } else { "to all frameworks" };
+        anyhow::ensure!(resubscribed.id == framework.id, "the framework ID changed");
+        // SUBSCRIBED is sent after a commit, so this is also the time to the first write.
+        let what =
+            if again.is_empty() { "to the first framework (first write)" } else { "to all frameworks" };
         cx.timings.push((what, killed.elapsed()));
         again.push(resubscribed);
     }
@@ -99,7 +104,7 @@ pub(crate) async fn tasks_survive(cx: &mut Context) -> anyhow::Result<()> {
         anyhow::ensure!(spurious.is_empty(), "{name}: {spurious:?}");
         framework.updates.clear();
         framework.call(reconcile(&[])).await?;
-        framework.wait("ten answers", |this| (this.updates.len() >= 10).then_some(())).await?;
+        framework.wait("ten updates", |this| (this.updates.len() >= 10).then_some(())).await?;
         for number in 0..10 {
             let id = format!("{name}-{number}");
             let states = framework.states_of(&id);
@@ -111,14 +116,14 @@ pub(crate) async fn tasks_survive(cx: &mut Context) -> anyhow::Result<()> {
     anyhow::ensure!(agent_ids(cx).await? == agents_before, "agents changed: {agents_before:?}");
     for framework in &mut again {
         let offer = framework.offer().await?;
-        // The first one back may have been offered all that is free.
+        // The first framework to resubscribe may have been offered all free resources.
         framework.decline(&offer, 3_600.0).await?;
         framework.decline_all(3_600.0).await?;
     }
     Ok(())
 }
 
-/// Ids of all agents, in order.
+/// Returns the sorted IDs of all agents.
 pub(super) async fn agent_ids(cx: &Context) -> anyhow::Result<Vec<String>> {
     let infos = cx.agents().await?.into_iter().filter_map(|agent| agent.agent_info);
     let mut ids: Vec<String> = infos.map(|info| info.id.named().to_owned()).collect();
@@ -145,8 +150,8 @@ pub(crate) async fn killed_after_accept(cx: &mut Context) -> anyhow::Result<()> 
     active_agents(cx, 2).await?;
     cx.timings.push(("to all agents", killed.elapsed()));
     let agent = offer.agent_id.named().to_owned();
-    // What runs is reported by its agent; of what does not run a question tells.
-    let asked = cx.eventually("what became of the tasks", async || {
+    // The agent reports running tasks; reconciliation reports the others.
+    let asked = cx.eventually("a running or terminal state for each task", async || {
         let all: Vec<String> = (0..5).map(|number| format!("t{number}")).collect();
         let named: Vec<_> = all.iter().map(|id| (id.as_str(), Some(agent.as_str()))).collect();
         framework.call(reconcile(&named)).await.ok()?;
@@ -184,11 +189,11 @@ pub(crate) async fn killed_during_acknowledgement(cx: &mut Context) -> anyhow::R
     let former = framework.master.clone();
     let index = cx.master_index(&former)?;
     framework.acknowledge(&finished).await?;
-    // At once: the acknowledgement is on its way to the log, the agent, or both.
+    // Kill immediately, while the acknowledgement is in flight to the log, the agent, or both.
     let killed = cx.cluster.kill_master(index);
     let leader = successor(cx, &former, killed).await?;
     let mut framework = resubscribe(cx, &leader, &framework.id, lasting("acknowledges")).await?;
-    // The acknowledgement may or may not have got through; if not, the same update comes again and is acknowledged again.
+    // If the acknowledgement was lost, the same update is resent and acknowledged again.
     let began = Instant::now();
     loop {
         framework.listen(Duration::from_millis(100)).await?;
@@ -231,6 +236,6 @@ pub(crate) async fn deadline_survives(cx: &mut Context) -> anyhow::Result<()> {
     let lasted = left.elapsed();
     anyhow::ensure!(lasted >= Duration::from_secs(3), "removed after {lasted:?} instead of 3 s");
     let v = cx.refused(&subscribe(v1::FrameworkInfo { id: Some(framework_id(&id)), ..brief })).await?;
-    anyhow::ensure!(!v.is_empty(), "refused without a reason");
+    anyhow::ensure!(!v.is_empty(), "rejected without a reason");
     cx.eventually("no active task", async || cx.tasks().await.ok()?.tasks.is_empty().then_some(())).await
 }

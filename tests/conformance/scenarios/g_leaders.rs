@@ -1,4 +1,5 @@
-//! Scenarios 97–99: what a new leader knows, what a former one may still do, and frameworks that do not come back.
+//! Scenarios 97–99: the state that a new leader recovers, fencing of a former leader, and frameworks that do not
+//! resubscribe.
 
 use std::time::Instant;
 
@@ -24,7 +25,7 @@ pub(crate) async fn exact_agents(cx: &mut Context) -> anyhow::Result<()> {
     let agent = framework.run(vec![sleeper("t")]).await?;
     let index = cx.agent_index(&agent).await?;
     cx.committed(&framework.id, 1).await?;
-    // One agent stays away during the change of leader: it is neither forgotten nor given up at once.
+    // One agent is absent during the failover. It stays in the registry and is not immediately marked unreachable.
     cx.freeze_agent(index);
     let leader = kill_leader(cx).await?;
     let state = cx.http.get_json(&leader, "/state").await?;
@@ -36,11 +37,11 @@ pub(crate) async fn exact_agents(cx: &mut Context) -> anyhow::Result<()> {
     framework.call(reconcile(&[("t", Some(&agent))])).await?;
     cx.thaw_agent(index);
     active_agents(cx, 2).await?;
-    // Answered when it is back, without another question.
+    // The pending reconciliation is served when the agent re-registers.
     let status = framework.next_update("t", 0).await?;
     anyhow::ensure!(status.state() == TaskState::TaskRunning, "{status:?}");
     anyhow::ensure!(agent_ids(cx).await? == before, "{:?} instead of {before:?}", agent_ids(cx).await?);
-    anyhow::ensure!(cx.agent_index(&agent).await? == index, "an agent has another id");
+    anyhow::ensure!(cx.agent_index(&agent).await? == index, "an agent's ID changed");
     framework.kill("t").await?;
     framework.state("t", TaskState::TaskKilled).await?;
     framework.tear_down().await?;
@@ -64,7 +65,7 @@ pub(crate) async fn former_leader(cx: &mut Context) -> anyhow::Result<()> {
     let mut moved = resubscribe(cx, &leader, &framework.id, lasting("moves")).await?;
     let offer = moved.offer().await?;
     cx.cluster.resume_master(index);
-    // It may not serve a moment longer: its streams end and its calls go to the new leader.
+    // The former leader must stop serving at once: it closes its streams and redirects calls to the new leader.
     framework.end().await?;
     let calls = [of(call::Type::Teardown), revive(&[])];
     for call in calls {
@@ -87,7 +88,7 @@ pub(crate) async fn former_leader(cx: &mut Context) -> anyhow::Result<()> {
     cut_off(cx, &leader, &mut moved).await
 }
 
-/// A follower that nobody hears sends everybody away and gives nothing out; when it is heard again it catches up.
+/// Checks that a partitioned follower serves no scheduler calls, and that it catches up when the partition heals.
 async fn cut_off(cx: &mut Context, leader: &str, framework: &mut Framework) -> anyhow::Result<()> {
     let follower = (0..3).find(|one| cx.cluster.masters()[*one] != leader).context("a follower")?;
     let address = cx.cluster.masters()[follower].clone();
@@ -99,16 +100,16 @@ async fn cut_off(cx: &mut Context, leader: &str, framework: &mut Framework) -> a
         subscribe: Some(call::Subscribe { framework_info: Some(lasting("lost")), ..Default::default() }),
         ..Default::default()
     };
-    // Until long after it has noticed.
+    // Poll until the follower has detected that it has no leader.
     cx.eventually("503 from a master that knows of no leader", async || {
         let answer = cx.http.post(&address, SCHEDULER, &[], &subscribe).await.ok()?;
-        assert!([307, 503].contains(&answer.status), "{} from a follower that is cut off", answer.status);
+        assert!([307, 503].contains(&answer.status), "{} from a partitioned follower", answer.status);
         (answer.status == 503).then_some(())
     })
     .await?;
     let path = "/tasks?task_id=meanwhile&tepui_read=local";
     let shown = cx.http.get_json(&address, path).await?;
-    anyhow::ensure!(shown["tasks"][0].is_null(), "it is not cut off: {shown}");
+    anyhow::ensure!(shown["tasks"][0].is_null(), "the follower is not partitioned: {shown}");
     cx.gateways.heal();
     cx.eventually("the task at the follower", async || {
         let shown = cx.http.get_json(&address, path).await.ok()?;
@@ -132,7 +133,7 @@ pub(crate) async fn absent_framework(cx: &mut Context) -> anyhow::Result<()> {
     let leader = kill_leader(cx).await?;
     active_agents(cx, 2).await?;
     let shown = cx.framework(&id).await?;
-    anyhow::ensure!(shown.is_some_and(|one| !one.connected()), "the framework is not known as absent");
+    anyhow::ensure!(shown.is_some_and(|one| !one.connected()), "the framework is not listed as disconnected");
     let teardown = master::Call {
         r#type: Some(master::call::Type::Teardown as i32),
         teardown: Some(master::call::Teardown { framework_id: Some(framework_id(&id)) }),
@@ -140,7 +141,7 @@ pub(crate) async fn absent_framework(cx: &mut Context) -> anyhow::Result<()> {
     };
     cx.http.post(&leader, "/api/v1", &[], &teardown).await?.expect(200)?;
     anyhow::ensure!(cx.completed().await?.contains(&id), "the framework is not completed");
-    cx.eventually("the end of the task", async || {
+    cx.eventually("the task to exit", async || {
         let state = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         (state.is_empty() || state.contains(") Z ")).then_some(())
     })

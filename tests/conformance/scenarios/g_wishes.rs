@@ -1,4 +1,4 @@
-//! Scenario 97, second half: what operators wanted of roles, agents and machines outlives the leader that they told.
+//! Scenario 97, second half: quotas, weights, drains and maintenance schedules survive a master failover.
 
 use tepui_proto::v1::master::call::Type;
 use tepui_proto::v1::quota::QuotaConfig;
@@ -16,7 +16,7 @@ use crate::conformance::wire::messages::{
     Named, deactivate, drain, in_roles, info, lasting, mark_gone, reactivate,
 };
 
-/// Kills the leader and brings the killed master back, so that another one can be killed later.
+/// Kills the leader and restarts it, so that the cluster can tolerate another failure.
 async fn change_leader(cx: &mut Context) -> anyhow::Result<String> {
     let leader = kill_leader(cx).await?;
     for index in 0..cx.cluster.masters().len() {
@@ -27,7 +27,7 @@ async fn change_leader(cx: &mut Context) -> anyhow::Result<String> {
     Ok(leader)
 }
 
-/// What operators wanted of roles.
+/// Checks that the quotas and weights are unchanged.
 async fn roles_as_they_were(cx: &Context) -> anyhow::Result<()> {
     anyhow::ensure!(quotas(cx).await? == limits(), "the quotas are lost: {:?}", quotas(cx).await?);
     let known = cx.ask(Type::GetWeights).await?.get_weights.unwrap_or_default().weight_infos;
@@ -43,7 +43,7 @@ fn limits() -> Vec<QuotaConfig> {
     vec![config("dev", &[("cpus", 0.5)], &[("cpus", 0.75)]), config("ops", &[], &[("mem", 512.0)])]
 }
 
-/// Quotas and weights outlive the leader, and the next one acts on them.
+/// Checks that quotas and weights survive a failover, and that the new leader enforces the limit.
 async fn settings_of_roles(cx: &mut Context) -> anyhow::Result<()> {
     set_weights(cx, &WEIGHTS).await?;
     set_quota(cx, limits()).await?;
@@ -53,7 +53,7 @@ async fn settings_of_roles(cx: &mut Context) -> anyhow::Result<()> {
     let mut limited = cx.subscribe(in_roles(info("limited"), &["dev"])).await?;
     limited.wait("an offer", |this| (!this.offers.is_empty()).then_some(())).await?;
     let cpus = offered(&mut limited).await?;
-    anyhow::ensure!(cpus == 0.75, "{cpus} CPUs are offered to a role that may have 0.75");
+    anyhow::ensure!(cpus == 0.75, "{cpus} CPUs are offered to a role with a limit of 0.75");
     limited.tear_down().await
 }
 
@@ -74,26 +74,24 @@ pub(crate) async fn operators_wishes(cx: &mut Context) -> anyhow::Result<()> {
     let leader = change_leader(cx).await?;
     anyhow::ensure!(schedule(cx).await?.windows == plan, "the schedule is lost");
     let mut framework = resubscribe(cx, &leader, &framework.id, lasting("moves")).await?;
-    cx.eventually("both agents as they were", async || {
+    cx.eventually("one deactivated and one draining agent", async || {
         let deactivated = shown(cx, &other).await.ok()?.deactivated();
         (deactivated && state_of(cx, &agent).await == Some(DrainState::Draining)).then_some(())
     })
     .await?;
     cx.operate(&reactivate(&agent)).await?.refuses(400)?;
-    // The new leader goes on with it.
+    // The new leader continues the drain.
     cx.operate(&drain(&agent, Some(0.2), false)).await?.expect(200)?.empty()?;
     let end = framework.state("t", TaskState::TaskKilled).await?;
     anyhow::ensure!(end.reason() == Reason::AgentDraining, "{end:?}");
     drained(cx, &agent).await?;
     cx.operate(&mark_gone(&agent)).await?.expect(200)?.empty()?;
-    cx.eventually("the end of the agent's process", async || cx.agent_has_exited(index).then_some(()))
-        .await?;
+    cx.eventually("the agent to exit", async || cx.agent_has_exited(index).then_some(())).await?;
     change_leader(cx).await?;
     roles_as_they_were(cx).await?;
     cx.cluster.kill_agent(index);
     cx.cluster.start_agent(index)?;
-    cx.eventually("the end of the agent's process", async || cx.agent_has_exited(index).then_some(()))
-        .await?;
+    cx.eventually("the agent to exit", async || cx.agent_has_exited(index).then_some(())).await?;
     cx.operate(&reactivate(&other)).await?.expect(200)?.empty()?;
     active_agents(cx, 1).await?;
     anyhow::ensure!(schedule(cx).await?.windows == plan, "the schedule is lost");

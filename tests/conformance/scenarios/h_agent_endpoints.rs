@@ -1,4 +1,4 @@
-//! Scenarios 21, 93 and the agent's part of 107: what an agent answers for itself.
+//! Scenarios 21, 93 and the agent's part of 107: the agent's operator API and HTTP endpoints.
 
 use anyhow::Context as _;
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use crate::conformance::Context;
 use crate::conformance::wire::Framework;
 use crate::conformance::wire::messages::{lasting, task};
 
-/// A running task, and where its agent and its files are.
+/// Agent, framework and sandbox of a running task.
 struct Place {
     address: String,
     index: usize,
@@ -20,7 +20,7 @@ struct Place {
     run: String,
 }
 
-/// Starts a task that has written `hello` and runs on.
+/// Starts a task that prints `hello` and keeps running.
 async fn place(cx: &Context) -> anyhow::Result<(Framework, Place)> {
     let mut framework = cx.subscribe(lasting("sandboxed")).await?;
     let written = cx.scratch("written");
@@ -43,7 +43,7 @@ pub(super) fn agent_address(cx: &Context, index: usize) -> anyhow::Result<String
     cx.cluster.agents().into_iter().nth(index).context("an agent")
 }
 
-/// Makes an operator call of an agent; returns its answer.
+/// Sends an operator call to an agent and returns the response.
 pub(super) async fn ask_agent(cx: &Context, index: usize, kind: Type) -> anyhow::Result<Response> {
     let address = agent_address(cx, index)?;
     cx.http.post(&address, "/api/v1", &[], &call(kind)).await?.expect(200)?.message(cx.media)
@@ -87,11 +87,11 @@ pub(crate) async fn operator_api(cx: &mut Context) -> anyhow::Result<()> {
     let back = serde_json::from_value(json!({"type": "SET_LOGGING_LEVEL",
         "set_logging_level": {"level": 0, "duration": {"nanoseconds": 0}}}))?;
     set(&back).await?;
-    anyhow::ensure!(ask(Type::GetLoggingLevel).await?["level"] == 0, "the level is not set back");
+    anyhow::ensure!(ask(Type::GetLoggingLevel).await?["level"] == 0, "the level was not reset");
     streams(cx, &place, container["container_id"]["value"].as_str().unwrap_or_default()).await
 }
 
-/// The headers that belong to streams of records, and only to them.
+/// Checks that the `Message-*` headers are required for RecordIO streams and rejected otherwise.
 async fn streams(cx: &Context, place: &Place, container: &str) -> anyhow::Result<()> {
     let media = cx.media.as_str();
     let health = wire::encode(cx.media, &call(Type::GetHealth));
@@ -126,26 +126,26 @@ async fn streams(cx: &Context, place: &Place, container: &str) -> anyhow::Result
     }
     let get = cx.http.get(&place.address, "/api/v1").await?.refuses(405)?;
     anyhow::ensure!(get.header("allow") == Some("POST"), "{:?}", get.headers);
-    // The plain way works after all of that.
+    // A plain call still works.
     let answer = cx.http.post(&place.address, "/api/v1", &[], &call(Type::GetHealth)).await?.expect(200)?;
     answer.message::<Response>(cx.media).map(drop)
 }
 
-/// While it does not know what became of its tasks an agent answers 503, and then it answers with them.
+/// Checks that an agent responds with 503 during recovery, and lists its tasks afterward.
 pub(crate) async fn recovery(cx: &mut Context) -> anyhow::Result<()> {
     let (mut framework, place) = place(cx).await?;
-    // By its name: folders of tasks that ended a moment ago may stand beside it.
+    // Look up the container's ID, because directories of recently exited tasks may still exist.
     let running = cx.http.get_json(&place.address, "/containers").await?;
     let container =
         of(&running, "framework_id", &place.framework).context("the container")?["container_id"].clone();
     let container = container.as_str().context("its name")?;
     cx.cluster.kill_agent(place.index);
-    // The task's supervising process holds its lock but seems not to have said yet that it started, so the recovery waits.
+    // Without this file, the shim holds its lock but appears not to have started yet, so recovery waits.
     let started = cx.cluster.agent_dir(place.index).join("meta/containers").join(container).join("started");
     let away = started.with_extension("away");
     std::fs::rename(&started, &away)?;
     cx.cluster.start_agent(place.index)?;
-    cx.eventually("an agent that listens", async || {
+    cx.eventually("the agent to listen", async || {
         cx.http.get(&place.address, "/health").await.is_ok_and(|answer| answer.status == 200).then_some(())
     })
     .await?;
@@ -157,7 +157,7 @@ pub(crate) async fn recovery(cx: &mut Context) -> anyhow::Result<()> {
     cx.http.post(&place.address, "/api/v1", &[], &call(Type::GetHealth)).await?.refuses(503)?;
     cx.http.get(&place.address, "/health").await?.expect(200)?;
     std::fs::rename(&away, &started)?;
-    cx.eventually("the end of the recovery", async || {
+    cx.eventually("recovery to finish", async || {
         let state = cx.http.get_json(&place.address, "/state").await.ok()?;
         let task = state["frameworks"][0]["executors"][0]["tasks"][0].clone();
         (task["id"] == "t" && task["state"] == "TASK_RUNNING").then_some(())
@@ -168,7 +168,7 @@ pub(crate) async fn recovery(cx: &mut Context) -> anyhow::Result<()> {
     framework.state("t", TaskState::TaskKilled).await.map(drop)
 }
 
-/// The agent's part of the plain endpoints.
+/// Checks the agent's HTTP endpoints outside the v1 API.
 pub(crate) async fn endpoints(cx: &Context) -> anyhow::Result<()> {
     let (mut framework, place) = place(cx).await?;
     let state = cx.http.get_json(&place.address, "/slave(1)/state.json").await?;
@@ -245,12 +245,12 @@ pub(crate) async fn endpoints(cx: &Context) -> anyhow::Result<()> {
     framework.tear_down().await
 }
 
-/// The object of a list that has this value.
+/// Returns the object in `list` whose `member` equals `value`.
 fn of<'a>(list: &'a Value, member: &str, value: &str) -> Option<&'a Value> {
     list.as_array()?.iter().find(|one| one[member] == value)
 }
 
-/// Files by both kinds of path, and what is none.
+/// Checks the `/files` endpoints with virtual, real and invalid paths.
 async fn files(cx: &Context, place: &Place, directory: &str) -> anyhow::Result<()> {
     let (address, run) = (&place.address, &place.run);
     let get = async |path: String| cx.http.get_json(address, &path).await;
@@ -305,7 +305,7 @@ async fn files(cx: &Context, place: &Place, directory: &str) -> anyhow::Result<(
             .refuses(status)
             .with_context(|| path.to_owned())?;
     }
-    // A read is capped at 64 KiB, and long answers are compressed for those who ask.
+    // A read is capped at 64 KiB, and large responses are compressed on request.
     std::fs::write(format!("{directory}/long"), vec![b'.'; 100_000])?;
     let path = format!("/files/read?path={run}/long&offset=0&length=90000");
     let part = get(path.clone()).await?;
@@ -316,6 +316,7 @@ async fn files(cx: &Context, place: &Place, directory: &str) -> anyhow::Result<(
     let wrapped = cx.http.get(address, &format!("/files/browse?path={run}&jsonp=f")).await?.expect(200)?;
     anyhow::ensure!(wrapped.header("content-type") == Some("text/javascript"), "{:?}", wrapped.headers);
     let inner = wrapped.text();
-    let inner = inner.strip_prefix("f(").and_then(|rest| rest.strip_suffix(");")).context("not a call")?;
+    let inner =
+        inner.strip_prefix("f(").and_then(|rest| rest.strip_suffix(");")).context("not a JSONP call")?;
     serde_json::from_str::<Value>(inner).map(drop).context("not JSON in the call")
 }

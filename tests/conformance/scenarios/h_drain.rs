@@ -1,4 +1,4 @@
-//! Scenario 105: agents that operators empty and keep empty.
+//! Scenario 105: draining, deactivating and reactivating agents.
 
 use tepui_proto::v1;
 use tepui_proto::v1::agent::call::Type;
@@ -16,13 +16,13 @@ use crate::conformance::wire::messages::{
     Named, able, deactivate, drain, grace, lasting, reactivate, revive, sleeper, task,
 };
 
-/// A task that minds no SIGTERM, once it says that it is `deaf`, and wants a minute to end.
+/// Returns a task with a one-minute grace period that ignores SIGTERM once `deaf` has returned.
 pub(super) fn stubborn(cx: &Context, id: &str) -> v1::TaskInfo {
     let task = task(id, &deaf_line(cx, id));
     v1::TaskInfo { kill_policy: Some(grace(60_000)), ..task }
 }
 
-/// A command that minds no SIGTERM, and says when it has come so far.
+/// Returns a command that ignores SIGTERM and writes a marker file once it does.
 pub(super) fn deaf_line(cx: &Context, id: &str) -> String {
     let mark = cx.scratch(&format!("{id}-deaf"));
     format!("trap '' TERM; echo yes > {}; while :; do sleep 0.1; done", mark.display())
@@ -43,7 +43,7 @@ pub(super) async fn state_of(cx: &Context, id: &str) -> Option<DrainState> {
 }
 
 pub(super) async fn drained(cx: &Context, id: &str) -> anyhow::Result<()> {
-    cx.eventually("the end of the drain", async || {
+    cx.eventually("the drain to finish", async || {
         (state_of(cx, id).await == Some(DrainState::Drained)).then_some(())
     })
     .await
@@ -74,21 +74,24 @@ async fn deactivated(cx: &mut Context) -> anyhow::Result<()> {
         })
         .await?;
     framework.listen(QUIET).await?;
-    anyhow::ensure!(framework.offers.iter().all(|offer| offer.agent_id.named() != agent), "it is offered");
+    anyhow::ensure!(
+        framework.offers.iter().all(|offer| offer.agent_id.named() != agent),
+        "the deactivated agent is offered"
+    );
     let agents = shown(cx, &agent).await?;
     anyhow::ensure!(agents.deactivated() && !agents.active() && agents.drain_info.is_none(), "{agents:?}");
     let state = cx.state().await?;
     anyhow::ensure!(state["deactivated_slaves"] == 1 && state["activated_slaves"] == 1, "{state}");
     anyhow::ensure!(
         framework.states_of("t").last() == Some(&TaskState::TaskRunning),
-        "its task is disturbed"
+        "the agent's task is no longer running"
     );
     cx.operate(&reactivate(&agent)).await?.expect(200)?.empty()?;
     framework.offer_of(&agent).await?;
     framework.tear_down().await
 }
 
-/// Empties an agent, in two steps: the second drain shortens the grace of the first.
+/// Drains an agent in two steps: the second drain shortens the grace period of the first.
 async fn emptied(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(lasting("moves")).await?;
     framework.acknowledges = false;
@@ -107,10 +110,10 @@ async fn emptied(cx: &mut Context) -> anyhow::Result<()> {
     deaf(cx, "t").await?;
     cx.operate(&drain(&agent, None, false)).await?.expect(200)?.empty()?;
     framework.listen(QUIET).await?;
-    // What was told before may come again, if its acknowledgement took long.
+    // An earlier update may be resent if its acknowledgement was slow.
     let more: Vec<_> = framework.updates_of("t").skip(known).collect();
     let repeated = |status: &&v1::TaskStatus| status.state() == TaskState::TaskRunning;
-    anyhow::ensure!(more.iter().all(repeated), "killed within its own grace: {more:?}");
+    anyhow::ensure!(more.iter().all(repeated), "killed within its own grace period: {more:?}");
     let agents = shown(cx, &agent).await?;
     let info = agents.drain_info.unwrap_or_default();
     anyhow::ensure!(
@@ -141,16 +144,19 @@ async fn emptied(cx: &mut Context) -> anyhow::Result<()> {
     anyhow::ensure!(slave["estimated_drain_start_time_seconds"].as_f64() > Some(0.0), "{slave}");
     framework.call(revive(&[])).await?;
     framework.listen(QUIET).await?;
-    anyhow::ensure!(framework.offers.iter().all(|offer| offer.agent_id.named() != agent), "it is offered");
+    anyhow::ensure!(
+        framework.offers.iter().all(|offer| offer.agent_id.named() != agent),
+        "the deactivated agent is offered"
+    );
     cx.operate(&reactivate(&agent)).await?.expect(200)?.empty()?;
     framework.offer_of(&agent).await?;
     anyhow::ensure!(state_of(cx, &agent).await.is_none(), "a reactivated agent is still drained");
     framework.tear_down().await
 }
 
-/// Waits until an agent says that it is being drained, with so many seconds of grace, or that it is not.
+/// Waits until an agent reports a drain with a grace period of `grace_s` seconds, or no drain for `None`.
 async fn agent_tells(cx: &Context, index: usize, grace_s: Option<i64>) -> anyhow::Result<()> {
-    cx.eventually(&format!("an agent that is drained within {grace_s:?}"), async || {
+    cx.eventually(&format!("the agent to report a drain grace period of {grace_s:?}"), async || {
         let shown = ask_agent(cx, index, Type::GetAgent).await.ok()?.get_agent?;
         let plain = cx.http.get_json(&agent_address(cx, index).ok()?, "/state").await.ok()?;
         let Some(config) = shown.drain_config else {
@@ -167,7 +173,7 @@ async fn agent_tells(cx: &Context, index: usize, grace_s: Option<i64>) -> anyhow
     .await
 }
 
-/// The agent says of itself that it is being drained, also after a restart, until nothing is left on it.
+/// Checks that the agent itself reports the drain, also after a restart, until it has no tasks left.
 async fn shown_by_the_agent(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(lasting("moves")).await?;
     let agent = framework.run(vec![stubborn(cx, "u")]).await?;
@@ -187,7 +193,7 @@ async fn shown_by_the_agent(cx: &mut Context) -> anyhow::Result<()> {
     framework.tear_down().await
 }
 
-/// The agent's process is away when it is to be drained.
+/// Drains an agent whose process is down.
 async fn disconnected(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(lasting("moves")).await?;
     let agent = framework.run(vec![sleeper("t")]).await?;
@@ -198,7 +204,7 @@ async fn disconnected(cx: &mut Context) -> anyhow::Result<()> {
     let end = framework.state("t", TaskState::TaskKilled).await?;
     anyhow::ensure!(end.reason() == Reason::AgentDraining, "{end:?}");
     drained(cx, &agent).await?;
-    // It stays so when it restarts.
+    // The agent stays drained across a restart.
     cx.cluster.kill_agent(index);
     cx.cluster.start_agent(index)?;
     drained(cx, &agent).await?;
@@ -207,7 +213,7 @@ async fn disconnected(cx: &mut Context) -> anyhow::Result<()> {
     active_agents(cx, 2).await
 }
 
-/// The agent cannot be reached when it is to be drained.
+/// Drains an unreachable agent.
 async fn unreachable(cx: &mut Context) -> anyhow::Result<()> {
     let mut pair = pair(cx, "exec sleep 1000").await?;
     cx.freeze_agent(pair.index);
@@ -233,7 +239,6 @@ async fn marked_gone(cx: &mut Context) -> anyhow::Result<()> {
     let end = framework.state("t", TaskState::TaskGoneByOperator).await?;
     anyhow::ensure!(end.reason() == Reason::AgentDraining && end.uuid.is_some(), "{end:?}");
     framework.failure(&agent).await?;
-    cx.eventually("the end of the agent's process", async || cx.agent_has_exited(index).then_some(()))
-        .await?;
+    cx.eventually("the agent to exit", async || cx.agent_has_exited(index).then_some(())).await?;
     renew(cx, index).await
 }

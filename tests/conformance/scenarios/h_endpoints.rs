@@ -1,4 +1,4 @@
-//! Scenarios 107, 110b: the plain endpoints that tools read, and how paths lead to them.
+//! Scenarios 107, 110b: the HTTP endpoints outside the v1 API, and path prefixes and aliases.
 
 use bytes::Bytes;
 use serde_json::Value;
@@ -10,7 +10,7 @@ use crate::conformance::Context;
 use crate::conformance::wire::SCHEDULER;
 use crate::conformance::wire::messages::{Named, info, lasting, sleeper, task};
 
-/// Fails for the first of these fields that an object lacks.
+/// Fails if the object lacks one of these fields.
 fn has(object: &Value, fields: &[&str]) -> anyhow::Result<()> {
     for field in fields {
         anyhow::ensure!(object.get(field).is_some(), "{field} is missing in {object}");
@@ -137,7 +137,7 @@ pub(crate) async fn endpoints(cx: &mut Context) -> anyhow::Result<()> {
     forms(cx, &master).await
 }
 
-/// What every process of Mesos has beside its own endpoints.
+/// Checks the standard endpoints of a Mesos process: system statistics, registry, allocator, help and logging.
 async fn process(cx: &Context, master: &str, agent: &str, framework: &str) -> anyhow::Result<()> {
     let host = cx.http.get_json(master, "/system/stats.json").await?;
     has(
@@ -176,7 +176,7 @@ async fn process(cx: &Context, master: &str, agent: &str, framework: &str) -> an
     Ok(())
 }
 
-/// Pages of `/tasks`, in both orders.
+/// Checks pagination of `/tasks` in both orders.
 async fn pages(cx: &Context, master: &str, framework: &str) -> anyhow::Result<()> {
     let ids = async |query: &str| {
         let path = format!("/tasks?framework_id={framework}&{query}");
@@ -192,12 +192,12 @@ async fn pages(cx: &Context, master: &str, framework: &str) -> anyhow::Result<()
     let mut reversed = ids("order=asc").await?;
     reversed.reverse();
     anyhow::ensure!(reversed == all, "ascending is {reversed:?} backwards, descending {all:?}");
-    anyhow::ensure!(ids("offset=100").await?.is_empty(), "a page behind the end");
-    anyhow::ensure!(ids("task_id=t3").await? == ["t3"], "one task");
+    anyhow::ensure!(ids("offset=100").await?.is_empty(), "the page past the end is not empty");
+    anyhow::ensure!(ids("task_id=t3").await? == ["t3"], "the task_id filter does not return one task");
     Ok(())
 }
 
-/// What is not JSON for programs: callbacks, metrics, version, health, unknown paths.
+/// Checks JSONP, metrics, version, health, flags and unknown paths.
 async fn forms(cx: &Context, master: &str) -> anyhow::Result<()> {
     let wrapped = cx.http.get(master, "/state?jsonp=callback_1").await?.expect(200)?;
     anyhow::ensure!(
@@ -207,7 +207,10 @@ async fn forms(cx: &Context, master: &str) -> anyhow::Result<()> {
     );
     let text = wrapped.text();
     let inner = text.strip_prefix("callback_1(").and_then(|rest| rest.strip_suffix(");"));
-    anyhow::ensure!(inner.is_some_and(|inner| serde_json::from_str::<Value>(inner).is_ok()), "not a call");
+    anyhow::ensure!(
+        inner.is_some_and(|inner| serde_json::from_str::<Value>(inner).is_ok()),
+        "not a JSONP call"
+    );
     let metrics = cx.http.get_json(master, "/metrics/snapshot?timeout=10secs").await?;
     anyhow::ensure!(metrics["master/elected"].as_f64() == Some(1.0), "{metrics}");
     has(
@@ -254,7 +257,7 @@ pub(crate) async fn prefixes(cx: &mut Context) -> anyhow::Result<()> {
     }
     let agent =
         cx.agents().await?.into_iter().filter_map(|agent| agent.agent_info).next().unwrap_or_default();
-    // Old tools: other spellings, methods that do not matter, more of a path than there is.
+    // Legacy tools use path aliases, arbitrary methods and extra path segments.
     for path in ["/state", "/state.json", "/master/state", "/master/state.json"] {
         has(&cx.http.get_json(&master, path).await?, &["slaves", "frameworks", "version"])?;
     }
@@ -267,11 +270,11 @@ pub(crate) async fn prefixes(cx: &mut Context) -> anyhow::Result<()> {
     for path in ["/tasks.json", "/frameworks.json", "/stats.json", "/master/metrics/snapshot"] {
         cx.http.get_json(&master, path).await?;
     }
-    // Whole segments only.
+    // Only whole path segments match.
     for path in ["/statement", "/masters/state", "/api/v1x"] {
         cx.http.get(&master, path).await?.expect(404)?;
     }
-    // The agent answers under its process' name, too.
+    // The agent also serves its endpoints under its libprocess name.
     let address = cx.cluster.agents().into_iter().next().unwrap_or_default();
     for path in ["/state", "/slave(1)/state", "/state.json"] {
         has(&cx.http.get_json(&address, path).await?, &["id", "resources", "version"])?;

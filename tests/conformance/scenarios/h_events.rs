@@ -8,7 +8,7 @@ use crate::conformance::context::HEARTBEAT;
 use crate::conformance::wire::messages::{Named, info, lasting, sleeper, task};
 use crate::conformance::wire::{Stream, next_in_time};
 
-/// Reads until `found` finds something in an event.
+/// Reads events until `found` returns `Some`, and appends them to `seen`.
 pub(super) async fn until<T>(
     stream: &mut Stream,
     seen: &mut Vec<Event>,
@@ -36,7 +36,7 @@ fn kinds(seen: &[Event]) -> Vec<&'static str> {
 pub(crate) async fn operator_stream(cx: &mut Context) -> anyhow::Result<()> {
     let earlier = cx.subscribe(lasting("earlier")).await?;
     let mut stream = cx.operator_stream().await?;
-    anyhow::ensure!(stream.header("mesos-stream-id").is_none(), "an operator stream has no id");
+    anyhow::ensure!(stream.header("mesos-stream-id").is_none(), "the operator stream has a stream ID");
     let mut seen = Vec::new();
     let first = until(&mut stream, &mut seen, "SUBSCRIBED", |event| Some(event.clone())).await?;
     let subscribed = first.subscribed.unwrap_or_default();
@@ -63,7 +63,7 @@ pub(crate) async fn operator_stream(cx: &mut Context) -> anyhow::Result<()> {
             .then_some(())
     })
     .await?;
-    // The task itself comes first, then its states, each once and in order.
+    // TASK_ADDED comes first, then the task's states, each once and in order.
     let of_task = seen.iter().filter_map(|event| {
         let added = event.task_added.as_ref().map(|_| "added".to_owned());
         added.or(event.task_updated.as_ref().map(|updated| {
@@ -73,7 +73,7 @@ pub(crate) async fn operator_stream(cx: &mut Context) -> anyhow::Result<()> {
     let order: Vec<String> = of_task.collect();
     let full = ["added", "TASK_STARTING", "TASK_RUNNING", "TASK_FINISHED"];
     let mut rest = full.iter();
-    // States that follow each other within one batch may be told as the last of them.
+    // Consecutive states within one batch may be reported as the last of them.
     let in_order = order.iter().all(|one| rest.any(|expected| expected == one));
     anyhow::ensure!(in_order && order.first().is_some_and(|one| one == "added"), "{order:?}");
     framework.tear_down().await?;

@@ -1,4 +1,4 @@
-//! Scenario 107, the files: what can be read of a master's log and of a sandbox, and what cannot.
+//! Scenario 107, files: access to the master's log and to sandboxes, and rejection of other paths.
 
 use anyhow::Context as _;
 use tepui_proto::v1::TaskState;
@@ -7,7 +7,7 @@ use tepui_proto::v1::master::{self, call};
 use crate::conformance::Context;
 use crate::conformance::wire::messages::{lasting, task};
 
-/// The master's log by the plain endpoints and by the operator API.
+/// Reads the master's log through the `/files` endpoints and the operator API.
 pub(crate) async fn of_the_master(cx: &Context, master: &str) -> anyhow::Result<()> {
     let read =
         async |query: &str| cx.http.get_json(master, &format!("/files/read?path=/master/log{query}")).await;
@@ -18,14 +18,17 @@ pub(crate) async fn of_the_master(cx: &Context, master: &str) -> anyhow::Result<
     let beyond = read("&offset=1000000000").await?;
     anyhow::ensure!(beyond["data"] == "", "{beyond}");
     let long = read("&offset=0&length=1000000").await?;
-    anyhow::ensure!(long["data"].as_str().is_some_and(|text| text.len() <= 64 << 10), "a read has no bound");
+    anyhow::ensure!(
+        long["data"].as_str().is_some_and(|text| text.len() <= 64 << 10),
+        "the read is not capped"
+    );
     let listed = cx.http.get_json(master, "/files/browse?path=/master/log").await?;
     anyhow::ensure!(listed[0]["path"] == "/master/log" && listed[0]["size"].as_u64() > Some(100), "{listed}");
     let debug = cx.http.get_json(master, "/master/files/debug").await?;
     anyhow::ensure!(debug["/master/log"].is_string(), "{debug}");
     let whole = cx.http.get(master, "/files/download?path=/master/log").await?.expect(200)?;
-    anyhow::ensure!(whole.header("content-type") == Some("application/octet-stream"), "a download");
-    anyhow::ensure!(whole.text().contains("master started"), "the log of another");
+    anyhow::ensure!(whole.header("content-type") == Some("application/octet-stream"), "wrong content type");
+    anyhow::ensure!(whole.text().contains("master started"), "not the master's log");
     for (path, status) in [
         ("/files/read", 400),
         ("/files/read?path=/master/log&offset=abc", 400),
@@ -54,7 +57,7 @@ pub(crate) async fn of_the_master(cx: &Context, master: &str) -> anyhow::Result<
     Ok(())
 }
 
-/// A sandbox, by the path that the agent's state names.
+/// Reads a sandbox through the path in the agent's state and through its virtual path.
 pub(crate) async fn of_an_agent(cx: &Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(lasting("writer")).await?;
     let agent = framework.run(vec![task("w", "printf 0123456789")]).await?;
@@ -82,12 +85,12 @@ pub(crate) async fn of_an_agent(cx: &Context) -> anyhow::Result<()> {
         anyhow::ensure!(part["data"] == "3456" && part["offset"] == 3, "{part}");
         let size = read("&offset=-1").await?;
         anyhow::ensure!(size["offset"] == 10 && size["data"] == "", "{size}");
-        anyhow::ensure!(read("&offset=50").await?["data"] == "", "behind the end");
+        anyhow::ensure!(read("&offset=50").await?["data"] == "", "data past the end of the file");
         let listed = cx.http.get_json(&address, &format!("/files/browse?path={folder}")).await?;
         let names = listed.as_array().context("a list")?.iter().filter_map(|one| one["path"].as_str());
         anyhow::ensure!(names.into_iter().any(|name| name.ends_with("/stdout")), "{listed}");
         let whole = cx.http.get(&address, &format!("/files/download?path={folder}/stdout")).await?;
-        anyhow::ensure!(whole.expect(200)?.text() == "0123456789", "the whole file");
+        anyhow::ensure!(whole.expect(200)?.text() == "0123456789", "the download differs from the file");
         cx.http.get(&address, &format!("/files/read?path={folder}&offset=0")).await?.expect(400)?;
         cx.http.get(&address, &format!("/files/read?path={folder}/none&offset=0")).await?.expect(404)?;
     }

@@ -1,4 +1,5 @@
-//! Scenario 106, its health updates: what an executor finds out about its task reaches whoever follows the operator events, each change once.
+//! Scenario 106, health updates: each change in a task's health or check status reaches operator event subscribers
+//! once.
 
 use anyhow::Context as _;
 use tepui_proto::v1;
@@ -15,7 +16,7 @@ use crate::conformance::wire::executor::{Executor, agent_of};
 use crate::conformance::wire::messages::{Named, lasting};
 use crate::conformance::wire::{Framework, Stream};
 
-/// The next announcement of a task.
+/// Waits for the next TASK_UPDATED of this framework and returns its status.
 async fn announced(stream: &mut Stream, framework: &Framework, what: &str) -> anyhow::Result<v1::TaskStatus> {
     until(stream, &mut Vec::new(), what, |event: &Event| {
         let updated = event.task_updated.clone()?;
@@ -46,7 +47,7 @@ pub(crate) async fn health_on_the_stream(cx: &mut Context) -> anyhow::Result<()>
     let first = announced(&mut stream, &framework, "RUNNING").await?;
     anyhow::ensure!(first.state() == TaskState::TaskRunning && first.healthy.is_none(), "{first:?}");
 
-    // The third says nothing new: the next announcement is that of the fourth.
+    // The third step changes nothing, so the next event belongs to the fourth.
     let health = Reason::TaskHealthCheckStatusUpdated;
     let check = Reason::TaskCheckStatusUpdated;
     let steps = [
@@ -68,7 +69,7 @@ pub(crate) async fn health_on_the_stream(cx: &mut Context) -> anyhow::Result<()>
         let told = framework.next_update("t", number + 1).await?;
         anyhow::ensure!(told.healthy == healthy && told.check_status == status.check_status, "{told:?}");
         if news {
-            let what = format!("announcement {number}");
+            let what = format!("TASK_UPDATED for step {number}");
             let announced = announced(&mut stream, &framework, &what).await?;
             let same = announced.healthy == healthy && announced.check_status == status.check_status;
             anyhow::ensure!(same && announced.state() == TaskState::TaskRunning, "{announced:?} at {number}");

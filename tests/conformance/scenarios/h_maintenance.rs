@@ -1,4 +1,4 @@
-//! Scenario 104: machines that are to be worked on.
+//! Scenario 104: maintenance schedules, inverse offers, and taking machines down and up.
 
 use serde_json::{Value, json};
 use tepui_proto::v1;
@@ -71,7 +71,7 @@ async fn answers(cx: &Context) -> anyhow::Result<Vec<InverseOfferStatus>> {
     Ok(status(cx).await?.draining_machines.into_iter().flat_map(|machine| machine.statuses).collect())
 }
 
-/// Waits until exactly one answer is shown, and it is this one.
+/// Waits until the maintenance status lists exactly one inverse offer response, with this status.
 async fn one_answer(cx: &Context, expected: Status) -> anyhow::Result<InverseOfferStatus> {
     cx.eventually(&format!("{} of an inverse offer", expected.as_str_name()), async || {
         let told = answers(cx).await.ok()?;
@@ -92,7 +92,7 @@ pub(super) async fn hostname(cx: &Context, agent: &str) -> anyhow::Result<String
     Ok(info.ok_or_else(|| anyhow::anyhow!("no agent {agent}"))?.hostname().to_owned())
 }
 
-/// Takes the newest inverse offer that is out, waiting for one beyond the first `known`.
+/// Waits for the inverse offer that follows the first `known` ones.
 async fn inverse(framework: &mut Framework, known: usize) -> anyhow::Result<v1::InverseOffer> {
     framework
         .wait("an inverse offer", |this| {
@@ -149,11 +149,11 @@ async fn bad_schedules(cx: &Context) -> anyhow::Result<()> {
     for call in [start(&[]), start(&["m"]), stop(Vec::new()), stop(vec![machine("m")])] {
         cx.operate(&call).await?.refuses(400)?;
     }
-    anyhow::ensure!(schedule(cx).await?.windows.is_empty(), "a bad schedule was taken");
+    anyhow::ensure!(schedule(cx).await?.windows.is_empty(), "an invalid schedule was accepted");
     Ok(())
 }
 
-/// The machine is put into the schedule: its users are told and asked.
+/// Schedules the machine for maintenance and checks the offers and inverse offers that its framework receives.
 async fn announced(cx: &Context, framework: &mut Framework, agent: &str, host: &str) -> anyhow::Result<()> {
     framework.call(of(call::Type::Revive)).await?;
     let before = framework.offer_of(agent).await?;
@@ -177,20 +177,20 @@ async fn announced(cx: &Context, framework: &mut Framework, agent: &str, host: &
     );
     let shown = cx.framework(&framework.id).await?.map(|one| one.inverse_offers.len());
     anyhow::ensure!(shown == Some(1), "{shown:?} inverse offers are shown");
-    anyhow::ensure!(answers(cx).await?.is_empty(), "an answer before there was one");
+    anyhow::ensure!(answers(cx).await?.is_empty(), "a status is listed before the framework responded");
     answer(framework, &first, false, 0.1).await?;
     let one = one_answer(cx, Status::Decline).await?;
     anyhow::ensure!(one.framework_id.named() == framework.id && one.timestamp.is_some(), "{one:?}");
-    // The refusal was short: it is asked again, and answers otherwise.
+    // The decline filter was short, so a second inverse offer arrives, which the framework accepts.
     let second = inverse(framework, 1).await?;
     answer(framework, &second, true, 3_600.0).await?;
     one_answer(cx, Status::Accept).await?;
     framework.listen(QUIET).await?;
     let asked = framework.heard.iter().filter_map(|event| event.inverse_offers.as_ref()).count();
-    anyhow::ensure!(asked == 2, "asked {asked} times, although it wants to be left alone");
+    anyhow::ensure!(asked == 2, "{asked} inverse offers despite the filter");
     anyhow::ensure!(
         framework.states_of("t").last() == Some(&TaskState::TaskRunning),
-        "its task is disturbed"
+        "the task is no longer running"
     );
     let machines = status(cx).await?;
     anyhow::ensure!(
@@ -215,26 +215,24 @@ async fn down_and_up(
     let lost = framework.state("t", TaskState::TaskLost).await?;
     anyhow::ensure!(lost.reason() == Reason::AgentRemoved && lost.uuid.is_none(), "{lost:?}");
     framework.failure(agent).await?;
-    cx.eventually("the end of the agent's process", async || cx.agent_has_exited(index).then_some(()))
-        .await?;
+    cx.eventually("the agent to exit", async || cx.agent_has_exited(index).then_some(())).await?;
     let status: Value = cx.http.get_json(&leader, "/maintenance/status").await?;
     anyhow::ensure!(status["down_machines"][0]["hostname"] == host, "{status}");
-    // Refused while the machine is down, which must stay in the schedule.
+    // While the machine is down, it must stay in the schedule and its agent is rejected.
     cx.operate(&start(&[host])).await?.refuses(400)?;
     cx.operate(&update(Vec::new())).await?.refuses(400)?.saying(host)?;
     cx.cluster.kill_agent(index);
     cx.cluster.start_agent(index)?;
-    cx.eventually("the end of the agent's process", async || cx.agent_has_exited(index).then_some(()))
-        .await?;
+    cx.eventually("the agent to exit", async || cx.agent_has_exited(index).then_some(())).await?;
     active_agents(cx, 1).await?;
     cx.http.send("POST", &leader, "/machine/up", &[], list).await?.expect(200)?.empty()?;
     cx.cluster.kill_agent(index);
     cx.cluster.start_agent(index)?;
     active_agents(cx, 2).await?;
-    anyhow::ensure!(cx.agent_index(agent).await? == index, "the agent came back with another id");
+    anyhow::ensure!(cx.agent_index(agent).await? == index, "the agent re-registered with a different ID");
     let schedule: Value = cx.http.get_json(&leader, "/maintenance/schedule").await?;
     anyhow::ensure!(schedule.get("windows").is_none(), "a machine that is up is still scheduled: {schedule}");
-    // The plain endpoint takes what it shows.
+    // The `/maintenance/schedule` endpoint round-trips a schedule.
     let start = json!({ "start": { "nanoseconds": NANOS } });
     let plan = json!({ "windows": [{ "machine_ids": [{ "hostname": "m", "ip": "10.9.8.7" }], "unavailability": start }] });
     cx.http

@@ -1,4 +1,4 @@
-//! Scenario 109: containers inside those of tasks, and talking to them.
+//! Scenario 109: nested containers, and attaching to their input and output.
 
 use anyhow::Context as _;
 use futures::StreamExt as _;
@@ -15,26 +15,27 @@ use crate::conformance::Context;
 use crate::conformance::wire::messages::{Named, accept, lasting, launch, task};
 use crate::conformance::wire::{Framework, Stream};
 
-/// The agent of a task, as its operators see it.
+/// Client for the operator API of a task's agent.
 struct Agent<'a> {
     cx: &'a Context,
     address: String,
 }
 
 impl Agent<'_> {
-    /// Sends a call of which only the member matters; its type is the member's name.
+    /// Sends a call with one field set; the call's type is derived from the field's name.
     async fn call(&self, member: &str, value: Value) -> anyhow::Result<crate::conformance::wire::Answer> {
         self.cx.http.post(&self.address, "/api/v1", &[], &of(member, value)?).await
     }
 
-    /// Waits for the end of a container.
+    /// Waits for a container to terminate.
     async fn wait(&self, id: &Value) -> anyhow::Result<Value> {
         let answer = self.call("wait_container", json!({"container_id": id})).await?.expect(200)?;
         let answer: Response = answer.message(self.cx.media)?;
-        Ok(json!(answer.wait_container.context("no member")?))
+        Ok(json!(answer.wait_container.context("the response lacks its field")?))
     }
 
-    /// Tells a container what comes through the channel. Returns the status of the answer.
+    /// Attaches to a container's input. Returns a sender for the input records and a task that yields the response
+    /// status.
     fn tell(
         &self,
         id: &Value,
@@ -63,7 +64,7 @@ fn of(member: &str, value: Value) -> anyhow::Result<Call> {
     Ok(serde_json::from_value(json!({"type": member.to_uppercase(), member: value}))?)
 }
 
-/// What is said in records: output, errors.
+/// Reads records until stdout contains `until`, or to the end if it is empty. Returns stdout and stderr.
 async fn hear(stream: &mut Stream, until: &str) -> anyhow::Result<(String, String)> {
     let (mut output, mut errors) = (Vec::new(), Vec::new());
     while !String::from_utf8_lossy(&output).contains(until) || until.is_empty() {
@@ -94,23 +95,23 @@ pub(crate) async fn nested(cx: &mut Context) -> anyhow::Result<()> {
     let inside = |name: &str, parent: &Value| json!({"value": name, "parent": parent});
     let shell = |line: &str| json!({"value": line});
 
-    // Launched once, however often it is asked for, and waited for by as many as like.
+    // Launching is idempotent, and a container can be waited for any number of times.
     let out = cx.scratch("starts");
     let child = inside("child", &outer);
     let line = format!("echo x >> {}; until test -e go; do sleep 0.02; done; exit 7", out.display());
     let launch = json!({"container_id": child, "command": shell(&line)});
     agent.call("launch_container", launch.clone()).await?.expect(200)?.empty()?;
     agent.call("launch_container", launch.clone()).await?.expect(202)?.empty()?;
-    // The name before it was possible to have containers of one's own.
+    // The call's older name, which predates standalone containers.
     agent.call("launch_nested_container", launch).await?.expect(202)?.empty()?;
     let running = agent.call("remove_container", json!({"container_id": child})).await?;
     running.refuses(500)?.saying("has not terminated")?;
-    // Two levels: its sandbox is inside that of the outer one.
+    // Second nesting level: the sandbox is inside its parent's.
     let grandchild = inside("grandchild", &child);
     let go = json!({"container_id": grandchild, "command": shell("touch ../../go")});
     let shown = agent.call("get_containers", json!({"show_nested": true})).await?.expect(200)?;
     let shown: Response = shown.message(cx.media)?;
-    let shown = json!(shown.get_containers.context("no member")?);
+    let shown = json!(shown.get_containers.context("the response lacks its field")?);
     let ids: Vec<&Value> =
         shown["containers"].as_array().into_iter().flatten().map(|one| &one["container_id"]).collect();
     anyhow::ensure!(ids == [&outer, &child], "{shown}");
@@ -119,11 +120,11 @@ pub(crate) async fn nested(cx: &mut Context) -> anyhow::Result<()> {
     let ended = agent.wait(&child).await?;
     anyhow::ensure!(ended["exit_status"] == 7 << 8, "{ended}");
     anyhow::ensure!(cx.written("starts").await? == "x\n", "started more than once");
-    anyhow::ensure!(agent.wait(&child).await? == ended, "the end changes");
+    anyhow::ensure!(agent.wait(&child).await? == ended, "the termination status changed");
     agent.call("remove_container", json!({"container_id": child})).await?.expect(200)?.empty()?;
     agent.call("wait_container", json!({"container_id": child})).await?.refuses(404)?;
 
-    // Killed by the signal that is named, or by the one that nobody can ignore.
+    // A kill sends the given signal, or SIGKILL by default.
     for (name, kill, status) in [("term", json!({"signal": 15}), 15), ("kill", json!({}), 9)] {
         let id = inside(name, &outer);
         let launch = json!({"container_id": id, "command": shell("exec sleep 1000")});
@@ -140,7 +141,7 @@ pub(crate) async fn nested(cx: &mut Context) -> anyhow::Result<()> {
 
     Box::pin(tasks_at_terminals(agent.cx, &mut framework)).await?;
 
-    // Nothing inside outlives the task.
+    // No nested container outlives the task.
     let last = inside("last", &outer);
     let mark = cx.scratch("alive");
     let line = format!("trap '' TERM; while :; do date > {}; sleep 0.02; done", mark.display());
@@ -153,7 +154,7 @@ pub(crate) async fn nested(cx: &mut Context) -> anyhow::Result<()> {
     framework.state("t", TaskState::TaskKilled).await?;
     std::fs::remove_file(&mark)?;
     tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-    anyhow::ensure!(!mark.exists(), "a container outlives the one around it");
+    anyhow::ensure!(!mark.exists(), "a nested container outlived its parent");
     Ok(())
 }
 
@@ -182,35 +183,35 @@ async fn refusals(agent: &Agent<'_>, outer: &Value) -> anyhow::Result<()> {
     }
     let none = json!({"container_id": child, "command": {"shell": false, "value": "/no/such/program"}});
     agent.call("launch_container", none).await?.refuses(400)?.saying("/no/such/program")?;
-    // Nothing is left of it, so that it can be tried again.
+    // The failed launch leaves no container behind, so it can be retried.
     agent.call("wait_container", json!({"container_id": child})).await?.refuses(404)?;
     Ok(())
 }
 
-/// Pipes: what is said comes back, for everybody who listens, and the end of the input ends the program.
+/// Checks a session over pipes: output reaches every attached client, and the end of input terminates the program.
 async fn session(agent: &Agent<'_>, id: &Value) -> anyhow::Result<()> {
     let (http, address) = (&agent.cx.http, agent.address.as_str());
     let line = "echo ready; echo aside >&2; cat; exit 5";
     let open =
         of("launch_nested_container_session", json!({"container_id": id, "command": {"value": line}}))?;
     let mut said = http.open(address, "/api/v1", &[], &open).await?;
-    anyhow::ensure!(hear(&mut said, "ready").await?.0 == "ready\n", "what it says first");
+    anyhow::ensure!(hear(&mut said, "ready").await?.0 == "ready\n", "unexpected initial output");
     let attach = of("attach_container_output", json!({"container_id": id}))?;
     let mut also = http.open(address, "/api/v1", &[], &attach).await?;
     let (input, telling) = agent.tell(id)?;
     input.send(stdin("hello\n")).await?;
     hear(&mut said, "hello").await?;
     let (_second, refused) = agent.tell(id)?;
-    anyhow::ensure!(refused.await?? == 409, "two talk at once");
+    anyhow::ensure!(refused.await?? == 409, "a second input attachment was accepted");
     input.send(stdin("")).await?;
     let rest = hear(&mut said, "").await?;
     anyhow::ensure!(rest.0.is_empty(), "{rest:?}");
     let heard = hear(&mut also, "").await?;
     anyhow::ensure!(heard.0 == "hello\n", "{heard:?}");
-    anyhow::ensure!(telling.await?? == 200, "the answer to the input");
+    anyhow::ensure!(telling.await?? == 200, "unexpected response to the input");
     anyhow::ensure!(agent.wait(id).await?["exit_status"] == 5 << 8, "{id}");
 
-    // One that nobody listens to any more does not go on.
+    // A session's container is killed when its client disconnects.
     let alone = json!({"value": "alone", "parent": id["parent"]});
     let command = json!({"value": "echo ready; exec sleep 1000"});
     let open = of("launch_nested_container_session", json!({"container_id": alone, "command": command}))?;
@@ -222,7 +223,7 @@ async fn session(agent: &Agent<'_>, id: &Value) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A terminal: it has a size, shows what is typed, and a key for the end.
+/// Checks a session with a terminal: window size, input and end of input.
 async fn terminal(agent: &Agent<'_>, id: &Value) -> anyhow::Result<()> {
     let size = |rows: u32| json!({"window_size": {"rows": rows, "columns": 80}});
     let open = json!({"container_id": id,
@@ -237,12 +238,13 @@ async fn terminal(agent: &Agent<'_>, id: &Value) -> anyhow::Result<()> {
     hear(&mut said, "50 80").await?;
     input.send(stdin("")).await?;
     hear(&mut said, "").await?;
-    anyhow::ensure!(telling.await?? == 200, "the answer to the input");
+    anyhow::ensure!(telling.await?? == 200, "unexpected response to the input");
     anyhow::ensure!(agent.wait(id).await?["exit_status"] == 4 << 8, "{id}");
     Ok(())
 }
 
-/// A task has its terminal whether or not somebody is there, alone or in a group, and whoever comes later types there.
+/// Checks that a task, alone or in a group, has a terminal without an attached client, and that a client can attach
+/// later.
 async fn tasks_at_terminals(cx: &Context, framework: &mut Framework) -> anyhow::Result<()> {
     let offer = framework.offer_with_cpus(0.5).await?;
     let size = v1::tty_info::WindowSize { rows: Some(24), columns: Some(80) };
@@ -263,7 +265,7 @@ async fn tasks_at_terminals(cx: &Context, framework: &mut Framework) -> anyhow::
         let container = running.container_status.and_then(|status| status.container_id);
         let container = json!(container.with_context(|| format!("{id} has no container"))?);
         let agent = Agent { cx, address: address.clone() };
-        // Tools of operators put a shell beside any task.
+        // Operator tools launch a debug shell nested in any task.
         let beside = json!({"value": format!("beside-{id}"), "parent": container});
         let call = json!({"container_id": beside, "command": {"value": "exit 3"}});
         agent.call("launch_container", call).await?.expect(200)?;
@@ -277,7 +279,7 @@ async fn tasks_at_terminals(cx: &Context, framework: &mut Framework) -> anyhow::
         let heard = hear(&mut said, "heard word").await?;
         anyhow::ensure!(heard.0.contains("50 80"), "{id}: {heard:?}");
         hear(&mut said, "").await?;
-        anyhow::ensure!(telling.await?? == 200, "the answer to the input of {id}");
+        anyhow::ensure!(telling.await?? == 200, "unexpected response to the input of {id}");
         let failed = framework.state(id, TaskState::TaskFailed).await?;
         anyhow::ensure!(failed.message().contains('4'), "{failed:?}");
     }

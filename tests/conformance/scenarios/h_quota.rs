@@ -1,4 +1,4 @@
-//! Scenarios 101, 102: quotas and weights as operators set them.
+//! Scenarios 101, 102: setting quotas and weights.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::conformance::context::{AGENT, QUIET};
 use crate::conformance::wire::Framework;
 use crate::conformance::wire::messages::{amount, in_roles, info, lasting, scalar};
 
-/// Sets weights, which must be taken.
+/// Sets weights and expects success.
 pub(in crate::conformance) async fn set_weights(cx: &Context, weights: &[(&str, f64)]) -> anyhow::Result<()> {
     post(cx, &weights_call(weights)).await?.expect(200)?.empty()?;
     Ok(())
@@ -32,7 +32,7 @@ async fn post(cx: &Context, call: &Call) -> anyhow::Result<crate::conformance::w
     cx.http.post(&cx.leader().await?, "/api/v1", &[], call).await
 }
 
-/// A quota of a role. Without amounts it is none.
+/// Builds a role's quota. Without amounts, it removes the quota.
 pub(in crate::conformance) fn config(
     role: &str,
     guarantee: &[(&str, f64)],
@@ -49,19 +49,19 @@ fn quota_call(force: bool, quota_configs: Vec<QuotaConfig>) -> Call {
     Call { r#type: Some(Type::UpdateQuota as i32), update_quota, ..Default::default() }
 }
 
-/// Sets quotas, which must be taken.
+/// Sets quotas and expects success.
 pub(in crate::conformance) async fn set_quota(cx: &Context, configs: Vec<QuotaConfig>) -> anyhow::Result<()> {
     post(cx, &quota_call(false, configs)).await?.expect(200)?.empty()?;
     Ok(())
 }
 
-/// The quotas that there are.
+/// Returns the configured quotas.
 pub(in crate::conformance) async fn quotas(cx: &Context) -> anyhow::Result<Vec<QuotaConfig>> {
     let answer = cx.ask(Type::GetQuota).await?.get_quota.unwrap_or_default();
     Ok(answer.status.unwrap_or_default().configs)
 }
 
-/// CPUs of everything that is offered until it is quiet.
+/// Collects offers for a quiet period and returns the CPUs of those that were not rescinded.
 pub(super) async fn offered(framework: &mut Framework) -> anyhow::Result<f64> {
     framework.listen(QUIET).await?;
     let gone = framework.rescinded();
@@ -78,7 +78,7 @@ pub(crate) async fn quota(cx: &mut Context) -> anyhow::Result<()> {
         known == [config("dev", &both, &both), config("ops", &[], &[("cpus", 1.0)])],
         "{known:?}"
     );
-    // All or nothing.
+    // An update is atomic.
     let nothing = || config("dev", &[], &[]);
     for (bad, says) in [
         (vec![nothing(), config("dev/inner", &[], &[("cpus", 1.0)])], "nested"),
@@ -90,11 +90,11 @@ pub(crate) async fn quota(cx: &mut Context) -> anyhow::Result<()> {
         (vec![nothing(), config("x", &[], &[("mem", 2e12)])], "too large"),
     ] {
         post(cx, &quota_call(false, bad)).await?.refuses(400)?.saying(says)?;
-        anyhow::ensure!(quotas(cx).await? == known, "half of a refused call was applied");
+        anyhow::ensure!(quotas(cx).await? == known, "a rejected call was partially applied");
     }
     post(cx, &quota_call(true, vec![config("x", &[("cpus", 100.0)], &[])])).await?.expect(200)?;
     set_quota(cx, vec![nothing(), config("ops", &[], &[]), config("x", &[], &[])]).await?;
-    anyhow::ensure!(quotas(cx).await?.is_empty(), "quotas without amounts are none");
+    anyhow::ensure!(quotas(cx).await?.is_empty(), "quotas without amounts were not removed");
 
     guarantees_and_limits(cx).await?;
     legacy(cx).await
@@ -102,7 +102,7 @@ pub(crate) async fn quota(cx: &mut Context) -> anyhow::Result<()> {
 
 async fn guarantees_and_limits(cx: &Context) -> anyhow::Result<()> {
     let all = AGENT.0 * 2.0;
-    // What is promised is taken back from others, and kept for the role although nobody is there.
+    // A guarantee rescinds other roles' offers, and is held back even if the role has no framework.
     let mut greedy = cx.subscribe(in_roles(info("greedy"), &["greedy"])).await?;
     greedy.offers_of_agents(2).await?.into_iter().for_each(|offer| greedy.offers.push_back(offer));
     set_quota(cx, vec![config("dev", &[("cpus", all - 1.0)], &[])]).await?;
@@ -114,20 +114,20 @@ async fn guarantees_and_limits(cx: &Context) -> anyhow::Result<()> {
     anyhow::ensure!(got >= all - 1.0, "{got} of the guaranteed CPUs are offered");
     greedy.tear_down().await?;
     dev.tear_down().await?;
-    // A limit is one for the whole tree below the role.
+    // A limit applies to the role's whole subtree.
     set_quota(cx, vec![config("dev", &[], &[("cpus", 1.0)])]).await?;
     let mut dev = cx.subscribe(in_roles(info("dev"), &["dev", "dev/inner"])).await?;
     let got = offered(&mut dev).await?;
-    anyhow::ensure!(got == 1.0, "{got} CPUs where one is the limit");
+    anyhow::ensure!(got == 1.0, "{got} CPUs are offered with a limit of 1");
     set_quota(cx, vec![config("dev", &[], &[])]).await?;
-    dev.wait("more without a limit", |this| {
+    dev.wait("more CPUs after the limit was removed", |this| {
         (this.offers.iter().map(|offer| amount(&offer.resources, "cpus")).sum::<f64>() > 1.0).then_some(())
     })
     .await?;
     dev.tear_down().await
 }
 
-/// The older calls and `/quota`.
+/// Checks the deprecated quota calls and `/quota`.
 async fn legacy(cx: &Context) -> anyhow::Result<()> {
     let leader = cx.leader().await?;
     let body = r#"{"role":"dev","guarantee":[{"name":"cpus","type":"SCALAR","scalar":{"value":1}}]}"#;
@@ -179,9 +179,12 @@ pub(crate) async fn weights(cx: &mut Context) -> anyhow::Result<()> {
         cx.http.send("PUT", &leader, "/weights", &[], bad).await?.refuses(400)?;
     }
     let known = cx.ask(Type::GetWeights).await?.get_weights.unwrap_or_default().weight_infos;
-    anyhow::ensure!(!known.iter().any(|info| info.role() == "good"), "half of a refused call: {known:?}");
+    anyhow::ensure!(
+        !known.iter().any(|info| info.role() == "good"),
+        "a rejected call was partially applied: {known:?}"
+    );
 
-    // Offers of the role and those below it are taken back.
+    // Changing a weight rescinds the offers of the role and its descendants.
     let mut framework = cx.subscribe(in_roles(lasting("weighed"), &["weighed/inner"])).await?;
     framework.offers_of_agents(2).await?;
     set_weights(cx, &[("weighed", 2.5)]).await?;
@@ -193,7 +196,7 @@ pub(crate) async fn weights(cx: &mut Context) -> anyhow::Result<()> {
     let known = cx.http.ask(&leader, Type::GetWeights).await?.get_weights.unwrap_or_default().weight_infos;
     for (role, weight) in [("weighed", 2.5), ("plain", 4.0)] {
         let kept = known.iter().any(|info| info.role() == role && info.weight() == weight);
-        anyhow::ensure!(kept, "the weight of {role} did not outlive the leader: {known:?}");
+        anyhow::ensure!(kept, "the weight of {role} did not survive the failover: {known:?}");
     }
     let plain = cx.http.get_json(&leader, "/weights").await?;
     anyhow::ensure!(plain.as_array().is_some_and(|all| all.len() >= 2), "{plain}");

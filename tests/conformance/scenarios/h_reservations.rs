@@ -1,4 +1,4 @@
-//! Scenario 103: reservations by frameworks and by operators.
+//! Scenario 103: dynamic reservations by frameworks and operators.
 
 use tepui_proto::v1;
 use tepui_proto::v1::framework_info::capability::Type::ReservationRefinement;
@@ -16,12 +16,12 @@ use crate::conformance::wire::operations::{
     unreserve,
 };
 
-/// A framework of this role that knows the modern form of reservations.
+/// Subscribes a framework in this role with the RESERVATION_REFINEMENT capability.
 pub(super) async fn modern(cx: &Context, name: &str, role: &str) -> anyhow::Result<Framework> {
     cx.subscribe(able(in_roles(info(name), &[role]), &[ReservationRefinement])).await
 }
 
-/// The amount of a scalar that is reserved for a role.
+/// Returns the amount of a scalar resource that is reserved for a role.
 pub(super) fn reserved_amount(resources: &[v1::Resource], name: &str, role: &str) -> f64 {
     let ours = |one: &&v1::Resource| one.reservations.last().is_some_and(|last| last.role() == role);
     let ours: Vec<v1::Resource> = resources.iter().filter(ours).cloned().collect();
@@ -36,7 +36,7 @@ pub(crate) async fn all(cx: &mut Context) -> anyhow::Result<()> {
     Box::pin(h_volumes::kept_and_destroyed(cx)).await
 }
 
-/// RESERVE and LAUNCH in one call, then UNRESERVE.
+/// Checks RESERVE and LAUNCH in one call, followed by UNRESERVE.
 async fn pipeline(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = modern(cx, "reserves", "web").await?;
     let offer = framework.offer().await?;
@@ -63,7 +63,7 @@ async fn pipeline(cx: &mut Context) -> anyhow::Result<()> {
     let shown = shown.unwrap_or_default();
     anyhow::ensure!(shown["reserved_resources"]["web"]["cpus"] == 0.5, "{shown}");
     anyhow::ensure!(shown["unreserved_resources"]["cpus"] == AGENT.0 - 0.5, "{shown}");
-    // More than is free cannot be given back, the rest can.
+    // Only the unused part of the reservation can be unreserved.
     let operations = vec![
         named("all", unreserve(vec![cpus.clone()])),
         named("rest", unreserve(vec![reserved("cpus", 0.25, "web")])),
@@ -93,7 +93,7 @@ async fn pipeline(cx: &mut Context) -> anyhow::Result<()> {
     framework.tear_down().await
 }
 
-/// A framework that is known by name must sign its reservations with it.
+/// Checks that a framework with a principal must name that principal in its reservations.
 async fn refused_by_principal(cx: &mut Context) -> anyhow::Result<()> {
     let info = v1::FrameworkInfo { principal: Some("me".to_owned()), ..in_roles(info("signs"), &["web"]) };
     let mut framework = cx.subscribe(able(info, &[ReservationRefinement])).await?;
@@ -110,7 +110,7 @@ async fn refused_by_principal(cx: &mut Context) -> anyhow::Result<()> {
     framework.tear_down().await
 }
 
-/// Operators reserve what is free, and what is offered, but not what is in use or not there.
+/// Checks that operators can reserve free and offered resources, but no more than is available.
 async fn free_and_offered(cx: &mut Context) -> anyhow::Result<()> {
     let agent = first_agent(cx).await?;
     let id = agent_id(&agent);
@@ -130,11 +130,15 @@ async fn free_and_offered(cx: &mut Context) -> anyhow::Result<()> {
     let less = framework.offer_of(&agent).await?;
     anyhow::ensure!(amount(&less.resources, "cpus") == AGENT.0 - 0.5, "{less:?}");
     let cases = [
-        (operator_reserve(&id, vec![reserved("cpus", AGENT.0, "web")]), 409, "not there"),
+        (operator_reserve(&id, vec![reserved("cpus", AGENT.0, "web")]), 409, "more than is available"),
         (operator_reserve(&agent_id("nobody"), half()), 400, "agent_id"),
         (operator_reserve(&id, vec![scalar("cpus", 0.5)]), 400, "reserve.resources"),
         (operator_reserve(&id, Vec::new()), 400, "reserve.resources"),
-        (operator_unreserve(&id, vec![reserved("cpus", 0.5, "db")]), 409, "of nobody"),
+        (
+            operator_unreserve(&id, vec![reserved("cpus", 0.5, "db")]),
+            409,
+            "a reservation that does not exist",
+        ),
         (operator_unreserve(&id, vec![scalar("cpus", 0.5)]), 400, "unreserve.resources"),
     ];
     for (call, expected, what) in cases {
@@ -147,7 +151,7 @@ async fn free_and_offered(cx: &mut Context) -> anyhow::Result<()> {
     framework.tear_down().await
 }
 
-/// The form endpoints say the same.
+/// Checks the same operations through the form endpoints.
 async fn forms(cx: &mut Context) -> anyhow::Result<()> {
     let agent = first_agent(cx).await?;
     let leader = cx.leader().await?;
@@ -175,7 +179,7 @@ async fn forms(cx: &mut Context) -> anyhow::Result<()> {
     }
     let answer = cx.http.get(&leader, "/reserve").await?;
     anyhow::ensure!(answer.status == 405, "{}", answer.status);
-    anyhow::ensure!(made(&cx.total(&agent).await?).is_empty(), "something is left");
+    anyhow::ensure!(made(&cx.total(&agent).await?).is_empty(), "reservations or volumes remain");
     Ok(())
 }
 
@@ -186,7 +190,7 @@ pub(super) async fn first_agent(cx: &Context) -> anyhow::Result<String> {
     id.ok_or_else(|| anyhow::anyhow!("no agent"))
 }
 
-/// Percent-encoded as the value of a form's field.
+/// Percent-encodes the value of a form field.
 fn encoded(text: &str) -> String {
     text.bytes()
         .map(|byte| match byte {

@@ -1,4 +1,4 @@
-//! Scenario 106, its limits: how many may follow the operator events, and what becomes of a follower that does not read.
+//! Scenario 106, limits: the maximum number of operator event subscribers, and disconnection of a slow subscriber.
 
 use anyhow::Context as _;
 use tepui_proto::v1::master::{self, Event, event};
@@ -12,9 +12,9 @@ use crate::conformance::context::{STREAM_BYTES, SUBSCRIBERS};
 use crate::conformance::wire::messages::{framework_id, lasting, of};
 use crate::conformance::wire::{Stream, chunks, next_in_time};
 
-/// What waits in the system's own buffers of a connection, at most; the rest waits in the master.
+/// Upper bound on the kernel's socket buffers for one connection. The master buffers anything beyond that.
 const SYSTEM_BUFFERS: usize = 12 << 20;
-/// Length of one update in this scenario.
+/// Size of one update in this scenario.
 const UPDATE_BYTES: usize = 256 << 10;
 
 pub(crate) async fn whole_stream(cx: &mut Context) -> anyhow::Result<()> {
@@ -32,7 +32,7 @@ async fn subscribed(cx: &Context) -> anyhow::Result<Stream> {
     Ok(stream)
 }
 
-/// Reads heartbeats until the stream is seen to live, or ends.
+/// Returns whether the stream delivers three more events, such as heartbeats, without ending.
 async fn lives(stream: &mut Stream) -> anyhow::Result<bool> {
     for _ in 0..3 {
         if next_in_time::<Event>(stream).await?.is_none() {
@@ -42,32 +42,32 @@ async fn lives(stream: &mut Stream) -> anyhow::Result<bool> {
     Ok(true)
 }
 
-/// The oldest follower goes when there is one more than may be.
+/// Checks that the oldest subscriber is disconnected when the limit is exceeded.
 async fn one_too_many(cx: &Context) -> anyhow::Result<()> {
     let mut streams = Vec::new();
     for _ in 0..SUBSCRIBERS {
         streams.push(subscribed(cx).await?);
     }
     for stream in &mut streams {
-        anyhow::ensure!(lives(stream).await?, "a follower went although there was room");
+        anyhow::ensure!(lives(stream).await?, "a subscriber was disconnected within the limit");
     }
     streams.push(subscribed(cx).await?);
     let mut oldest = streams.remove(0);
     while next_in_time::<Event>(&mut oldest).await.context("the oldest stream does not end")?.is_some() {}
     for stream in &mut streams {
-        anyhow::ensure!(lives(stream).await?, "another follower than the oldest went");
+        anyhow::ensure!(lives(stream).await?, "a subscriber other than the oldest was disconnected");
     }
     Ok(())
 }
 
 async fn followers(cx: &Context) -> anyhow::Result<f64> {
     let metrics = cx.http.get_json(&cx.leader().await?, "/metrics/snapshot").await?;
-    metrics["master/operator_event_stream_subscribers"].as_f64().context("no number of followers")
+    metrics["master/operator_event_stream_subscribers"].as_f64().context("no subscriber count")
 }
 
-/// A follower that never reads is let go, and what it did not read is not kept for it.
+/// Checks that a subscriber that never reads is disconnected and its buffered events are dropped.
 async fn slow_reader(cx: &Context) -> anyhow::Result<()> {
-    cx.eventually("an end of the earlier followers", async || {
+    cx.eventually("earlier subscribers to disconnect", async || {
         (followers(cx).await.ok()? == 0.0).then_some(())
     })
     .await?;
@@ -77,7 +77,7 @@ async fn slow_reader(cx: &Context) -> anyhow::Result<()> {
         chunks::post(&cx.leader().await?, "/api/v1", &headers, &wire::encode(cx.media, &call)).await?;
     anyhow::ensure!(sleeper.status() == Some(200), "{}", sleeper.head);
     let mut reader = subscribed(cx).await?;
-    anyhow::ensure!(followers(cx).await? == 2.0, "two follow");
+    anyhow::ensure!(followers(cx).await? == 2.0, "expected two subscribers");
 
     let mut framework = cx.subscribe(lasting("talkative")).await?;
     let mut told = 0;
@@ -86,7 +86,7 @@ async fn slow_reader(cx: &Context) -> anyhow::Result<()> {
     while followers(cx).await? > 1.0 {
         anyhow::ensure!(
             number < most,
-            "{told} bytes were told, and the follower that never reads is still there"
+            "{told} bytes were sent, and the subscriber that never reads is still connected"
         );
         number += 1;
         let label = Label { key: Some("text".to_owned()), value: Some(text(number)) };
@@ -103,9 +103,10 @@ async fn slow_reader(cx: &Context) -> anyhow::Result<()> {
         };
         framework.post(&call).await?.expect(200)?;
         told += UPDATE_BYTES;
-        // Whoever reads misses nothing.
+        // The subscriber that reads misses no event.
         loop {
-            let event: Event = next_in_time(&mut reader).await?.context("a reader was let go")?;
+            let event: Event =
+                next_in_time(&mut reader).await?.context("the reading subscriber was disconnected")?;
             let updated = event.framework_updated.and_then(|updated| updated.framework);
             let labels = updated.and_then(|one| one.framework_info).and_then(|info| info.labels);
             let labels = labels.unwrap_or_default().labels;
@@ -114,7 +115,7 @@ async fn slow_reader(cx: &Context) -> anyhow::Result<()> {
             }
         }
     }
-    // What was on its way arrives, and then the stream ends.
+    // The data in flight arrives, and then the stream ends.
     let mut read = 0;
     loop {
         match sleeper.chunk().await {

@@ -1,4 +1,4 @@
-//! Scenario 107, the rest of it: the summary, roles, compression, metrics under Mesos' names.
+//! Scenario 107, remaining parts: `/state-summary`, `/roles`, compression, and Mesos metric names.
 
 use std::io::Read as _;
 
@@ -12,7 +12,7 @@ use crate::conformance::Context;
 use crate::conformance::wire::SCHEDULER;
 use crate::conformance::wire::messages::{in_roles, lasting, sleeper, subscribe, task};
 
-/// Names that dashboards and alerts for Mesos ask for.
+/// Metrics that Mesos dashboards and alerts query.
 const METRICS: [&str; 58] = [
     "master/elected",
     "master/uptime_secs",
@@ -83,7 +83,7 @@ pub(crate) async fn all_endpoints(cx: &mut Context) -> anyhow::Result<()> {
     h_files::of_an_agent(cx).await
 }
 
-/// An element of a list with this text in this field.
+/// Returns the element of `list` whose `field` equals `text`.
 fn find<'a>(list: &'a Value, field: &str, text: &str) -> anyhow::Result<&'a Value> {
     let found = list.as_array().and_then(|list| list.iter().find(|one| one[field] == text));
     found.ok_or_else(|| anyhow::anyhow!("no {field} {text} in {list}"))
@@ -118,7 +118,7 @@ async fn summary_and_roles(cx: &Context, master: &str) -> anyhow::Result<()> {
     let above = find(&roles["roles"], "name", "eng")?;
     anyhow::ensure!(above["weight"] == 1.0 && above["resources"]["cpus"].as_f64() > Some(0.0), "{above}");
     let consumed = &above["quota"]["consumed"]["cpus"];
-    anyhow::ensure!(consumed == &above["resources"]["cpus"], "what a quota would count: {above}");
+    anyhow::ensure!(consumed == &above["resources"]["cpus"], "wrong quota consumption: {above}");
     let asked = cx.ask(Type::GetRoles).await?.get_roles.unwrap_or_default();
     let names: Vec<&str> = asked.roles.iter().map(|role| role.name()).collect();
     anyhow::ensure!(names.contains(&"eng") && names.contains(&"eng/web"), "{names:?}");
@@ -169,14 +169,14 @@ async fn summary_and_roles(cx: &Context, master: &str) -> anyhow::Result<()> {
     }
     cx.http.get(master, "/metrics/snapshot?timeout=soon").await?.refuses(400)?;
     framework.tear_down().await?;
-    cx.eventually("an end of the framework's numbers", async || {
+    cx.eventually("the framework's metrics to be removed", async || {
         let metrics = cx.http.get_json(master, "/metrics/snapshot").await.ok()?;
         metrics.get(format!("{own}/calls")).is_none().then_some(())
     })
     .await
 }
 
-/// Long answers are compressed for whoever asks, streams never.
+/// Checks that large responses are compressed on request, and that streams never are.
 async fn compression(cx: &Context, master: &str) -> anyhow::Result<()> {
     let gzip = [("accept-encoding", "gzip")];
     for path in ["/state", "/metrics/snapshot", "/state?jsonp=back"] {
@@ -197,6 +197,9 @@ async fn compression(cx: &Context, master: &str) -> anyhow::Result<()> {
     let stream = cx.http.open(master, SCHEDULER, &gzip, &subscribe(lasting("plain"))).await?;
     anyhow::ensure!(stream.header("content-encoding").is_none(), "a compressed stream");
     let unsafe_name = cx.http.get(master, "/state?jsonp=alert(1)").await?.expect(200)?;
-    anyhow::ensure!(unsafe_name.header("content-type") == Some("application/json"), "a script for anyone");
+    anyhow::ensure!(
+        unsafe_name.header("content-type") == Some("application/json"),
+        "an unsafe JSONP callback was accepted"
+    );
     Ok(())
 }

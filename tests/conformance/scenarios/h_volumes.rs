@@ -1,4 +1,4 @@
-//! Scenario 103, the part about persistent volumes: what a task wrote is there for the next, until the volume is destroyed.
+//! Scenario 103, persistent volumes: data survives from one task to the next until the volume is destroyed.
 
 use tepui_proto::v1;
 use tepui_proto::v1::{OperationState, TaskState};
@@ -10,7 +10,7 @@ use crate::conformance::wire::operations::{
     create, destroy, made, named, operator_create, operator_destroy, reserve, reserved, unreserve, volume,
 };
 
-/// A task with this volume.
+/// Returns a task that uses this volume.
 pub(super) fn with_volume(id: &str, command: &str, offer: &v1::Offer, data: v1::Resource) -> v1::TaskInfo {
     v1::TaskInfo {
         agent_id: offer.agent_id.clone(),
@@ -33,7 +33,7 @@ pub(super) async fn kept_and_destroyed(cx: &mut Context) -> anyhow::Result<()> {
     framework.call(accept(&[&offer], operations)).await?;
     framework.state("writes", TaskState::TaskFinished).await?;
     let folder = std::path::PathBuf::from(cx.written("where").await?.trim().to_owned());
-    // The next task finds it, at the place that it asks for.
+    // The next task finds the data at the container path that it requests.
     let offer = framework
         .wait("an offer of the volume", |this| {
             let shows = |offer: &v1::Offer| {
@@ -55,9 +55,9 @@ pub(super) async fn kept_and_destroyed(cx: &mut Context) -> anyhow::Result<()> {
     framework
         .call(accept(&[&offer], vec![launch(vec![with_volume("reads", &command, &offer, elsewhere)])]))
         .await?;
-    anyhow::ensure!(cx.written("read").await?.trim() == "kept", "the file is not there");
+    anyhow::ensure!(cx.written("read").await?.trim() == "kept", "the volume lost its file");
     framework.state("reads", TaskState::TaskRunning).await?;
-    // In use, it cannot be destroyed; and there is only one of its name.
+    // A volume in use cannot be destroyed, and its persistence ID is unique.
     let id = agent_id(&agent);
     let (status, text) = cx.outcome(&operator_destroy(&id, vec![data.clone()])).await?;
     anyhow::ensure!(status == 409, "a volume in use: {status} {text}");
@@ -66,10 +66,10 @@ pub(super) async fn kept_and_destroyed(cx: &mut Context) -> anyhow::Result<()> {
     let status = framework.operation("busy", 0).await?;
     anyhow::ensure!(status.state() == OperationState::OperationError, "{status:?}");
     let (status, text) = cx.outcome(&operator_create(&id, vec![data.clone()])).await?;
-    anyhow::ensure!(status == 409, "a second one of its name: {status} {text}");
+    anyhow::ensure!(status == 409, "a duplicate persistence ID: {status} {text}");
     std::fs::write(cx.scratch("gate"), "")?;
     framework.state("reads", TaskState::TaskFinished).await?;
-    anyhow::ensure!(folder.join("file").exists(), "{} is gone too early", folder.display());
+    anyhow::ensure!(folder.join("file").exists(), "{} was removed too early", folder.display());
     let offer = framework
         .wait("an offer of the volume", |this| {
             let shows = |offer: &v1::Offer| {
@@ -81,7 +81,7 @@ pub(super) async fn kept_and_destroyed(cx: &mut Context) -> anyhow::Result<()> {
         .await?;
     let operations = vec![destroy(vec![data]), unreserve(vec![reserved("disk", 100.0, "web")])];
     framework.call(accept(&[&offer], operations)).await?;
-    cx.eventually("the end of the volume", async || (!folder.exists()).then_some(())).await?;
-    anyhow::ensure!(made(&cx.total(&agent).await?).is_empty(), "something is left");
+    cx.eventually("the volume to be removed", async || (!folder.exists()).then_some(())).await?;
+    anyhow::ensure!(made(&cx.total(&agent).await?).is_empty(), "reservations or volumes remain");
     framework.tear_down().await
 }

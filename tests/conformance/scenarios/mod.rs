@@ -1,4 +1,5 @@
-//! The scenarios, by the groups of the list. Each is a function over a [`Context`](super::Context) that fails with what it saw.
+//! Scenario implementations, prefixed by their section. Each is a function of a [`Context`](super::Context) whose error
+//! reports what it observed.
 
 pub(crate) mod a_authentication;
 pub(crate) mod a_masters;

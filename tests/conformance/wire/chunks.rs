@@ -1,4 +1,4 @@
-//! One HTTP/1.1 exchange over a bare TCP connection, for what clients of libraries cannot see: where chunks begin and end.
+//! Minimal HTTP/1.1 client on a raw TCP connection. It exposes chunk boundaries, which HTTP libraries hide.
 
 use std::time::Duration;
 
@@ -6,22 +6,22 @@ use anyhow::Context;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// How long a piece of the answer may take.
+/// Timeout for each read from the connection.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// An answer whose chunks are read one by one.
+/// A response that is read chunk by chunk.
 #[derive(Debug)]
 pub struct RawAnswer {
     connection: TcpStream,
     unread: Vec<u8>,
-    /// Status line and headers as they came.
+    /// Status line and headers as received.
     pub head: String,
 }
 
-/// Sends a request and reads the head of the answer.
+/// Sends a POST request and reads the response head.
 ///
 /// # Errors
-/// When there is no answer.
+/// If no response arrives.
 pub async fn post(
     address: &str,
     path: &str,
@@ -38,18 +38,18 @@ pub async fn post(
     connection.write_all(request.as_bytes()).await?;
     connection.write_all(body).await?;
     let mut answer = RawAnswer { connection, unread: Vec::new(), head: String::new() };
-    let head = answer.until(b"\r\n\r\n").await.context("read the head of the answer")?;
-    answer.head = String::from_utf8(head).context("the head is text")?;
+    let head = answer.until(b"\r\n\r\n").await.context("read the response head")?;
+    answer.head = String::from_utf8(head).context("the response head is not UTF-8")?;
     Ok(answer)
 }
 
 impl RawAnswer {
-    /// The status code.
+    /// Returns the status code.
     pub fn status(&self) -> Option<u16> {
         self.head.split_whitespace().nth(1)?.parse().ok()
     }
 
-    /// A header, whatever the case of its name.
+    /// Returns a header by its case-insensitive name.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.head.lines().skip(1).find_map(|line| {
             let (found, value) = line.split_once(':')?;
@@ -57,10 +57,10 @@ impl RawAnswer {
         })
     }
 
-    /// The payload of the next chunk; nothing at the last one, which tells of the end.
+    /// Returns the payload of the next chunk, or `None` for the terminating chunk.
     ///
     /// # Errors
-    /// When the connection ends before, or what comes is no chunk.
+    /// If the connection closes early or the chunk is malformed.
     pub async fn chunk(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
         let line = self.until(b"\r\n").await.context("read a chunk's length")?;
         let text = std::str::from_utf8(&line)?.trim();
@@ -73,15 +73,15 @@ impl RawAnswer {
             self.fill().await.context("read a chunk")?;
         }
         let mut chunk: Vec<u8> = self.unread.drain(..length + 2).collect();
-        anyhow::ensure!(chunk.ends_with(b"\r\n"), "a chunk does not end where its length says");
+        anyhow::ensure!(chunk.ends_with(b"\r\n"), "a chunk does not match its declared length");
         chunk.truncate(length);
         Ok(Some(chunk))
     }
 
-    /// Waits until the server has closed the connection after the last chunk.
+    /// Waits until the server closes the connection after the last chunk.
     ///
     /// # Errors
-    /// When something else comes, or nothing.
+    /// If more data arrives or the connection stays open.
     pub async fn closed(&mut self) -> anyhow::Result<()> {
         let end = self.until(b"\r\n").await.context("read the end of the chunks")?;
         anyhow::ensure!(
@@ -97,7 +97,7 @@ impl RawAnswer {
         Ok(())
     }
 
-    /// Everything up to and with `end`.
+    /// Reads up to and including `end`.
     async fn until(&mut self, end: &[u8]) -> anyhow::Result<Vec<u8>> {
         loop {
             if let Some(at) = self.unread.windows(end.len()).position(|window| window == end) {
@@ -111,8 +111,8 @@ impl RawAnswer {
         let mut piece = vec![0; 16 * 1024];
         let count = tokio::time::timeout(TIMEOUT, self.connection.read(&mut piece))
             .await
-            .with_context(|| format!("nothing for {TIMEOUT:?}"))??;
-        anyhow::ensure!(count > 0, "the connection ended");
+            .with_context(|| format!("no data for {TIMEOUT:?}"))??;
+        anyhow::ensure!(count > 0, "the connection was closed");
         self.unread.extend_from_slice(&piece[..count]);
         Ok(())
     }

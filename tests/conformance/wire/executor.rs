@@ -1,4 +1,4 @@
-//! An executor on the bare wire: its process only waits, and the scenario speaks for it.
+//! Minimal executor API client. The executor's process only sleeps, and the scenario sends calls on its behalf.
 
 use std::time::Instant;
 
@@ -30,7 +30,7 @@ pub(crate) struct Executor {
     uuids: u8,
 }
 
-/// `host:port` of the agent that an offer is of.
+/// Returns `host:port` of an offer's agent.
 pub(crate) fn agent_of(offer: &v1::Offer) -> String {
     let address = offer.url.as_ref().and_then(|url| url.address.clone()).unwrap_or_default();
     format!("{}:{}", address.ip(), address.port())
@@ -42,7 +42,7 @@ impl Executor {
         Executor { http: http.clone(), agent, framework, id, stream: None, uuids: 0 }
     }
 
-    /// A call with both ids and without its member.
+    /// Builds a call with the framework and executor IDs but without its type-specific field.
     pub(crate) fn call(&self, kind: call::Type) -> Call {
         Call {
             framework_id: Some(framework_id(&self.framework)),
@@ -56,10 +56,10 @@ impl Executor {
         self.http.post(&self.agent, EXECUTOR, &[], call).await
     }
 
-    /// Subscribes as soon as the agent knows the executor, and takes SUBSCRIBED.
+    /// Subscribes, retrying until the agent knows the executor, and returns the SUBSCRIBED event.
     pub(crate) async fn subscribe(&mut self) -> anyhow::Result<event::Subscribed> {
         self.open(call::Subscribe::default()).await?;
-        self.next(event::Type::Subscribed).await?.subscribed.context("SUBSCRIBED without its member")
+        self.next(event::Type::Subscribed).await?.subscribed.context("SUBSCRIBED without its field")
     }
 
     pub(crate) async fn open(&mut self, subscribe: call::Subscribe) -> anyhow::Result<()> {
@@ -68,7 +68,10 @@ impl Executor {
         loop {
             match self.http.open(&self.agent, EXECUTOR, &[], &call).await {
                 Ok(stream) => {
-                    anyhow::ensure!(stream.header("mesos-stream-id").is_none(), "a stream with an id");
+                    anyhow::ensure!(
+                        stream.header("mesos-stream-id").is_none(),
+                        "the executor stream has a stream ID"
+                    );
                     self.stream = Some(stream);
                     return Ok(());
                 }
@@ -78,19 +81,19 @@ impl Executor {
         }
     }
 
-    /// The next event; nothing at the end of the stream.
+    /// Returns the next event, or `None` at the end of the stream.
     pub(crate) async fn event(&mut self) -> anyhow::Result<Option<Event>> {
         next_in_time(self.stream.as_mut().context("no stream")?).await
     }
 
-    /// The next event, which must be of this kind.
+    /// Returns the next event, which must be of this type.
     pub(crate) async fn next(&mut self, kind: event::Type) -> anyhow::Result<Event> {
         let event = self.event().await?.with_context(|| format!("the stream ended before {kind:?}"))?;
         anyhow::ensure!(event.r#type() == kind, "{event:?} instead of {kind:?}");
         Ok(event)
     }
 
-    /// A status that can be sent.
+    /// Builds a valid status with a new UUID.
     pub(crate) fn status(&mut self, task: &str, state: TaskState) -> v1::TaskStatus {
         self.uuids += 1;
         v1::TaskStatus {
@@ -115,7 +118,7 @@ impl Executor {
         Ok(())
     }
 
-    /// Reports a state.
+    /// Reports a task state and waits until it is acknowledged.
     pub(crate) async fn report(&mut self, task: &str, state: TaskState) -> anyhow::Result<()> {
         let status = self.status(task, state);
         self.send(status).await

@@ -1,4 +1,5 @@
-//! A framework on the bare wire. Remembers everything it hears; acknowledges only if it is told to; decides nothing.
+//! Minimal scheduler API client for scenarios. It records every event, optionally acknowledges updates, and sends
+//! nothing else on its own.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -21,30 +22,30 @@ pub(crate) const SCHEDULER: &str = "/api/v1/scheduler";
 pub(crate) struct Framework {
     pub(crate) id: String,
     pub(crate) stream_id: String,
-    /// `host:port` of the master it is subscribed at.
+    /// `host:port` of the master that the framework is subscribed to.
     pub(crate) master: String,
-    /// Offers that are out, oldest first.
+    /// Outstanding offers, oldest first.
     pub(crate) offers: VecDeque<v1::Offer>,
-    /// All updates, in order.
+    /// All status updates, in order.
     pub(crate) updates: Vec<v1::TaskStatus>,
-    /// Everything else, in order.
+    /// All other events, in order.
     pub(crate) heard: Vec<Event>,
-    /// The stream has ended.
+    /// Whether the stream has ended.
     pub(crate) ended: bool,
-    /// Whether updates are acknowledged as they come.
+    /// Whether updates are acknowledged on arrival.
     pub(crate) acknowledges: bool,
     http: Http,
     stream: Stream,
 }
 
 impl Framework {
-    /// Subscribes at one master.
+    /// Subscribes to the given master.
     pub(crate) async fn subscribe(http: &Http, master: &str, call: &Call) -> anyhow::Result<Self> {
         let mut stream = http.open(master, SCHEDULER, &[], call).await?;
         let stream_id = stream.header("mesos-stream-id").context("no stream id")?;
         let first: Event = next_in_time(&mut stream).await?.context("the stream ended before SUBSCRIBED")?;
         let subscribed = match first.r#type() {
-            event::Type::Subscribed => first.subscribed.context("SUBSCRIBED without its member")?,
+            event::Type::Subscribed => first.subscribed.context("SUBSCRIBED without its field")?,
             _other => anyhow::bail!("{first:?} instead of SUBSCRIBED"),
         };
         Ok(Framework {
@@ -61,19 +62,19 @@ impl Framework {
         })
     }
 
-    /// Sends a call as it is and returns the answer.
+    /// Sends a call unmodified and returns the response.
     pub(crate) async fn post(&self, call: &Call) -> anyhow::Result<Answer> {
         self.http.post(&self.master, SCHEDULER, &[("mesos-stream-id", &self.stream_id)], call).await
     }
 
-    /// Sends a call with this framework's id, which must be taken.
+    /// Sends a call with this framework's ID and expects 202.
     pub(crate) async fn call(&self, call: Call) -> anyhow::Result<()> {
         let call = Call { framework_id: Some(framework_id(&self.id)), ..call };
         self.post(&call).await?.expect(202)?.empty()?;
         Ok(())
     }
 
-    /// Reads the next event, whatever it is, until the instant. Nothing: none came, or the stream has ended.
+    /// Reads the next event. Returns `None` if the deadline passes or the stream has ended.
     async fn read(&mut self, until: Instant) -> anyhow::Result<Option<Event>> {
         if self.ended {
             return Ok(None);
@@ -109,17 +110,17 @@ impl Framework {
         Ok(())
     }
 
-    /// Acknowledges one update, if it asks for it.
+    /// Acknowledges an update if it has a UUID.
     pub(crate) async fn acknowledge(&self, status: &v1::TaskStatus) -> anyhow::Result<()> {
         let Some(uuid) = status.uuid.clone() else { return Ok(()) };
         let call = acknowledge(status.agent_id.named(), status.task_id.named(), uuid);
         let call = Call { framework_id: Some(framework_id(&self.id)), ..call };
-        // A stream that has just been replaced refuses it, which is for the scenario to judge.
+        // The status is ignored: the call is rejected if the stream was just replaced, which the scenario checks.
         self.post(&call).await?;
         Ok(())
     }
 
-    /// Reads events until `found` finds something in what was heard.
+    /// Reads events until `found` returns `Some`.
     pub(crate) async fn wait<T>(
         &mut self,
         what: &str,
@@ -130,8 +131,12 @@ impl Framework {
             if let Some(found) = found(self) {
                 return Ok(found);
             }
-            anyhow::ensure!(!self.ended, "the stream ended before {what}; heard {}", self.summary());
-            anyhow::ensure!(Instant::now() < until, "no {what} after {PATIENCE:?}; heard {}", self.summary());
+            anyhow::ensure!(!self.ended, "the stream ended before {what}; received {}", self.summary());
+            anyhow::ensure!(
+                Instant::now() < until,
+                "timed out after {PATIENCE:?} waiting for {what}; received {}",
+                self.summary()
+            );
             self.read(until).await?;
         }
     }
@@ -149,18 +154,19 @@ impl Framework {
     pub(crate) async fn end(&mut self) -> anyhow::Result<()> {
         let until = Instant::now() + PATIENCE;
         while !self.ended {
-            anyhow::ensure!(Instant::now() < until, "no end of the stream; heard {}", self.summary());
+            anyhow::ensure!(Instant::now() < until, "the stream did not end; received {}", self.summary());
             self.read(until).await?;
         }
         Ok(())
     }
 
-    /// Takes the oldest offer that is out, waiting for one.
+    /// Takes the oldest outstanding offer, waiting for one if necessary.
     pub(crate) async fn offer(&mut self) -> anyhow::Result<v1::Offer> {
         self.wait("an offer", |this| this.offers.pop_front()).await
     }
 
-    /// Takes an offer with so many processors. Smaller ones, of what ended a moment ago, are given back until they come with the rest.
+    /// Takes an offer with at least `cpus` CPUs. Smaller offers, left by tasks that just exited, are declined until
+    /// they are merged with the rest.
     pub(crate) async fn offer_with_cpus(&mut self, cpus: f64) -> anyhow::Result<v1::Offer> {
         loop {
             let offer = self.offer().await?;
@@ -181,7 +187,7 @@ impl Framework {
         .await
     }
 
-    /// Takes one offer of each of so many different agents.
+    /// Takes one offer from each of `count` different agents.
     pub(crate) async fn offers_of_agents(&mut self, count: usize) -> anyhow::Result<Vec<v1::Offer>> {
         let mut taken: Vec<v1::Offer> = Vec::new();
         while taken.len() < count {
@@ -198,12 +204,12 @@ impl Framework {
         Ok(taken)
     }
 
-    /// Launches tasks on an offer and gives back the rest.
+    /// Launches tasks on an offer and returns the unused resources without a filter.
     pub(crate) async fn launch_on(&self, offer: &v1::Offer, tasks: Vec<v1::TaskInfo>) -> anyhow::Result<()> {
         self.call(launching(offer, tasks, None)).await
     }
 
-    /// Launches tasks on an offer and refuses its rest for an hour.
+    /// Launches tasks on an offer and declines the unused resources for an hour.
     pub(crate) async fn launch_apart(
         &self,
         offer: &v1::Offer,
@@ -212,7 +218,8 @@ impl Framework {
         self.call(launching(offer, tasks, Some(filters(3_600.0)))).await
     }
 
-    /// Launches tasks on the next offer, refusing its rest for an hour, and waits until all are running. Returns the agent.
+    /// Launches tasks on the next offer, declines the unused resources for an hour, and waits until all tasks are
+    /// running. Returns the agent's ID.
     pub(crate) async fn run(&mut self, mut tasks: Vec<v1::TaskInfo>) -> anyhow::Result<String> {
         let offer = self.offer().await?;
         let agent = offer.agent_id.named().to_owned();
@@ -231,12 +238,12 @@ impl Framework {
         Ok(agent)
     }
 
-    /// Declines an offer for so many seconds.
+    /// Declines an offer with a filter of `seconds`.
     pub(crate) async fn decline(&self, offer: &v1::Offer, seconds: f64) -> anyhow::Result<()> {
         self.call(decline(&[offer], Some(filters(seconds)))).await
     }
 
-    /// Declines all offers that are out for so many seconds.
+    /// Declines all outstanding offers with a filter of `seconds`.
     pub(crate) async fn decline_all(&mut self, seconds: f64) -> anyhow::Result<()> {
         let offers: Vec<_> = self.offers.drain(..).collect();
         for offer in &offers {
@@ -245,12 +252,12 @@ impl Framework {
         Ok(())
     }
 
-    /// Kills a task with its own grace.
+    /// Kills a task using its own kill policy.
     pub(crate) async fn kill(&self, task: &str) -> anyhow::Result<()> {
         self.call(kill(task, None, None)).await
     }
 
-    /// Gives up the framework and waits for the end of the stream.
+    /// Tears down the framework and waits for the end of the stream.
     pub(crate) async fn tear_down(&mut self) -> anyhow::Result<()> {
         self.call(of(v1::scheduler::call::Type::Teardown)).await?;
         self.end().await
@@ -262,23 +269,23 @@ impl Framework {
         self.wait(&what, |this| this.updates_of(task).find(|status| status.state() == state).cloned()).await
     }
 
-    /// Waits for the next update of a task beyond the first `known` ones.
+    /// Waits for the task's update that follows the first `known` ones.
     pub(crate) async fn next_update(&mut self, task: &str, known: usize) -> anyhow::Result<v1::TaskStatus> {
         self.wait(&format!("one more update of {task}"), |this| this.updates_of(task).nth(known).cloned())
             .await
     }
 
-    /// All updates of one task.
+    /// Returns all updates of one task.
     pub(crate) fn updates_of(&self, task: &str) -> impl Iterator<Item = &v1::TaskStatus> {
         self.updates.iter().filter(move |status| status.task_id.named() == task)
     }
 
-    /// The states of one task in the order of its updates.
+    /// Returns the states of one task in the order of its updates.
     pub(crate) fn states_of(&self, task: &str) -> Vec<TaskState> {
         self.updates_of(task).map(v1::TaskStatus::state).collect()
     }
 
-    /// All reports about one operation.
+    /// Returns all status updates of one operation.
     pub(crate) fn operation_updates(&self, id: &str) -> Vec<v1::OperationStatus> {
         let updates = self.heard.iter().filter_map(|event| event.update_operation_status.as_ref());
         let statuses = updates.filter_map(|update| update.status.clone());
@@ -288,9 +295,9 @@ impl Framework {
         statuses.filter(is_it).collect()
     }
 
-    /// Waits for the next report about an operation beyond the first `known` ones.
+    /// Waits for the operation's status update that follows the first `known` ones.
     pub(crate) async fn operation(&mut self, id: &str, known: usize) -> anyhow::Result<v1::OperationStatus> {
-        let what = format!("one more report about operation {id}");
+        let what = format!("one more update of operation {id}");
         self.wait(&what, |this| this.operation_updates(id).into_iter().nth(known)).await
     }
 
@@ -311,7 +318,7 @@ impl Framework {
         .await
     }
 
-    /// The rescinded offers so far.
+    /// Returns the IDs of the offers rescinded so far.
     pub(crate) fn rescinded(&self) -> Vec<String> {
         let rescinds = self.heard.iter().filter_map(|event| event.rescind.as_ref());
         rescinds.map(|rescind| rescind.offer_id.named().to_owned()).collect()
@@ -330,7 +337,7 @@ impl Framework {
     }
 }
 
-/// The next message of a stream that has to come.
+/// Reads the next message of a stream, with a timeout.
 pub(crate) async fn next_in_time<M: tepui_proto::wire::WireMessage>(
     stream: &mut Stream,
 ) -> anyhow::Result<Option<M>> {

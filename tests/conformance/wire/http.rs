@@ -1,4 +1,4 @@
-//! Plain HTTP requests to one server: no redirects followed, no retries, whole answers. Knows no call by its meaning.
+//! Plain HTTP client for scenarios. It follows no redirects, does not retry, and does not interpret calls.
 
 use std::time::Duration;
 
@@ -11,23 +11,23 @@ use tepui_proto::wire::{self, WireMessage};
 
 use super::stream::Stream;
 
-/// How long one whole answer may take; a stream where an answer belongs ends in this, too.
+/// Timeout for a complete response. It also catches a stream that is returned instead of a single response.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A client that speaks one encoding.
+/// An HTTP client for one encoding.
 #[derive(Clone, Debug)]
 pub(crate) struct Http {
     client: reqwest::Client,
     pub(crate) media: MediaType,
 }
 
-/// An answer that was read to its end.
+/// A fully read response.
 #[derive(Clone, Debug)]
 pub(crate) struct Answer {
     pub(crate) status: u16,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
-    /// What was asked, for messages.
+    /// Method and path of the request, for error messages.
     asked: String,
 }
 
@@ -42,16 +42,16 @@ impl Http {
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(Duration::from_secs(2))
             .build()
-            .context("make an HTTP client")?;
+            .context("build an HTTP client")?;
         Ok(Http { client, media })
     }
 
-    /// The same client in the other encoding or in the same.
+    /// Returns the same client with the given encoding.
     pub(crate) fn speaking(&self, media: MediaType) -> Self {
         Http { client: self.client.clone(), media }
     }
 
-    /// Any request with any body.
+    /// Sends an arbitrary request.
     pub(crate) async fn send(
         &self,
         method: &str,
@@ -64,24 +64,24 @@ impl Http {
         let exchange = async {
             let response = self.request(method, address, path, headers, body).await?;
             let (status, headers) = (response.status().as_u16(), response.headers().clone());
-            let body = response.bytes().await.with_context(|| format!("read the answer to {asked}"))?;
+            let body = response.bytes().await.with_context(|| format!("read the response to {asked}"))?;
             Ok(Answer { status, headers, body, asked: asked.clone() })
         };
         tokio::time::timeout(ANSWER_TIMEOUT, exchange)
             .await
-            .with_context(|| format!("no whole answer to {asked} within {ANSWER_TIMEOUT:?}"))?
+            .with_context(|| format!("no complete response to {asked} within {ANSWER_TIMEOUT:?}"))?
     }
 
     pub(crate) async fn get(&self, address: &str, path: &str) -> anyhow::Result<Answer> {
         self.send("GET", address, path, &[], Bytes::new()).await
     }
 
-    /// A GET whose answer is JSON.
+    /// Sends a GET request, expects 200, and parses the body as JSON.
     pub(crate) async fn get_json(&self, address: &str, path: &str) -> anyhow::Result<serde_json::Value> {
         self.get(address, path).await?.expect(200)?.json()
     }
 
-    /// A message in this client's encoding, the answer asked for in the same.
+    /// Posts a message in this client's encoding and requests the response in the same encoding.
     pub(crate) async fn post<M: WireMessage>(
         &self,
         address: &str,
@@ -107,7 +107,7 @@ impl Http {
         self.open_raw(address, path, &headers, wire::encode(self.media, message), self.media).await
     }
 
-    /// Opens a stream with any body and exactly these headers; `media` is the encoding that the records must have.
+    /// Opens a stream with any body and exactly these headers. `media` is the expected encoding of the records.
     pub(crate) async fn open_raw(
         &self,
         address: &str,
@@ -119,7 +119,7 @@ impl Http {
         let opening = self.request("POST", address, path, headers, body);
         let response = tokio::time::timeout(ANSWER_TIMEOUT, opening)
             .await
-            .with_context(|| format!("no head of an answer to POST {path} within {ANSWER_TIMEOUT:?}"))??;
+            .with_context(|| format!("no response head for POST {path} within {ANSWER_TIMEOUT:?}"))??;
         if response.status() != 200 {
             let status = response.status();
             anyhow::bail!(
@@ -149,7 +149,7 @@ impl Http {
         request.send().await.with_context(|| format!("{method} {path} at {address}"))
     }
 
-    /// An operator call and its answer.
+    /// Sends an operator call and decodes the response.
     pub(crate) async fn operator(
         &self,
         address: &str,
@@ -158,13 +158,13 @@ impl Http {
         self.post(address, "/api/v1", &[], call).await?.expect(200)?.message(self.media)
     }
 
-    /// An operator call that needs nothing but its type.
+    /// Sends an operator call without parameters.
     pub(crate) async fn ask(
         &self,
         address: &str,
         kind: master::call::Type,
     ) -> anyhow::Result<master::Response> {
-        // The one read whose member must be there, though nothing in it must.
+        // GET_METRICS is the only such call whose field must be present, although it may be empty.
         let get_metrics = (kind == master::call::Type::GetMetrics).then(Default::default);
         let call = master::Call { r#type: Some(kind as i32), get_metrics, ..Default::default() };
         self.operator(address, &call).await
@@ -172,7 +172,7 @@ impl Http {
 }
 
 impl Answer {
-    /// Passes the answer on if it has this status.
+    /// Checks that the response has this status.
     pub(crate) fn expect(self, status: u16) -> anyhow::Result<Self> {
         anyhow::ensure!(
             self.status == status,
@@ -184,7 +184,7 @@ impl Answer {
         Ok(self)
     }
 
-    /// Passes the answer on if its body has this word.
+    /// Checks that the body contains `word`.
     pub(crate) fn saying(self, word: &str) -> anyhow::Result<Self> {
         anyhow::ensure!(
             self.text().contains(word),
@@ -195,19 +195,19 @@ impl Answer {
         Ok(self)
     }
 
-    /// Passes an answer on that refuses with this status and a text for people that is not JSON.
+    /// Checks that the response has this status and a plain-text reason rather than JSON.
     pub(crate) fn refuses(self, status: u16) -> anyhow::Result<Self> {
         let answer = self.expect(status)?;
         let text = answer.text();
         anyhow::ensure!(!text.trim().is_empty(), "{}: {status} without a reason", answer.asked);
-        anyhow::ensure!(!text.starts_with('{'), "{}: reasons are plain text, not {text}", answer.asked);
+        anyhow::ensure!(!text.starts_with('{'), "{}: the reason is not plain text: {text}", answer.asked);
         Ok(answer)
     }
 
-    /// Passes the answer on if it is an empty one without a type, as some clients need it.
+    /// Checks that the response has neither a body nor a content type, as some clients require.
     pub(crate) fn empty(self) -> anyhow::Result<Self> {
-        anyhow::ensure!(self.body.is_empty(), "{}: a body where none belongs: {}", self.asked, self.text());
-        anyhow::ensure!(self.header("content-type").is_none(), "{}: an empty answer has a type", self.asked);
+        anyhow::ensure!(self.body.is_empty(), "{}: unexpected body: {}", self.asked, self.text());
+        anyhow::ensure!(self.header("content-type").is_none(), "{}: empty response with a type", self.asked);
         Ok(self)
     }
 
@@ -224,7 +224,7 @@ impl Answer {
             .with_context(|| format!("{}: not JSON: {}", self.asked, self.text()))
     }
 
-    /// The body as a message, with the headers that a single answer must have.
+    /// Checks the content type and length of a non-streaming response, and decodes its body.
     pub(crate) fn message<M: WireMessage>(&self, media: MediaType) -> anyhow::Result<M> {
         anyhow::ensure!(
             self.header("content-type") == Some(media.as_str()),
@@ -234,7 +234,7 @@ impl Answer {
         );
         anyhow::ensure!(
             self.header("content-length") == Some(&self.body.len().to_string()),
-            "{}: a single answer needs its length, which is how some clients tell it from a stream",
+            "{}: wrong or missing Content-Length, by which some clients distinguish a response from a stream",
             self.asked
         );
         wire::decode(media, &self.body).with_context(|| format!("{}: {}", self.asked, self.text()))

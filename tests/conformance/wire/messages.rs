@@ -1,4 +1,4 @@
-//! Short words for the messages that scenarios are made of. Sends nothing.
+//! Builders for the Mesos messages that scenarios send.
 
 use bytes::Bytes;
 use tepui_proto::v1;
@@ -21,12 +21,12 @@ pub(crate) fn offer_id(id: &str) -> v1::OfferId {
     v1::OfferId { value: Some(id.to_owned()) }
 }
 
-/// A framework with failover timeout zero and the default role.
+/// Returns a framework with a failover timeout of zero and the default role.
 pub(crate) fn info(name: &str) -> v1::FrameworkInfo {
     v1::FrameworkInfo { user: Some("root".to_owned()), name: Some(name.to_owned()), ..Default::default() }
 }
 
-/// A framework that is kept for an hour when it is away.
+/// Returns a checkpointing framework with a failover timeout of one hour.
 pub(crate) fn lasting(name: &str) -> v1::FrameworkInfo {
     v1::FrameworkInfo { failover_timeout: Some(3_600.0), checkpoint: Some(true), ..info(name) }
 }
@@ -37,13 +37,13 @@ pub(crate) fn able(mut info: v1::FrameworkInfo, kinds: &[capability::Type]) -> v
     info
 }
 
-/// A framework in exactly these roles.
+/// Sets the framework's roles and adds the MULTI_ROLE capability.
 pub(crate) fn in_roles(info: v1::FrameworkInfo, roles: &[&str]) -> v1::FrameworkInfo {
     let roles = roles.iter().map(|role| (*role).to_owned()).collect();
     able(v1::FrameworkInfo { roles, ..info }, &[capability::Type::MultiRole])
 }
 
-/// A SUBSCRIBE; the id of the info, if there is one, stands in both places.
+/// Builds a SUBSCRIBE call. If `info` has an ID, the call carries it too.
 pub(crate) fn subscribe(info: v1::FrameworkInfo) -> Call {
     Call {
         framework_id: info.id.clone(),
@@ -53,7 +53,7 @@ pub(crate) fn subscribe(info: v1::FrameworkInfo) -> Call {
     }
 }
 
-/// A call without its member.
+/// Builds a call with only its type set.
 pub(crate) fn of(kind: call::Type) -> Call {
     Call { r#type: Some(kind as i32), ..Default::default() }
 }
@@ -67,7 +67,7 @@ pub(crate) fn scalar(name: &str, amount: f64) -> v1::Resource {
     }
 }
 
-/// The amount of a scalar resource.
+/// Returns the total amount of a scalar resource.
 pub(crate) fn amount(resources: &[v1::Resource], name: &str) -> f64 {
     let named = resources.iter().filter(|one| one.name.as_deref() == Some(name));
     named.filter_map(|one| one.scalar.as_ref()?.value).sum()
@@ -77,7 +77,7 @@ pub(crate) fn filters(seconds: f64) -> v1::Filters {
     v1::Filters { refuse_seconds: Some(seconds) }
 }
 
-/// A shell command as a task of a tenth of a CPU; its agent is filled in at launch.
+/// Returns a shell command task with 0.1 CPUs. Its agent ID is filled in at launch.
 pub(crate) fn task(id: &str, command: &str) -> v1::TaskInfo {
     v1::TaskInfo {
         name: Some(id.to_owned()),
@@ -88,12 +88,12 @@ pub(crate) fn task(id: &str, command: &str) -> v1::TaskInfo {
     }
 }
 
-/// A task that stays until it is killed.
+/// Returns a task that runs until it is killed.
 pub(crate) fn sleeper(id: &str) -> v1::TaskInfo {
     task(id, "exec sleep 1000")
 }
 
-/// The same task with these amounts of CPU and memory.
+/// Replaces a task's resources with these amounts of CPU and memory.
 pub(crate) fn sized(task: v1::TaskInfo, cpus: f64, mem: f64) -> v1::TaskInfo {
     v1::TaskInfo { resources: vec![scalar("cpus", cpus), scalar("mem", mem)], ..task }
 }
@@ -107,7 +107,7 @@ pub(crate) fn grace(milliseconds: i64) -> v1::KillPolicy {
     v1::KillPolicy { grace_period: Some(grace_period) }
 }
 
-/// A LAUNCH operation.
+/// Builds a LAUNCH operation.
 pub(crate) fn launch(tasks: Vec<v1::TaskInfo>) -> v1::offer::Operation {
     use v1::offer::operation::{Launch, Type};
     v1::offer::Operation {
@@ -117,7 +117,7 @@ pub(crate) fn launch(tasks: Vec<v1::TaskInfo>) -> v1::offer::Operation {
     }
 }
 
-/// An ACCEPT of offers for operations; what is left comes back at once.
+/// Builds an ACCEPT call whose unused resources can be offered again immediately.
 pub(crate) fn accept(offers: &[&v1::Offer], operations: Vec<v1::offer::Operation>) -> Call {
     let offer_ids = offers.iter().filter_map(|offer| offer.id.clone()).collect();
     Call {
@@ -140,7 +140,7 @@ pub(crate) fn executor_id(id: &str) -> v1::ExecutorId {
     v1::ExecutorId { value: Some(id.to_owned()) }
 }
 
-/// SHUTDOWN of an executor.
+/// Builds a SHUTDOWN call for an executor.
 pub(crate) fn shutdown(executor: &str, agent: &str) -> Call {
     let (executor_id, agent_id) = (Some(executor_id(executor)), Some(agent_id(agent)));
     Call { shutdown: Some(call::Shutdown { executor_id, agent_id }), ..of(call::Type::Shutdown) }
@@ -152,7 +152,7 @@ pub(crate) fn acknowledge(agent: &str, task: &str, uuid: Bytes) -> Call {
     Call { acknowledge: Some(acknowledge), ..of(call::Type::Acknowledge) }
 }
 
-/// An explicit RECONCILE of tasks with the agents they are said to be on; empty for an implicit one.
+/// Builds a RECONCILE call for tasks and their presumed agents. An empty list requests implicit reconciliation.
 pub(crate) fn reconcile(tasks: &[(&str, Option<&str>)]) -> Call {
     let tasks = tasks.iter().map(|(task, agent)| call::reconcile::Task {
         task_id: Some(task_id(task)),
@@ -175,7 +175,7 @@ fn operator(kind: v1::master::call::Type) -> v1::master::Call {
     v1::master::Call { r#type: Some(kind as i32), ..Default::default() }
 }
 
-/// DRAIN_AGENT with the longest grace in seconds.
+/// Builds a DRAIN_AGENT call with a maximum grace period in seconds.
 pub(crate) fn drain(agent: &str, seconds: Option<f64>, mark_gone: bool) -> v1::master::Call {
     let max_grace_period = seconds.map(|seconds| tepui_proto::google::protobuf::Duration {
         seconds: Some(seconds as i64),
@@ -206,7 +206,7 @@ pub(crate) fn mark_gone(agent: &str) -> v1::master::Call {
     v1::master::Call { mark_agent_gone: Some(gone), ..operator(v1::master::call::Type::MarkAgentGone) }
 }
 
-/// The text of an id inside a message.
+/// Access to the string value of an optional ID field.
 pub(crate) trait Named {
     fn named(&self) -> &str;
 }

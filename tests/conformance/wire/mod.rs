@@ -1,5 +1,6 @@
-//! The test client: plain HTTP, streams of records, and a framework that does exactly what a scenario says. Deliberately not the
-//! SDK, which would hide what is tested here.
+//! Wire-level test client: plain HTTP, RecordIO streams, and a framework that sends exactly what a scenario specifies.
+//!
+//! It deliberately avoids the SDK, which would hide the protocol details under test.
 
 pub mod chunks;
 pub(crate) mod executor;

@@ -1,4 +1,4 @@
-//! Short words for reservations, volumes, and what operators and frameworks do with them. Sends nothing.
+//! Builders for reservations, persistent volumes, and the offer operations and operator calls that manage them.
 
 use tepui_proto::v1;
 use tepui_proto::v1::master::call::{self as operator, Type as Call};
@@ -11,7 +11,7 @@ use tepui_proto::v1::{Resource, master};
 
 use super::messages::{of, scalar};
 
-/// So much of a scalar, dynamically reserved for a role.
+/// Returns a scalar resource that is dynamically reserved for a role.
 pub(crate) fn reserved(name: &str, amount: f64, role: &str) -> Resource {
     let reservation = ReservationInfo {
         r#type: Some(reservation_info::Type::Dynamic as i32),
@@ -21,7 +21,7 @@ pub(crate) fn reserved(name: &str, amount: f64, role: &str) -> Resource {
     Resource { reservations: vec![reservation], ..scalar(name, amount) }
 }
 
-/// The same, signed.
+/// Sets the principal of a resource's reservations.
 pub(crate) fn signed(mut resource: Resource, principal: &str) -> Resource {
     for one in &mut resource.reservations {
         one.principal = Some(principal.to_owned());
@@ -29,7 +29,7 @@ pub(crate) fn signed(mut resource: Resource, principal: &str) -> Resource {
     resource
 }
 
-/// A volume of so many megabytes that appears as `data` in a sandbox.
+/// Returns a persistent volume that is mounted at `data` in the sandbox.
 pub(crate) fn volume(megabytes: f64, role: &str, id: &str) -> Resource {
     let disk = DiskInfo {
         persistence: Some(Persistence { id: Some(id.to_owned()), principal: None }),
@@ -67,7 +67,7 @@ pub(crate) fn operation_id(id: &str) -> v1::OperationId {
     v1::OperationId { value: Some(id.to_owned()) }
 }
 
-/// The same with an id, so that its end is reported.
+/// Gives an operation an ID, so that its status is reported.
 pub(crate) fn named(id: &str, operation: Operation) -> Operation {
     Operation { id: Some(operation_id(id)), ..operation }
 }
@@ -85,7 +85,7 @@ pub(crate) fn acknowledge_operation(status: &v1::OperationStatus) -> scheduler::
     }
 }
 
-/// Operations with the agents that they are said to be on.
+/// Builds a RECONCILE_OPERATIONS call for operations and their presumed agents.
 pub(crate) fn reconcile_operations(operations: &[(&str, &str)]) -> scheduler::Call {
     let operations = operations.iter().map(|(id, agent)| call::reconcile_operations::Operation {
         operation_id: Some(operation_id(id)),
@@ -123,13 +123,13 @@ pub(crate) fn operator_destroy(agent: &v1::AgentId, volumes: Vec<Resource>) -> m
     master::Call { destroy_volumes: Some(call), ..operator(Call::DestroyVolumes) }
 }
 
-/// What operations made of an agent's resources.
+/// Returns the dynamically reserved resources, including volumes.
 pub(crate) fn made(total: &[Resource]) -> Vec<Resource> {
     let dynamic = |one: &ReservationInfo| one.r#type == Some(reservation_info::Type::Dynamic as i32);
     total.iter().filter(|one| one.reservations.iter().any(dynamic)).cloned().collect()
 }
 
-/// The call that takes back one step of what operations made of an agent's resources.
+/// Returns the next call that restores an agent's resources: first destroying volumes, then unreserving.
 pub(crate) fn undo(agent: &v1::AgentId, total: &[Resource]) -> Option<master::Call> {
     let (volumes, reservations): (Vec<_>, Vec<_>) = made(total)
         .into_iter()

@@ -1,4 +1,5 @@
-//! An event stream as a client reads it: records put together from any cutting, each checked for what real clients rely on.
+//! RecordIO event stream reader. It reassembles records across arbitrary chunk boundaries and checks the properties
+//! that real clients rely on.
 
 use anyhow::Context;
 use bytes::Bytes;
@@ -7,7 +8,7 @@ use tepui_proto::MediaType;
 use tepui_proto::recordio::Decoder;
 use tepui_proto::wire::{self, WireMessage};
 
-/// Longest record that is read.
+/// Maximum size of a record.
 const LIMIT_BYTES: usize = 64 << 20;
 
 /// An open stream.
@@ -20,7 +21,7 @@ pub(crate) struct Stream {
 }
 
 impl Stream {
-    /// Takes an answer over whose head must be that of a stream.
+    /// Wraps a response after checking that it has the headers of a stream.
     pub(super) fn new(response: reqwest::Response, media: MediaType) -> anyhow::Result<Self> {
         let headers = response.headers().clone();
         let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
@@ -32,12 +33,12 @@ impl Stream {
         Ok(Stream { response, decoder: Decoder::new(LIMIT_BYTES), media, headers })
     }
 
-    /// A header of the answer.
+    /// Returns a response header.
     pub(crate) fn header(&self, name: &str) -> Option<String> {
         self.headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned)
     }
 
-    /// The next record; nothing at the end of the stream. Giving up waiting loses nothing.
+    /// Returns the next record, or `None` at the end of the stream. Cancel-safe.
     pub(crate) async fn record(&mut self) -> anyhow::Result<Option<Bytes>> {
         loop {
             if let Some(record) = self.decoder.next_record()? {
@@ -49,33 +50,33 @@ impl Stream {
                     self.decoder.finish().context("the stream ended")?;
                     return Ok(None);
                 }
-                // A server that was killed ends its streams like this.
+                // The streams of a killed server end with a connection error.
                 Err(_broken) => return Ok(None),
             }
         }
     }
 
-    /// The next message; nothing at the end of the stream.
+    /// Returns the next message, or `None` at the end of the stream.
     pub(crate) async fn next<M: WireMessage>(&mut self) -> anyhow::Result<Option<M>> {
         let Some(record) = self.record().await? else { return Ok(None) };
         check(self.media, &record)?;
         let message: M = wire::decode(self.media, &record)
             .with_context(|| format!("record {}", String::from_utf8_lossy(&record)))?;
         if self.media == MediaType::Json {
-            // There are clients that refuse a whole event for one field that the protocol does not have.
+            // Some clients reject a whole event if it has a field that the protocol does not define.
             let again = wire::encode(self.media, &message);
             let (told, known) = (value(&record)?, value(&again)?);
-            anyhow::ensure!(told == known, "the protocol knows {known}, but the record is {told}");
+            anyhow::ensure!(told == known, "the record {told} re-encodes as {known}");
         }
         Ok(Some(message))
     }
 }
 
-/// What clients that split by lines and count characters need of each record.
+/// Checks that a JSON record is one line of ASCII, as clients that split lines and count characters require.
 pub(crate) fn check(media: MediaType, record: &[u8]) -> anyhow::Result<()> {
     if media == MediaType::Json {
         let shown = || String::from_utf8_lossy(record).into_owned();
-        anyhow::ensure!(record.is_ascii(), "a record with other than ASCII: {}", shown());
+        anyhow::ensure!(record.is_ascii(), "a non-ASCII record: {}", shown());
         anyhow::ensure!(!record.contains(&b'\n'), "a record of several lines: {}", shown());
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! A running script: what it has told, what it is told to do, and signals to it. Its processes end with the value. Owns no expectation.
+//! Handle to a running client script: reads its events, sends it commands and signals, and kills its processes on drop.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 
 use super::installation::{Runner, scripts};
 
-/// One script on one library.
+/// A running script that uses one client library.
 #[derive(Debug)]
 pub(crate) struct Client {
     script: &'static str,
@@ -29,10 +29,10 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Starts a script with its settings, in a folder and a process group of its own.
+    /// Starts a script with its settings, in its own directory and process group.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// If the script cannot be started.
     pub(crate) fn start(runner: &Runner, script: &'static str, settings: &Value) -> anyhow::Result<Self> {
         let folder = tempfile::Builder::new().prefix("tepui-client-").tempdir()?;
         let log = folder.path().join("log");
@@ -51,10 +51,10 @@ impl Client {
         let commands = child.stdin.take().context("a pipe to the script")?;
         let output = child.stdout.take().context("a pipe from the script")?;
         let (sender, lines) = mpsc::unbounded_channel();
-        // Ends with the script, at the latest when this value is dropped.
+        // The thread exits with the script, at the latest when the `Client` is dropped.
         std::thread::spawn(move || {
             for line in BufReader::new(output).lines().map_while(Result::ok) {
-                // A library may write lines of its own.
+                // A library may print lines that are not events.
                 let told =
                     serde_json::from_str(&line).ok().filter(|value: &Value| value["event"].is_string());
                 if sender.send(told.unwrap_or(Value::String(line))).is_err() {
@@ -68,30 +68,30 @@ impl Client {
     /// Sends a command.
     ///
     /// # Errors
-    /// When the script has ended.
+    /// If the script has exited.
     pub(crate) fn tell(&mut self, command: &Value) -> anyhow::Result<()> {
         writeln!(self.commands, "{command}")
             .with_context(|| format!("{}: {command}\n{}", self.script, self.story()))
     }
 
-    /// Waits for a command task's launch to be asked for: it is launched on the next offer.
+    /// Asks the script to launch a command task on the next offer.
     ///
     /// # Errors
-    /// When the script has ended.
+    /// If the script has exited.
     pub(crate) fn launch(&mut self, id: &str, command: &str) -> anyhow::Result<()> {
         self.tell(&json!({ "do": "launch", "id": id, "command": command }))
     }
 
-    /// The position after everything heard so far.
+    /// Returns the position after the last event received so far.
     pub(crate) fn now(&mut self) -> usize {
         self.take();
         self.heard.len()
     }
 
-    /// Waits for an event from this position on that `pick` takes.
+    /// Waits for an event at or after position `from` for which `pick` returns `Some`.
     ///
     /// # Errors
-    /// When the script ends or nothing fits in time; the message holds what was heard.
+    /// If the script exits or the wait times out. The message includes the latest events.
     pub(crate) async fn wait_from<T>(
         &mut self,
         from: usize,
@@ -109,34 +109,38 @@ impl Client {
             let left = deadline.saturating_duration_since(Instant::now());
             match tokio::time::timeout(left, self.lines.recv()).await {
                 Ok(Some(line)) => self.heard.push((Instant::now(), line)),
-                Ok(None) => anyhow::bail!("{} ended before {what}\n{}", self.script, self.story()),
+                Ok(None) => anyhow::bail!("{} exited before {what}\n{}", self.script, self.story()),
                 Err(_late) => {
-                    anyhow::bail!("{}: no {what} after {PATIENCE:?}\n{}", self.script, self.story())
+                    anyhow::bail!(
+                        "{}: timed out after {PATIENCE:?} waiting for {what}\n{}",
+                        self.script,
+                        self.story()
+                    )
                 }
             }
         }
     }
 
-    /// Waits for an event of this name, whenever it came.
+    /// Waits for an event with this name, including events already received.
     ///
     /// # Errors
-    /// When none comes in time.
+    /// If the wait times out.
     pub(crate) async fn event(&mut self, name: &str) -> anyhow::Result<Value> {
         self.event_from(0, name).await
     }
 
-    /// Waits for an event of this name from this position on.
+    /// Waits for an event with this name at or after position `from`.
     ///
     /// # Errors
-    /// When none comes in time.
+    /// If the wait times out.
     pub(crate) async fn event_from(&mut self, from: usize, name: &str) -> anyhow::Result<Value> {
         self.wait_from(from, name, |event| (event["event"] == name).then(|| event.clone())).await
     }
 
-    /// Waits until the library has passed on this state of a task. Returns the whole status.
+    /// Waits until the library has delivered this state of a task, and returns the whole status.
     ///
     /// # Errors
-    /// When it has not in time.
+    /// If the wait times out.
     pub(crate) async fn state(&mut self, task: &str, state: &str) -> anyhow::Result<Value> {
         self.wait_from(0, &format!("{state} of {task}"), |event| {
             (event["event"] == "update" && event["task"] == task && event["state"] == state)
@@ -145,7 +149,7 @@ impl Client {
         .await
     }
 
-    /// All events of this name so far.
+    /// Returns all events with this name received so far.
     pub(crate) fn all(&mut self, name: &str) -> Vec<Value> {
         self.take();
         self.heard
@@ -155,25 +159,25 @@ impl Client {
             .collect()
     }
 
-    /// Names of all states of a task so far, in order.
+    /// Returns the names of a task's states so far, in order.
     pub(crate) fn states(&mut self, task: &str) -> Vec<String> {
         let updates = self.all("update");
         let own = updates.iter().filter(|event| event["task"] == task);
         own.filter_map(|event| event["state"].as_str().map(str::to_owned)).collect()
     }
 
-    /// How long after `since` the first event of this name from this position on was heard.
+    /// Returns the time from `since` to the first event with this name at or after position `from`.
     pub(crate) fn after(&self, from: usize, name: &str, since: Instant) -> Option<Duration> {
         let heard = self.heard.iter().skip(from).find(|(_, event)| event["event"] == name);
         heard.map(|(at, _)| at.saturating_duration_since(since))
     }
 
-    /// SIGSTOP.
+    /// Pauses the script with SIGSTOP.
     pub(crate) fn pause(&self) {
         self.signal(Signal::SIGSTOP);
     }
 
-    /// SIGCONT.
+    /// Resumes the script with SIGCONT.
     pub(crate) fn resume(&self) {
         self.signal(Signal::SIGCONT);
     }
@@ -188,7 +192,7 @@ impl Client {
         }
     }
 
-    /// The last of what was heard and logged.
+    /// Returns the latest events and log lines, for error messages.
     fn story(&self) -> String {
         let log = fs::read_to_string(&self.log).unwrap_or_default();
         let logged: Vec<&str> = log.lines().collect();
@@ -201,7 +205,7 @@ impl Client {
             story.push_str(&line);
             story.push('\n');
         }
-        story.push_str("--- its log\n");
+        story.push_str("--- script log\n");
         story.push_str(&logged[logged.len().saturating_sub(25)..].join("\n"));
         story
     }

@@ -1,4 +1,5 @@
-//! Clusters for other people's clients, and what the tests ask them apart from the clients: who leads, which tasks and frameworks there are.
+//! Cluster helpers for the third-party client tests: starting a cluster, killing its leader, and observing tasks and
+//! frameworks independently of the client.
 
 use std::time::Duration;
 
@@ -7,13 +8,13 @@ use tepui_tests::harness::{self, PATIENCE, TestCluster};
 
 use crate::TEPUI;
 
-/// Starts a cluster. Heartbeats come every two seconds: mesos-framework gives a silent stream up after ten, and mesoshttp takes a record
-/// when the next one comes.
+/// Starts a cluster with a heartbeat every two seconds: mesos-framework abandons a stream after ten silent seconds, and
+/// mesoshttp handles a record only when the next one arrives.
 pub(crate) async fn start(masters: usize, agents: usize) -> anyhow::Result<TestCluster> {
     start_with(masters, agents, &[], &[]).await
 }
 
-/// Starts a cluster with further arguments of its masters and of its agents.
+/// Starts a cluster with extra arguments for its masters and agents.
 pub(crate) async fn start_with(
     masters: usize,
     agents: usize,
@@ -27,13 +28,14 @@ pub(crate) async fn start_with(
     harness::start(options).await
 }
 
-/// Index of the leading master and of one that follows.
+/// Returns the indexes of the leading master and of one follower.
 pub(crate) async fn leader_and_follower(test: &TestCluster) -> anyhow::Result<(usize, usize)> {
     let leader = test.cluster.wait_for_leader(PATIENCE).await?;
     Ok((leader, (leader + 1) % test.cluster.masters().len()))
 }
 
-/// Kills the leading master, and waits until another one leads and has all agents. Returns the index of the dead one.
+/// Kills the leading master and waits until all agents have re-registered with a new one. Returns the killed master's
+/// index.
 pub(crate) async fn kill_leader(test: &mut TestCluster) -> anyhow::Result<usize> {
     let dead = test.cluster.wait_for_leader(PATIENCE).await?;
     test.cluster.kill_master(dead);
@@ -41,10 +43,10 @@ pub(crate) async fn kill_leader(test: &mut TestCluster) -> anyhow::Result<usize>
     Ok(dead)
 }
 
-/// Waits until the framework is gone with all its tasks.
+/// Waits until the framework is completed and has no active tasks.
 pub(crate) async fn torn_down(test: &TestCluster, framework: &str) -> anyhow::Result<()> {
     let operator = test.operator()?;
-    harness::eventually("the end of the framework", || async {
+    harness::eventually("the framework to be removed", || async {
         let frameworks = operator.get_frameworks().await.ok()?;
         let tasks = operator.get_tasks().await.ok()?;
         let completed = frameworks.completed_frameworks.iter();
@@ -60,7 +62,7 @@ pub(crate) async fn torn_down(test: &TestCluster, framework: &str) -> anyhow::Re
     .await
 }
 
-/// A command that writes `word` into a file each time it is started, then waits for another file.
+/// Returns a command that appends `word` to a file on every start and then waits for a gate file.
 pub(crate) fn marked(folder: &std::path::Path, word: &str) -> String {
     format!(
         "echo {word} >> {}; while [ ! -e {} ]; do sleep 0.1; done",
@@ -69,7 +71,7 @@ pub(crate) fn marked(folder: &std::path::Path, word: &str) -> String {
     )
 }
 
-/// What the commands of [`marked`] have written, sorted.
+/// Returns the sorted lines that the commands of [`marked`] have written.
 pub(crate) fn marks(folder: &std::path::Path) -> Vec<String> {
     let text = std::fs::read_to_string(folder.join("marks")).unwrap_or_default();
     let mut marks: Vec<String> = text.lines().map(str::to_owned).collect();
@@ -77,12 +79,12 @@ pub(crate) fn marks(folder: &std::path::Path) -> Vec<String> {
     marks
 }
 
-/// Lets the commands of [`marked`] end.
+/// Lets the commands of [`marked`] exit.
 pub(crate) fn open_gate(folder: &std::path::Path) -> anyhow::Result<()> {
     Ok(std::fs::write(folder.join("gate"), "")?)
 }
 
-/// Tells a measured time in the test's output; judged by nobody.
+/// Prints a timing to the test's output without asserting on it.
 #[expect(clippy::print_stdout, reason = "a test's output")]
 pub(crate) fn note(what: &str, took: Option<Duration>) {
     println!("{what}: {took:?}");

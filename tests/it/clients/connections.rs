@@ -1,6 +1,8 @@
-//! What these clients count on below the level of events, over bare connections and without a library: a stream that is asked for with
-//! `Connection: close` streams as usual, and every end that a master decides on is a last chunk, then the end of the connection. A client that
-//! hears only a broken connection waits (mesos-framework for ever), one that hears an end connects again at once.
+//! Connection-level behavior that third-party clients rely on, tested over raw TCP.
+//!
+//! A stream requested with `Connection: close` streams as usual. When a master ends a stream, it sends the last chunk
+//! and then closes the connection. A client that sees only a broken connection waits (mesos-framework forever), whereas
+//! one that sees a clean end reconnects at once.
 
 use std::time::Duration;
 
@@ -13,7 +15,7 @@ use super::cluster;
 const SCHEDULER: &str = "/api/v1/scheduler";
 const OPERATOR: &str = "/api/v1/operator";
 
-/// Posts as pymesos does.
+/// Posts a call with the headers that pymesos sends.
 async fn post(master: &str, path: &str, call: &Value) -> anyhow::Result<RawAnswer> {
     let headers =
         [("Content-Type", "application/json"), ("Accept", "application/json"), ("Connection", "close")];
@@ -28,7 +30,7 @@ async fn open(master: &str, path: &str, call: &Value) -> anyhow::Result<RawAnswe
     Ok(answer)
 }
 
-/// The call by which a framework subscribes, with its id if it has one.
+/// Builds a SUBSCRIBE call, with the framework's ID if it has one.
 fn subscribe(role: &str, id: Option<&str>) -> Value {
     let mut call = json!({
         "type": "SUBSCRIBE",
@@ -41,16 +43,16 @@ fn subscribe(role: &str, id: Option<&str>) -> Value {
     call
 }
 
-/// The next event.
+/// Returns the next event, or `None` at the last chunk.
 async fn next(stream: &mut RawAnswer) -> anyhow::Result<Option<Value>> {
     let Some(chunk) = stream.chunk().await? else { return Ok(None) };
     let text = String::from_utf8(chunk)?;
     let (length, record) = text.split_once('\n').unwrap_or_default();
-    anyhow::ensure!(length.parse() == Ok(record.len()), "a chunk is no record: {text:?}");
+    anyhow::ensure!(length.parse() == Ok(record.len()), "a chunk is not one record: {text:?}");
     Ok(Some(serde_json::from_str(record)?))
 }
 
-/// Reads until the last chunk and the end of the connection. Returns the events, heartbeats and offers apart.
+/// Reads until the last chunk and the close of the connection. Returns the events other than heartbeats and offers.
 async fn end(mut stream: RawAnswer) -> anyhow::Result<Vec<Value>> {
     let mut events = Vec::new();
     while let Some(event) = next(&mut stream).await? {
@@ -62,7 +64,7 @@ async fn end(mut stream: RawAnswer) -> anyhow::Result<Vec<Value>> {
     Ok(events)
 }
 
-/// Subscribes. Returns the framework id, too.
+/// Subscribes, and returns the stream and the framework ID.
 async fn framework(master: &str, id: Option<&str>) -> anyhow::Result<(RawAnswer, String)> {
     let mut stream = open(master, SCHEDULER, &subscribe("*", id)).await?;
     let first = next(&mut stream).await?.unwrap_or_default();
@@ -77,14 +79,14 @@ async fn framework(master: &str, id: Option<&str>) -> anyhow::Result<(RawAnswer,
 async fn a_master_ends_streams_with_a_last_chunk() -> anyhow::Result<()> {
     let test = cluster::start(1, 1).await?;
     let master = test.cluster.masters()[0].clone();
-    // It streams on, heartbeat after heartbeat, although the connection is to be closed afterwards.
+    // Heartbeats keep arriving despite `Connection: close`.
     let (mut first, id) = framework(&master, None).await?;
     let mut heartbeats = 0;
     while heartbeats < 2 {
         let event = next(&mut first).await?.unwrap_or_default();
         heartbeats += usize::from(event["type"] == "HEARTBEAT");
     }
-    // Replaced: an error, then the end.
+    // Replaced by a new subscription: an ERROR, then the end of the stream.
     let (second, _) = framework(&master, Some(&id)).await?;
     let events = end(first).await?;
     assert_eq!(events.len(), 1, "{events:?}");
@@ -93,14 +95,14 @@ async fn a_master_ends_streams_with_a_last_chunk() -> anyhow::Result<()> {
     let teardown = json!({ "type": "TEARDOWN", "teardown": { "framework_id": { "value": id } } });
     assert_eq!(post(&master, OPERATOR, &teardown).await?.status(), Some(200));
     end(second).await?;
-    // Refused inside the stream.
+    // Rejected with an ERROR event.
     let refused = end(open(&master, SCHEDULER, &subscribe("/wrong", None)).await?).await?;
     assert_eq!(refused.len(), 1, "{refused:?}");
     assert_eq!(refused[0]["type"], "ERROR");
     Ok(())
 }
 
-/// A framework's and an operator's stream at the leader, as soon as one serves. Returns its index, too.
+/// Opens a scheduler stream and an operator stream as soon as a leader serves. Also returns the leader's index.
 async fn both(test: &TestCluster) -> anyhow::Result<(usize, [RawAnswer; 2])> {
     harness::eventually("streams at a leader", || async {
         let leader = test.cluster.leader().await?;
@@ -112,10 +114,11 @@ async fn both(test: &TestCluster) -> anyhow::Result<(usize, [RawAnswer; 2])> {
     .await
 }
 
-/// Fails if a stream does not end, or says more than a stream of its kind may before.
+/// Fails unless both streams end cleanly and the scheduler stream has no unexpected event.
 async fn all_end(streams: [RawAnswer; 2]) -> anyhow::Result<()> {
     let [scheduler, operator] = streams;
-    // The framework comes back. Agents may have left for the next leader before, and taken their offers along.
+    // No ERROR, since the framework should resubscribe. Offers may be rescinded if agents moved to the next leader
+    // first.
     let last = end(scheduler).await?;
     assert!(last.iter().all(|event| event["type"] == "RESCIND"), "{last:?}");
     end(operator).await?;
@@ -123,7 +126,7 @@ async fn all_end(streams: [RawAnswer; 2]) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_master_that_does_not_lead_any_more_ends_all_streams() -> anyhow::Result<()> {
+async fn a_master_that_loses_leadership_ends_all_streams() -> anyhow::Result<()> {
     let mut test = cluster::start(3, 1).await?;
     let (former, streams) = both(&test).await?;
     test.cluster.pause_master(former);
@@ -133,21 +136,21 @@ async fn a_master_that_does_not_lead_any_more_ends_all_streams() -> anyhow::Resu
     .await?;
     test.cluster.resume_master(former);
     all_end(streams).await?;
-    // An empty request is how mesos-framework asks who leads now.
+    // mesos-framework finds the current leader with an empty request.
     let [address, expected] = [former, leader].map(|index| test.cluster.masters()[index].clone());
     harness::eventually("a redirect", || async {
         let answer = chunks::post(&address, SCHEDULER, &[], b"").await.ok()?;
         (answer.header("location") == Some(&format!("//{expected}{SCHEDULER}"))).then_some(())
     })
     .await?;
-    // A leader without its peers steps down by itself.
+    // A leader that cannot reach its peers steps down.
     let (leader, streams) = both(&test).await?;
     let peers = [(leader + 1) % 3, (leader + 2) % 3];
     peers.iter().for_each(|peer| test.cluster.pause_master(*peer));
     let ended = all_end(streams).await;
     peers.iter().for_each(|peer| test.cluster.resume_master(*peer));
     ended?;
-    // One that is told to stop hands over.
+    // A leader that shuts down transfers leadership.
     let (leader, streams) = both(&test).await?;
     test.cluster.stop_master(leader, Duration::from_secs(60)).await?;
     all_end(streams).await

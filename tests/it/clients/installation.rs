@@ -1,4 +1,5 @@
-//! Where the libraries are, and what happens if they are not there. Installs nothing: that is `.ci/clients`' business.
+//! Lookup of the third-party client libraries, which `.ci/clients` installs. A test whose library is missing is skipped
+//! or fails.
 
 use std::env;
 use std::io::Write;
@@ -7,12 +8,12 @@ use std::process::{Command, Stdio};
 
 use crate::TEPUI;
 
-/// Names the folder into which `.ci/clients` has installed.
+/// Environment variable with the directory into which `.ci/clients` installed the libraries.
 const FOLDER: &str = "TEPUI_CLIENTS_DIR";
-/// If this is set to anything but `0`, a missing library is a failure.
+/// Environment variable that makes a missing library a failure, unless it is empty or `0`.
 const REQUIRED: &str = "TEPUI_CLIENTS_REQUIRED";
 
-/// A library, and with it the interpreter that runs it.
+/// A client library, which also determines the interpreter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Library {
     Pymesos,
@@ -20,19 +21,19 @@ pub(crate) enum Library {
     MesosFramework,
 }
 
-/// How a script on a library is started.
+/// Interpreter and environment for running a library's scripts.
 #[derive(Clone, Debug)]
 pub(crate) struct Runner {
     pub(crate) program: PathBuf,
     pub(crate) environment: Vec<(&'static str, PathBuf)>,
 }
 
-/// The folder with the scripts.
+/// Returns the directory of the scripts.
 pub(crate) fn scripts() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("it/clients/scripts")
 }
 
-/// The folder with the libraries: beside the build's own output unless the environment names another.
+/// Returns the directory of the libraries: `clients` in the target directory, unless the environment overrides it.
 fn folder() -> PathBuf {
     if let Some(named) = env::var_os(FOLDER).filter(|value| !value.is_empty()) {
         return PathBuf::from(named);
@@ -41,10 +42,11 @@ fn folder() -> PathBuf {
     target.map(|target| target.join("clients")).unwrap_or_default()
 }
 
-/// The runner of a library. Nothing if it is missing and may be: the reason has been told then, past the capture of a test's output.
+/// Returns the runner of a library. If the library is missing and optional, prints the reason, bypassing the test's
+/// output capture, and returns `None`.
 ///
 /// # Errors
-/// When it is missing and required.
+/// If the library is missing and required.
 pub(crate) fn find(library: Library) -> anyhow::Result<Option<Runner>> {
     let folder = folder();
     let (runner, check) = match library {

@@ -1,5 +1,6 @@
-//! NF-1 to NF-3 and its executor: mesos-framework 0.5.3. It takes one record from each piece of data, sends null for what is unset,
-//! and wants 202 for every call.
+//! NF-1 to NF-3 and an executor test: the Node.js library mesos-framework 0.5.3.
+//!
+//! The library parses one record per received chunk, sends null for unset fields, and expects 202 for every call.
 
 use serde_json::{Value, json};
 use tepui_sdk::scheduler::Event;
@@ -13,7 +14,7 @@ use super::installation::{Library, Runner, find, scripts};
 
 const SCRIPT: &str = "mesos_framework.js";
 
-/// Subscribes at this master. Returns the framework id, too.
+/// Subscribes to this master, and returns the client and the framework ID.
 async fn subscribe(runner: &Runner, master: &str, mut settings: Value) -> anyhow::Result<(Client, String)> {
     let (host, port) = master.split_once(':').unwrap_or_default();
     settings["host"] = Value::from(host);
@@ -25,7 +26,7 @@ async fn subscribe(runner: &Runner, master: &str, mut settings: Value) -> anyhow
     Ok((client, id))
 }
 
-/// Waits until so many tasks were told to be in this state. Returns their ids, each once.
+/// Waits until `count` distinct tasks were reported in this state, and returns their IDs.
 async fn tasks_in(client: &mut Client, state: &str, count: usize) -> anyhow::Result<Vec<String>> {
     let mut tasks: Vec<String> = Vec::new();
     client
@@ -43,7 +44,7 @@ async fn tasks_in(client: &mut Client, state: &str, count: usize) -> anyhow::Res
     Ok(tasks)
 }
 
-/// Waits until so many updates have been acknowledged.
+/// Waits until `count` updates have been acknowledged.
 async fn acknowledged(client: &mut Client, count: usize) -> anyhow::Result<()> {
     let mut sent = 0;
     client
@@ -54,7 +55,7 @@ async fn acknowledged(client: &mut Client, count: usize) -> anyhow::Result<()> {
         .await
 }
 
-/// Everything the library complained about.
+/// Returns the messages of all errors that the library reported.
 fn complaints(client: &mut Client) -> Vec<String> {
     client.all("error").iter().filter_map(|error| error["message"].as_str().map(str::to_owned)).collect()
 }
@@ -66,7 +67,7 @@ async fn tear_down(test: &TestCluster, client: &mut Client, id: &str) -> anyhow:
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nf_1_a_task_with_a_port_is_started_again_when_it_ends() -> anyhow::Result<()> {
+async fn nf_1_a_task_with_a_port_is_restarted_when_it_exits() -> anyhow::Result<()> {
     let Some(runner) = find(Library::MesosFramework)? else { return Ok(()) };
     let test = cluster::start(1, 1).await?;
     let leader = test.cluster.masters()[0].clone();
@@ -78,7 +79,7 @@ async fn nf_1_a_task_with_a_port_is_started_again_when_it_ends() -> anyhow::Resu
     let (mut client, id) = subscribe(&runner, &leader, settings).await?;
     let finished = tasks_in(&mut client, "TASK_FINISHED", 2).await?;
     let running = tasks_in(&mut client, "TASK_RUNNING", 3).await?;
-    assert_eq!(running[..2], finished, "each ran before it ended");
+    assert_eq!(running[..2], finished, "each task ran before it finished");
     let agent = client.state(&running[2], "TASK_RUNNING").await?["agent_id"]["value"].clone();
     client.tell(&json!({ "do": "kill", "id": running[2], "agent": agent }))?;
     client.event("sent_kill").await?;
@@ -94,7 +95,7 @@ async fn nf_1_a_task_with_a_port_is_started_again_when_it_ends() -> anyhow::Resu
         let ranges = ports.and_then(|ports| ports.ranges.as_ref()).map(|ranges| ranges.range.len());
         assert_eq!(ranges, Some(1), "{task:?}");
     }
-    // Only until here: tasks end all the time, and what the library says of one while its framework goes is rightly refused.
+    // Check errors before the teardown: tasks keep finishing, and calls about them are correctly rejected during it.
     assert_eq!(complaints(&mut client), Vec::<String>::new());
     tear_down(&test, &mut client, &id).await
 }
@@ -114,7 +115,7 @@ async fn nf_2_a_redirect_leads_to_the_new_leader_and_nothing_runs_twice() -> any
     let (mut client, id) = subscribe(&runner, &masters[follower], settings).await?;
     let tasks = tasks_in(&mut client, "TASK_RUNNING", 2).await?;
     let launches = client.all("sent_accept").len();
-    // The leader falls silent, and lives: it ends its streams, and the library asks it who leads now.
+    // The leader is paused and resumed. It then ends its streams, and the library asks it for the new leader.
     let before = client.now();
     test.cluster.pause_master(former);
     let leader = harness::eventually("another leader", || async {
@@ -126,7 +127,7 @@ async fn nf_2_a_redirect_leads_to_the_new_leader_and_nothing_runs_twice() -> any
     assert_eq!(again["framework"], Value::from(id.as_str()), "the same framework");
     assert_eq!(again["master"], Value::from(masters[leader].as_str()), "at the new leader");
     test.wait_for_agents(1).await?;
-    // This one is killed. The library hears nothing of that; its owner sees that the heartbeats are missing.
+    // The new leader is killed. The library does not notice; the script detects the missing heartbeats.
     let before = client.now();
     let dead = kill_leader(&mut test).await?;
     test.cluster.start_master(dead)?;
@@ -146,7 +147,7 @@ async fn nf_2_a_redirect_leads_to_the_new_leader_and_nothing_runs_twice() -> any
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nf_3_events_of_the_same_instant_are_all_handled() -> anyhow::Result<()> {
+async fn nf_3_simultaneous_events_are_all_handled() -> anyhow::Result<()> {
     let Some(runner) = find(Library::MesosFramework)? else { return Ok(()) };
     let test = cluster::start(1, 1).await?;
     let folder = tempfile::tempdir()?;
@@ -159,13 +160,13 @@ async fn nf_3_events_of_the_same_instant_are_all_handled() -> anyhow::Result<()>
     let (mut client, id) = subscribe(&runner, &leader, settings).await?;
     client.event("heartbeat").await?;
     let tasks = tasks_in(&mut client, "TASK_RUNNING", count).await?;
-    // Each has told of its start and its run; what is not acknowledged would hold back the end.
+    // Each task has reported STARTING and RUNNING. An unacknowledged update would hold back the terminal one.
     acknowledged(&mut client, 2 * count).await?;
-    // All of them end while the client is away: it finds all updates in its socket at once.
+    // All tasks finish while the client is paused, so it finds all updates in its socket at once.
     client.pause();
     open_gate(folder.path())?;
     let operator = test.operator()?;
-    harness::eventually("the end of all tasks", || async {
+    harness::eventually("all tasks to finish", || async {
         let tasks = operator.get_tasks().await.ok()?;
         let ended = tasks.tasks.iter().filter(|task| task.state().is_terminal()).count();
         (ended == count).then_some(())
@@ -181,8 +182,8 @@ async fn nf_3_events_of_the_same_instant_are_all_handled() -> anyhow::Result<()>
     tear_down(&test, &mut client, &id).await
 }
 
-/// A task of the library's own executor. The library's scheduler cannot launch it: it gives every task a command, which a task with an
-/// executor must not have.
+/// Returns a task for the library's executor. The library's scheduler cannot launch it, because it gives every task a
+/// command, which a task with an executor must not have.
 fn executor_task(runner: &Runner, id: &str, data: &str) -> v1::TaskInfo {
     let variables = runner.environment.iter().map(|(name, value)| v1::environment::Variable {
         name: Some((*name).to_owned()),
@@ -209,7 +210,7 @@ fn executor_task(runner: &Runner, id: &str, data: &str) -> v1::TaskInfo {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_executor_of_mesos_framework_runs_tasks_beyond_the_death_of_a_leader() -> anyhow::Result<()> {
+async fn the_executor_of_mesos_framework_runs_tasks_across_a_leader_failover() -> anyhow::Result<()> {
     let Some(runner) = find(Library::MesosFramework)? else { return Ok(()) };
     let mut test = cluster::start(3, 1).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "executes").await?;

@@ -1,4 +1,6 @@
-//! MH-1 to MH-3: mesoshttp 0.4.2. It reads lines, cuts characters, and takes a record when the next one comes.
+//! MH-1 to MH-3: the Python library mesoshttp 0.4.2.
+//!
+//! The library reads by line, measures records in characters, and handles a record only when the next one arrives.
 
 use serde_json::{Value, json};
 
@@ -8,7 +10,7 @@ use super::installation::{Library, Runner, find};
 
 const SCRIPT: &str = "mesoshttp_framework.py";
 
-/// Subscribes with these masters. Returns the framework id, too.
+/// Subscribes with this list of masters, and returns the client and the framework ID.
 async fn subscribe(runner: &Runner, masters: &[String], name: &str) -> anyhow::Result<(Client, String)> {
     let urls: Vec<String> = masters.iter().map(|master| format!("http://{master}")).collect();
     let mut client = Client::start(runner, SCRIPT, &json!({ "masters": urls, "name": name }))?;
@@ -18,7 +20,7 @@ async fn subscribe(runner: &Runner, masters: &[String], name: &str) -> anyhow::R
     Ok((client, id))
 }
 
-/// Tells the client to tear down, and waits until it has.
+/// Makes the client tear down its framework, and waits until it has finished.
 async fn tear_down(
     test: &tepui_tests::harness::TestCluster,
     client: &mut Client,
@@ -31,7 +33,7 @@ async fn tear_down(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mh_1_tasks_run_end_and_are_killed_while_the_leader_dies() -> anyhow::Result<()> {
+async fn mh_1_tasks_run_finish_and_are_killed_across_a_leader_failover() -> anyhow::Result<()> {
     let Some(runner) = find(Library::Mesoshttp)? else { return Ok(()) };
     let mut test = cluster::start(3, 1).await?;
     let folder = tempfile::tempdir()?;
@@ -63,7 +65,7 @@ async fn mh_1_tasks_run_end_and_are_killed_while_the_leader_dies() -> anyhow::Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mh_2_and_3_text_beyond_ascii_and_a_dead_master_before_a_follower() -> anyhow::Result<()> {
+async fn mh_2_and_3_non_ascii_text_and_a_dead_master_listed_before_a_follower() -> anyhow::Result<()> {
     let Some(runner) = find(Library::Mesoshttp)? else { return Ok(()) };
     let test = cluster::start(3, 1).await?;
     let (leader, follower) = leader_and_follower(&test).await?;
@@ -75,7 +77,7 @@ async fn mh_2_and_3_text_beyond_ascii_and_a_dead_master_before_a_follower() -> a
     let names: Vec<_> =
         frameworks.frameworks.iter().filter_map(|one| one.framework_info.as_ref()?.name.clone()).collect();
     assert_eq!(names, [name]);
-    // The id stands in every update.
+    // Every update contains the non-ASCII task ID.
     client.launch("größe-日本-🗻", "true")?;
     client.state("größe-日本-🗻", "TASK_RUNNING").await?;
     client.state("größe-日本-🗻", "TASK_FINISHED").await?;

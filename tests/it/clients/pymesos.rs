@@ -1,4 +1,4 @@
-//! PY-1 to PY-5: pymesos 0.3.15, its scheduler, executor and operator drivers.
+//! PY-1 to PY-5: the scheduler, executor and operator drivers of pymesos 0.3.15.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ use super::installation::{Library, Runner, find, scripts};
 const SCHEDULER: &str = "pymesos_scheduler.py";
 const OPERATOR: &str = "pymesos_operator.py";
 
-/// Registers with these settings. Returns the framework id, too.
+/// Registers with these settings, and returns the client and the framework ID.
 async fn register(runner: &Runner, settings: &Value) -> anyhow::Result<(Client, String)> {
     let mut client = Client::start(runner, SCHEDULER, settings)?;
     let registered = client.event("registered").await?;
@@ -29,7 +29,7 @@ async fn stop(test: &TestCluster, client: &mut Client, id: &str) -> anyhow::Resu
     torn_down(test, id).await
 }
 
-/// Settings of a framework whose tasks run in the library's own executor.
+/// Returns the settings of a framework whose tasks run in the library's executor.
 fn with_executor(runner: &Runner, test: &TestCluster, master: usize, name: &str) -> Value {
     let executor =
         format!("{} {}", runner.program.display(), scripts().join("pymesos_executor.py").display());
@@ -37,12 +37,12 @@ fn with_executor(runner: &Runner, test: &TestCluster, master: usize, name: &str)
     json!({ "master": masters[master], "masters": masters, "name": name, "executor": executor })
 }
 
-/// Launches a task of the executor.
+/// Launches a task in the library's executor.
 fn execute(client: &mut Client, id: &str, data: &str) -> anyhow::Result<()> {
     client.tell(&json!({ "do": "execute", "id": id, "data": data }))
 }
 
-/// Waits until the executor has sent a message that begins so. Returns the whole event.
+/// Waits for an executor message with this prefix, and returns the whole event.
 async fn message(client: &mut Client, beginning: &str) -> anyhow::Result<Value> {
     client
         .wait_from(0, &format!("message {beginning}"), |event| {
@@ -52,14 +52,14 @@ async fn message(client: &mut Client, beginning: &str) -> anyhow::Result<Value> 
         .await
 }
 
-/// The process that an executor has named in a message or a status.
+/// Parses the PID at the end of an executor's message or status text.
 fn pid(text: &Value) -> anyhow::Result<i32> {
     Ok(text.as_str().unwrap_or_default().rsplit(' ').next().unwrap_or_default().parse()?)
 }
 
-/// Waits until a process is gone.
+/// Waits until a process has exited.
 async fn gone(pid: i32) -> anyhow::Result<()> {
-    harness::eventually("the end of the executor", || async move {
+    harness::eventually("the executor to exit", || async move {
         let state = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         (state.is_empty() || state.contains(") Z ")).then_some(())
     })
@@ -67,7 +67,7 @@ async fn gone(pid: i32) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn py_1_scheduler_and_executor_work_together_while_the_leader_dies() -> anyhow::Result<()> {
+async fn py_1_scheduler_and_executor_work_across_a_leader_failover() -> anyhow::Result<()> {
     let Some(runner) = find(Library::Pymesos)? else { return Ok(()) };
     let mut test = cluster::start(3, 1).await?;
     let (_, follower) = leader_and_follower(&test).await?;
@@ -77,17 +77,13 @@ async fn py_1_scheduler_and_executor_work_together_while_the_leader_dies() -> an
         execute(&mut client, task, &format!("work of {task}"))?;
         client.state(task, "TASK_FINISHED").await?;
         message(&mut client, &format!("work of {task}")).await?;
-        assert_eq!(
-            client.states(task),
-            ["TASK_RUNNING", "TASK_FINISHED"],
-            "nothing but the executor's own words"
-        );
+        assert_eq!(client.states(task), ["TASK_RUNNING", "TASK_FINISHED"], "only the executor's own updates");
     }
     let registered = message(&mut client, "registered ").await?;
     let executor = pid(&registered["text"])?;
     client.tell(&json!({ "do": "message", "agent": registered["agent"], "text": "größe" }))?;
     message(&mut client, "heard größe").await?;
-    // The same executor works on under the next leader.
+    // The same executor keeps working under the next leader.
     let before = client.now();
     let dead = kill_leader(&mut test).await?;
     let again = client.event_from(before, "reregistered").await?;
@@ -109,7 +105,8 @@ async fn py_1_scheduler_and_executor_work_together_while_the_leader_dies() -> an
 #[tokio::test(flavor = "multi_thread")]
 async fn py_4_an_executor_outlives_the_restart_of_its_agent() -> anyhow::Result<()> {
     let Some(runner) = find(Library::Pymesos)? else { return Ok(()) };
-    // The library waits two seconds or longer before it connects again, which is just what an agent waits for its executors by default.
+    // The library waits at least two seconds before it reconnects, which is the agent's default executor
+    // re-registration timeout.
     let arguments = ["--executor-reregistration-timeout".to_owned(), "15secs".to_owned()];
     let mut test = cluster::start_with(1, 1, &[], &arguments).await?;
     let folder = tempfile::tempdir()?;
@@ -138,7 +135,8 @@ async fn py_2_drivers_find_the_new_leader_and_tasks_are_not_disturbed() -> anyho
     let folder = tempfile::tempdir()?;
     let (leader, follower) = leader_and_follower(&test).await?;
     let masters = test.cluster.masters();
-    // Both start at a follower. One is told of changes as the library's own detector would tell it; the other one knows an address only.
+    // Both drivers start at a follower. One is notified of leader changes, as by the library's own detector; the other
+    // knows only one address.
     let settings = |name| json!({ "master": masters[follower], "masters": masters, "name": name });
     let (mut watching, watching_id) = register(&runner, &settings("watching")).await?;
     let (mut plain, plain_id) = register(&runner, &settings("plain")).await?;
@@ -154,7 +152,7 @@ async fn py_2_drivers_find_the_new_leader_and_tasks_are_not_disturbed() -> anyho
     assert_eq!(again["framework"], Value::from(watching_id.as_str()), "the same framework");
     note("PY-2: disconnected", watching.after(from, "disconnected", killed_at));
     note("PY-2: registered again", watching.after(from, "reregistered", killed_at));
-    // Back as a follower, the old leader tells the other driver where to go.
+    // Restarted as a follower, the old leader redirects the other driver.
     test.cluster.start_master(leader)?;
     plain.event_from(plain_from, "disconnected").await?;
     let again = plain.event_from(plain_from, "reregistered").await?;
@@ -183,7 +181,7 @@ async fn py_2_drivers_find_the_new_leader_and_tasks_are_not_disturbed() -> anyho
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn py_3_the_right_secret_lets_a_framework_in_and_a_wrong_one_ends_its_driver() -> anyhow::Result<()> {
+async fn py_3_a_valid_secret_is_accepted_and_an_invalid_one_aborts_the_driver() -> anyhow::Result<()> {
     let Some(runner) = find(Library::Pymesos)? else { return Ok(()) };
     let folder = tempfile::tempdir()?;
     let credentials = folder.path().join("credentials");
@@ -230,7 +228,7 @@ async fn call(client: &mut Client, of: &str, method: &str, arguments: Value) -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn py_5_an_operator_reads_and_hears_of_tasks_beyond_the_death_of_a_leader() -> anyhow::Result<()> {
+async fn py_5_an_operator_reads_state_and_receives_events_across_a_leader_failover() -> anyhow::Result<()> {
     let Some(runner) = find(Library::Pymesos)? else { return Ok(()) };
     let mut test = cluster::start(3, 1).await?;
     let (leader, follower) = leader_and_follower(&test).await?;
@@ -238,7 +236,7 @@ async fn py_5_an_operator_reads_and_hears_of_tasks_beyond_the_death_of_a_leader(
     let settings = json!({ "master": masters[follower], "agent": test.cluster.agents()[0] });
     let mut client = Client::start(&runner, OPERATOR, &settings)?;
     client.event("ready").await?;
-    // Each answer has a member of its own name.
+    // Each response has a field named after its call.
     let reads = [
         ("getHealth", "get_health", json!([])),
         ("getFlags", "get_flags", json!([])),
@@ -262,7 +260,7 @@ async fn py_5_an_operator_reads_and_hears_of_tasks_beyond_the_death_of_a_leader(
     }
     let master = call(&mut client, "master", "getMaster", json!([])).await?;
     let port = masters[leader].split(':').nth(1).unwrap_or_default().parse::<u16>()?;
-    assert_eq!(master["get_master"]["master_info"]["port"], json!(port), "the leader answers: {master}");
+    assert_eq!(master["get_master"]["master_info"]["port"], json!(port), "the leader responds: {master}");
     for (method, member, arguments) in [
         ("getHealth", "get_health", json!([])),
         ("getVersion", "get_version", json!([])),
@@ -279,7 +277,7 @@ async fn py_5_an_operator_reads_and_hears_of_tasks_beyond_the_death_of_a_leader(
     let mut framework = TestFramework::subscribe(masters.clone(), "watched").await?;
     hears_of(&mut client, &mut framework, "first").await?;
     client.event("framework_added").await?;
-    // The stream breaks; the library goes back to the address it knows, which becomes a follower's.
+    // The stream breaks. The library reconnects to the address that it knows, which is now a follower's.
     let from = client.now();
     test.cluster.kill_master(leader);
     test.wait_for_agents(1).await?;
@@ -293,7 +291,8 @@ async fn py_5_an_operator_reads_and_hears_of_tasks_beyond_the_death_of_a_leader(
     hears_of(&mut client, &mut framework, "second").await
 }
 
-/// Reserves, makes a volume, and takes both back; sets a weight and a quota. The calls have no answer: what they did is read.
+/// Reserves resources, creates a volume and undoes both, then sets a weight and a quota. These calls have no response
+/// body, so their effects are read back.
 async fn changes(client: &mut Client) -> anyhow::Result<()> {
     let agents = call(client, "master", "getAgents", json!([])).await?;
     let agent = agents["get_agents"]["agents"][0]["agent_info"]["id"]["value"].clone();
@@ -329,7 +328,7 @@ async fn changes(client: &mut Client) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until the agents' resources, as text, are as they should be.
+/// Waits until the JSON text of the agent's resources satisfies `fits`.
 async fn seen(client: &mut Client, what: &str, fits: impl Fn(&str) -> bool) -> anyhow::Result<()> {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -338,12 +337,12 @@ async fn seen(client: &mut Client, what: &str, fits: impl Fn(&str) -> bool) -> a
         if fits(&resources) {
             return Ok(());
         }
-        anyhow::ensure!(Instant::now() < deadline, "not {what}: {resources}");
+        anyhow::ensure!(Instant::now() < deadline, "timed out waiting for {what}: {resources}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// Runs a task, and waits until the operator has heard of its launch and its end.
+/// Runs a task and waits until the operator driver has received its launch and its terminal state.
 async fn hears_of(client: &mut Client, framework: &mut TestFramework, id: &str) -> anyhow::Result<()> {
     framework.launch(vec![task(id, "true")]).await?;
     framework.wait_state(id, TaskFinished).await?;

@@ -1,4 +1,5 @@
-//! Archive format of the fixtures: gzip over a sequence of files, each as a path and its contents, both prefixed by a 64-bit length.
+//! Archive format of the fixtures: gzip over a sequence of files, each as a path and its contents, both prefixed by a
+//! 64-bit length.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -9,7 +10,7 @@ use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 
-/// The space that a master reserves on its disk. It is recreated at every start, and would be most of a fixture.
+/// File with which a master reserves disk space. It is recreated at every start, and would be most of a fixture.
 const RESERVE: &str = "reserve";
 
 /// Archives the regular files in these `parts` of a directory.
@@ -45,10 +46,10 @@ pub(crate) fn unpack(packed: &Path, dir: &Path) -> anyhow::Result<()> {
         rest = after;
         Ok(Some(piece))
     };
-    while let Some(name) = next("a name is cut short")? {
+    while let Some(name) = next("a name is truncated")? {
         let path = dir.join(std::str::from_utf8(name)?);
         fs::create_dir_all(path.parent().context("a file without a directory")?)?;
-        fs::write(path, next("a file is cut short")?.context("a name without a file")?)?;
+        fs::write(path, next("a file is truncated")?.context("a name without a file")?)?;
     }
     Ok(())
 }

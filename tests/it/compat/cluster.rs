@@ -1,5 +1,5 @@
-//! The work directories of a master and an agent of earlier builds open in this build, with their framework, task, driver, register and
-//! reservation.
+//! Storage compatibility of masters and agents: work directories of earlier builds open in this build, with their
+//! framework, task, driver, register and reservation.
 
 use std::fs;
 use std::path::Path;
@@ -25,7 +25,7 @@ const FRAMEWORK: &str = "from an earlier build";
 
 fn options(executable: &str) -> tepui::cluster::Options {
     let mut options = harness::options(executable, 1, 1);
-    // So that there is a snapshot, and entries behind it.
+    // So that the fixture has a snapshot, and log entries after it.
     options.master_args.extend(["--raft-snapshot-entries".to_owned(), "20".to_owned()]);
     options
 }
@@ -52,7 +52,7 @@ fn reserved() -> v1::Resource {
     cpus
 }
 
-/// The framework's own info; with its id it comes back.
+/// Returns the framework's info. With an ID, it is for resubscribing.
 fn info(id: Option<v1::FrameworkId>) -> v1::FrameworkInfo {
     v1::FrameworkInfo {
         user: Some("root".to_owned()),
@@ -91,20 +91,20 @@ async fn record() -> anyhow::Result<()> {
     framework.launch(vec![task("long", "exec sleep 1000")]).await?;
     framework.wait_state("long", TaskRunning).await?;
     let operator = test.operator()?;
-    harness::eventually("the log's word of it", || async {
+    harness::eventually("the committed running state", || async {
         let tasks = operator.get_tasks().await.ok()?.tasks;
         tasks.iter().any(|task| task.name() == "long" && task.state() == TaskRunning).then_some(())
     })
     .await?;
     let snapshots = test.cluster.master_dir(0).join("raft").join("snapshots");
     harness::eventually("a snapshot", || async { fs::read_dir(&snapshots).ok()?.next().map(drop) }).await?;
-    harness::eventually("the cluster's level", || async {
+    harness::eventually("the cluster's feature level", || async {
         let status = operator.get_raft(&test.cluster.masters()[0]).await.ok()?;
         let level = status.cluster_feature_level();
         (level > 0 && level == status.feature_level()).then_some(level)
     })
     .await?;
-    // The agent's host goes first: nobody is told what becomes of its tasks.
+    // Stop the master first, so that it never learns that the agent's tasks were killed.
     test.cluster.stop_master(0, PATIENCE).await?;
     test.cluster.kill_agent_host(0);
     let packed = pack(test.cluster.dir(), &["master-1/raft", "agent-1/meta"])?;
@@ -131,13 +131,13 @@ async fn goes_on(test: &mut TestCluster) -> anyhow::Result<()> {
     let known = awaited.first().and_then(|agent| agent.id.clone()).context("the agent")?;
     let tasks = operator.get_tasks().await?.tasks;
     let long = tasks.iter().find(|task| task.name() == "long").context("the task")?;
-    // The last reports may not have been committed when that build was stopped.
+    // The last status updates may not have been committed when that build was stopped.
     assert!(matches!(long.state(), TaskStaging | TaskStarting | TaskRunning), "{:?}", long.state());
     let framework_id = long.framework_id.clone();
     let position = operator.state_get(DRIVER, "position").await?;
     assert_eq!((position.version(), position.value()), (1, &b"10"[..]));
 
-    // The agent comes back under its old id, with its reservation, and says what became of the task.
+    // The agent re-registers with its old ID and its reservation, and reports the task's terminal state.
     test.cluster.start_agent(0)?;
     test.wait_for_agents(1).await?;
     let agents = operator.get_agents().await?.agents;
@@ -150,7 +150,7 @@ async fn goes_on(test: &mut TestCluster) -> anyhow::Result<()> {
         TestFramework::subscribe_as(test.cluster.masters(), info(framework_id.clone()), None).await?;
     assert_eq!(Some(framework.id.clone()), framework_id);
     framework
-        .wait("the end of the task", |event| match event {
+        .wait("the task's terminal state", |event| match event {
             tepui_sdk::scheduler::Event::Update(update) => {
                 let ours = update.task_id.as_ref().is_some_and(|id| id.value() == "long");
                 let over =
@@ -162,7 +162,7 @@ async fn goes_on(test: &mut TestCluster) -> anyhow::Result<()> {
         .await?;
     framework.launch(vec![task("new", "true")]).await?;
     framework.wait_state("new", TaskFinished).await?;
-    // The driver's host was lost: it is launched again, and finds its register.
+    // The driver's host was lost, so the driver is relaunched.
     harness::eventually("the driver's next generation", || async {
         let drivers = operator.get_drivers(Some(DRIVER)).await.ok()?;
         drivers.first().is_some_and(|driver| driver.generation() > 1).then_some(())

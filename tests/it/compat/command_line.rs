@@ -1,5 +1,7 @@
-//! Released commands, flags, environment variables and protocol messages are still declared. Both are read from the source of this
-//! build, so they are recorded in a checkout of the release.
+//! Command line and protocol compatibility: released commands, flags, environment variables and protobuf messages are
+//! still declared.
+//!
+//! These are read from the source of this build, so they must be recorded in a checkout of the release.
 
 use prost::Message;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
@@ -9,7 +11,7 @@ use super::interface::Interface;
 const COMMANDS: &str = "commands.txt";
 const MESSAGES: &str = "messages.txt";
 
-/// Adds a command under every name that it has, so that a renamed command or flag passes if its old name is an alias.
+/// Adds a command under all its names, so that a renamed command or flag passes if its old name is an alias.
 fn add_command(interface: &mut Interface, path: &str, command: &clap::Command) {
     interface.add(path.to_owned());
     for argument in command.get_arguments() {
@@ -75,7 +77,7 @@ fn add_types(
     }
 }
 
-/// The names of fields and enum values are the JSON keys and values of the APIs; the numbers are those of protobuf.
+/// Records names and numbers: the names of fields and enum values are used in JSON, the numbers in protobuf.
 fn messages() -> anyhow::Result<Interface> {
     let mut interface = Interface::default();
     for file in FileDescriptorSet::decode(tepui_proto::DESCRIPTORS)?.file {

@@ -1,5 +1,5 @@
-//! A running cluster still serves the released routes, JSON keys and metrics, and its commands print the released JSON keys and exit with
-//! the released codes.
+//! Endpoint compatibility: a running cluster still serves the released routes, JSON keys and metrics, and commands
+//! still print the released JSON keys and exit with the released codes.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use crate::jobs::Submitted;
 
 const FIXTURE: &str = "endpoints.txt";
 
-/// Each is requested with GET: a route for other methods responds with 405, an unknown one with 404.
+/// Each route is requested with GET: a route for other methods responds with 405, an unknown one with 404.
 const MASTER_ROUTES: &str = "/ /allocator(1)/offer_constraints_debug /api/v1 /api/v1/scheduler /create-volumes /destroy-volumes
     /files/browse /files/browse.json /files/debug /files/debug.json /files/download /files/download.json /files/read /files/read.json
     /flags /flags.json /frameworks /frameworks.json /health /help /hierarchical-allocator(1)/offer_constraints_debug /logging/toggle
@@ -30,12 +30,12 @@ const AGENT_ROUTES: &str = "/api/v1 /api/v1/executor /containers /files/browse /
     /help /logging/toggle /metrics /metrics/snapshot /monitor/statistics /monitor/statistics.json /slave(1)/state /state /state.json
     /stats /system/stats /tepui/v1/sandbox /version";
 const RECEIVER_ROUTES: &str = "/health /records";
-/// Other names of `/state` and its like, whose keys are not recorded a second time.
+/// Markers of alias routes such as `/state.json`, whose keys are not recorded a second time.
 const ALIASES: [&str; 4] = [".json", "/master/", "/slave(1)/", "/stats"];
-/// Their keys are data: paths of sandboxes.
+/// Routes whose keys are data: sandbox paths.
 const UNSTRUCTURED: [&str; 1] = ["/files/debug"];
 
-/// Run with `--output json`. `DIR` is a temporary directory, `FRAMEWORK` the id of a framework.
+/// Commands run with `--output json`. `DIR` is a temporary directory, `FRAMEWORK` a framework ID.
 const JSON_COMMANDS: [&str; 21] = [
     "agents",
     "config show master",
@@ -59,7 +59,7 @@ const JSON_COMMANDS: [&str; 21] = [
     "tasks",
     "tasks --all",
 ];
-/// Only the exit code counts.
+/// Commands of which only the exit code is recorded.
 const FAILING_COMMANDS: [&str; 4] = [
     "--no-such-flag",
     "kill-driver no-such-driver",
@@ -67,7 +67,8 @@ const FAILING_COMMANDS: [&str; 4] = [
     "tasks --timeout 100ms --masters NO_MASTER",
 ];
 
-/// A cluster with a running and a finished task, a role with a quota and a weight, and a stream with a receiver and keyed state.
+/// A cluster with a running and a finished task, a role with a quota and a weight, and a stream with a receiver and
+/// keyed state.
 struct Probe {
     test: TestCluster,
     job: Job,
@@ -77,7 +78,7 @@ struct Probe {
 }
 
 impl Probe {
-    /// Adds the exit codes of failing commands on the way.
+    /// Starts the cluster, and adds the exit codes of the failing commands to `interface`.
     async fn start(executable: &str, interface: &mut Interface) -> anyhow::Result<Self> {
         let test = harness::start(harness::options(executable, 1, 1)).await?;
         let http = reqwest::Client::builder()
@@ -207,7 +208,7 @@ impl Probe {
     }
 }
 
-/// Reads the initial picture of the cluster: one event for each object, then `ready`.
+/// Reads the initial snapshot of the event stream: one event for each object, then `ready`.
 async fn observe_events(
     interface: &mut Interface,
     name: &str,

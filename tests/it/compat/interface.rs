@@ -12,7 +12,7 @@ use super::{fixtures, recording_dir};
 pub(super) struct Interface(BTreeSet<String>);
 
 impl Interface {
-    /// The items of all releases.
+    /// Reads the items of all releases.
     pub(super) fn released(fixture: &str) -> anyhow::Result<Self> {
         let mut items = BTreeSet::new();
         for path in fixtures(fixture)? {
@@ -22,8 +22,8 @@ impl Interface {
         Ok(Self(items))
     }
 
-    /// Writes the items as a fixture. If it exists, only the items in both are kept: recording again, and as another user, drops those
-    /// that depend on timing or on the host.
+    /// Writes the items as a fixture. If it exists, only the items in both are kept: recording again, and as another
+    /// user, drops those that depend on timing or on the host.
     pub(super) fn record(mut self, fixture: &str) -> anyhow::Result<()> {
         let path = recording_dir()?.join(fixture);
         if path.exists() {
@@ -89,7 +89,7 @@ impl Interface {
     }
 }
 
-/// Replaces the ids of frameworks and agents, which begin with a UUID, in a key such as `master/frameworks/NAME/ID/calls`.
+/// Replaces framework and agent IDs, which begin with a UUID, in a key such as `master/frameworks/NAME/ID/calls`.
 fn without_ids(key: &str) -> String {
     let is_id = |part: &str| part.get(..36).is_some_and(|start| uuid::Uuid::parse_str(start).is_ok());
     key.split('/').map(|part| if is_id(part) { "ID" } else { part }).collect::<Vec<_>>().join("/")

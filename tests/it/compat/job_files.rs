@@ -1,4 +1,5 @@
-//! Job files that a release accepted are still accepted. Together they use every key and every choice of that release.
+//! Job file compatibility: files that a release accepted are still accepted. Together they use every key and every
+//! choice of that release.
 
 use std::fs;
 

@@ -1,7 +1,8 @@
-//! The two compatibility promises: programs written against a release keep working, and what a release stored still opens.
+//! Backward compatibility tests: programs written against a release keep working, and data that a release stored still
+//! opens.
 //!
-//! Each directory of `tests/fixtures` holds what one earlier build produced, and is never changed. The ignored tests named `record` write
-//! a new one; `docs/testing.md` has the command.
+//! Each directory of `tests/fixtures` holds the output of one earlier build and is never changed. The ignored tests
+//! named `record` write a new one; `docs/internals/testing.md` has the command.
 
 mod archive;
 mod cluster;
@@ -33,7 +34,7 @@ fn fixtures(name: &str) -> anyhow::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// The executable that is recorded, or upgraded from: `TEPUI_PREVIOUS_BUILD`, or else this build.
+/// Returns the executable to record or upgrade from: `TEPUI_PREVIOUS_BUILD`, or else this build.
 fn previous_build() -> String {
     std::env::var("TEPUI_PREVIOUS_BUILD").unwrap_or_else(|_| TEPUI.to_owned())
 }

@@ -1,5 +1,5 @@
-//! Streams that a release left in mid-run finish in this build with exact counts: from the work directories, from a backup of the masters,
-//! and from a savepoint.
+//! Stream state compatibility: streams that a release left in mid-run finish in this build with exact counts, starting
+//! from the work directories, from a backup of the masters, or from a savepoint.
 //!
 //! The fixture is a cluster that lost power with three jobs:
 //!
@@ -27,17 +27,18 @@ use crate::TEPUI;
 use crate::jobs::{DRIVER, signal, state};
 
 const FIXTURE: &str = "streams.gz";
-/// From a sandbox up to the cluster's directory.
+/// Depth of a sandbox below the cluster's directory.
 const SANDBOX_DEPTH: usize = 9;
 const ROWS_PER_FILE: u64 = 1_000;
 const ROWS: u64 = 3 * ROWS_PER_FILE;
 const KEYS: u64 = 7;
 const WINDOW_ROWS: u64 = 1_000;
-/// Requests that `events` has committed, and that it has acknowledged.
+/// Number of requests that `events` has committed, and number that it has acknowledged.
 const COMMITTED_REQUESTS: u64 = 10;
 const ACKNOWLEDGED_REQUESTS: u64 = 20;
 
-/// The cluster's `data` directory as a task sees it. Stored jobs hold absolute paths; this one is right wherever the fixture is unpacked.
+/// Returns the cluster's `data` directory as a task sees it. Stored jobs hold absolute paths, and this one is valid
+/// wherever the fixture is unpacked.
 fn data_path() -> String {
     format!("/proc/self/cwd/{}data", "../".repeat(SANDBOX_DEPTH))
 }
@@ -99,7 +100,7 @@ fn options(executable: &str) -> tepui::cluster::Options {
     options
 }
 
-/// Runs the cluster's executable in a directory from which [`data_path`] is right.
+/// Runs the cluster's executable in a directory from which [`data_path`] resolves correctly.
 async fn run(test: &TestCluster, arguments: &[&str]) -> anyhow::Result<()> {
     let dir = test.cluster.dir().join("cwd/".repeat(SANDBOX_DEPTH));
     fs::create_dir_all(&dir)?;
@@ -148,17 +149,18 @@ async fn send(test: &TestCluster, number: u64) -> anyhow::Result<()> {
     .await
 }
 
-/// The addresses that receivers of this cluster have announced. Those in the fixture may belong to another test by now.
+/// Returns the addresses that this cluster's receivers have announced. Those in the fixture are excluded, since another
+/// test may be using them.
 fn current_receivers(test: &TestCluster, job: &Job) -> Vec<String> {
     let stale = fs::read_to_string(test.cluster.dir().join(STALE_RECEIVERS)).unwrap_or_default();
     let addresses = doors(job).into_iter().map(|(_agent, address)| address);
     addresses.filter(|address| !stale.lines().any(|line| line == address)).collect()
 }
 
-/// Lists the addresses of the recorded cluster's receivers.
+/// File that lists the addresses of the recorded cluster's receivers.
 const STALE_RECEIVERS: &str = "data/stale-receivers";
 
-/// The lines of a job's published output, without headers, sorted.
+/// Returns the sorted lines of the jobs' published output, without headers.
 fn output(test: &TestCluster, jobs: &[&str]) -> anyhow::Result<Vec<String>> {
     let mut lines = Vec::new();
     for job in jobs {
@@ -175,7 +177,7 @@ fn output(test: &TestCluster, jobs: &[&str]) -> anyhow::Result<Vec<String>> {
 /// Waits until the last of `jobs` has finished, and compares their combined output with the sums of the input.
 async fn assert_exact_sums(test: &TestCluster, jobs: &[&str]) -> anyhow::Result<()> {
     let operator = test.operator()?;
-    eventually("end of the stream", || async {
+    eventually("the stream to finish", || async {
         let driver = operator.get_drivers(jobs.last().copied()).await.ok()?.pop()?;
         (driver.state() == DriverState::DriverFinished).then_some(())
     })
@@ -214,7 +216,7 @@ async fn assert_exact_events(test: &TestCluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// `HOST:PEER_PORT/API_PORT` of the master.
+/// Returns `HOST:PEER_PORT/API_PORT` of the master.
 fn master_address(test: &TestCluster) -> anyhow::Result<String> {
     let api = test.cluster.masters().remove(0);
     let (host, api_port) = api.rsplit_once(':').context("a master has a port")?;
@@ -231,7 +233,7 @@ async fn on_each_fixture(
         unpack(&fixture, test.cluster.dir())?;
         prepare(&test).await?;
         test.cluster.start_master(0)?;
-        // The log has the master's former ports, and drivers are told those.
+        // The log has the master's former ports, which would be passed to drivers.
         run(&test, &["raft", "move", "1", &master_address(&test)?, "--timeout", "120secs"]).await?;
         test.cluster.start_agent(0)?;
         test.cluster.start_agent(1)?;

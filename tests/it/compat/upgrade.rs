@@ -1,5 +1,5 @@
-//! A rolling upgrade of masters, agents and the driver under a running stream. `.ci/full compat` starts from the released executable;
-//! `cargo test` starts from this build.
+//! Rolling upgrade of masters, agents and the driver under a running stream. `.ci/full compat` starts from the released
+//! executable; `cargo test` starts from this build.
 
 use std::fs;
 use std::path::Path;
@@ -65,7 +65,7 @@ async fn a_rolling_upgrade_under_a_running_stream_counts_each_record_once() -> a
     })
     .await?;
     let records = stream.goes_on().await?.totals.records;
-    stream.until("the end of the open windows", |register| register.totals.records > records + 800).await?;
+    stream.until("the open windows to close", |register| register.totals.records > records + 800).await?;
     stream.stop().await?;
 
     // The windows that are still open have no rows yet.

@@ -1,5 +1,5 @@
-//! A whole pipeline on real processes: messages in Apache Kafka, counted by page and second, into PostgreSQL. Everything that it needs
-//! dies on the way, one after the other. The recount knows only what was sent and what is in the table.
+//! End-to-end pipeline on real processes: Apache Kafka messages are counted by page and second into PostgreSQL, while
+//! each component is killed in turn. The recount uses only the messages sent and the table's rows.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,19 +22,19 @@ use crate::jobs::{DRIVER, Submitted, signal};
 const JOB: &str = "clicks";
 const PAGES: usize = 7;
 const MESSAGES: usize = 40_000;
-/// One second has this many.
+/// Messages per second of event time.
 const PER_SECOND: usize = 500;
-/// One of so many cannot be read.
+/// One in this many messages is malformed.
 const BROKEN: usize = 3000;
 
-/// Visits and their milliseconds, by second and page.
+/// Number of visits and their total milliseconds, by second and page.
 type Visits = BTreeMap<(i64, String), (u64, u64)>;
 
-/// Sends messages, and returns what is to be counted of them.
+/// Sends the messages and returns the expected counts.
 async fn send(broker: &Broker) -> anyhow::Result<Visits> {
     broker.create_topic(JOB, 3).await;
     let producer = broker.connect().await.producer().build().await?;
-    // Messages that claim to be older than their topic keeps them are deleted.
+    // Use recent timestamps, because Kafka deletes messages older than the topic's retention.
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
     let began_ms = i64::try_from(now.as_secs())? * 1000 - i64::try_from(MESSAGES * 1000 / PER_SECOND)?;
     let mut expected = Visits::new();
@@ -92,7 +92,7 @@ async fn recount(database: &Postgres) -> Visits {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clicks_are_counted_once_whatever_of_their_pipeline_dies() -> anyhow::Result<()> {
+async fn clicks_are_counted_once_when_any_pipeline_component_crashes() -> anyhow::Result<()> {
     let (Some(apache), Some(mut database)) = (Apache::start(), Postgres::start().await) else {
         return Ok(());
     };
@@ -117,7 +117,7 @@ async fn clicks_are_counted_once_whatever_of_their_pipeline_dies() -> anyhow::Re
     pipeline.goes_on().await?;
     database.stop();
     pipeline.waits_for(Some("its sink: error connecting")).await?;
-    assert!(pipeline.status(&[]).await?.contains(" or more"), "nobody counts what comes meanwhile");
+    assert!(pipeline.status(&[]).await?.contains(" or more"), "the backlog is a lower bound during a stall");
     database.begin().await;
     pipeline.waits_for(None).await?;
     pipeline.goes_on().await?;
@@ -133,7 +133,7 @@ async fn clicks_are_counted_once_whatever_of_their_pipeline_dies() -> anyhow::Re
         "{stream}"
     );
     assert_eq!((&stream["late"], &stream["ahead"], &stream["generation"]), (&0.into(), &0.into(), &2.into()));
-    // The one from the history, the other from the job's register.
+    // Batch 10 is read from the history, batch 90 from the job's register.
     for number in [10, 90] {
         let batch = &stream["batches"][number - 1];
         assert_eq!(
@@ -157,7 +157,7 @@ async fn messages_deleted_below_the_plan_stop_the_job_and_are_named(
 ) -> anyhow::Result<()> {
     let stream = Submitted::new(test, job, &["Planned:1:pause"]).await?;
     let driver = stream.paused().await?;
-    // Fewer than were planned: only the slot that reads them can notice it.
+    // Delete fewer messages than were planned, so that only the slot that reads them can notice.
     let before = [(TopicPartition::new(JOB, 1), 20)];
     let admin = broker.connect().await.admin();
     for deleted in admin.delete_records(before, DeleteRecordsOptions::default()).await?.into_values() {

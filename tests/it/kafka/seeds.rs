@@ -1,7 +1,9 @@
-//! Seeded kills of real processes under two jobs in a row: numbered records go over HTTP into Apache Kafka, and their sums from there into PostgreSQL.
-//! Kafka's own consumer reads the topics, SQL the tables, and `recount.py` judges both.
+//! Seeded kills of real processes under two chained jobs: numbered records go over HTTP into Apache Kafka, and their
+//! sums from there into PostgreSQL. The topics are read with Kafka's own consumer and the tables with SQL, and
+//! `recount.py` checks both.
 //!
-//! A seed decides where each job's first driver dies, and who else is killed in which order; what those are doing then is up to the machine.
+//! The seed determines where each job's first driver crashes, and which other processes are killed in which order. What
+//! those are doing at that moment depends on the machine's timing.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -19,12 +21,12 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::jobs::{self, DRIVER, EXECUTOR, Submitted, each_once, signal};
 
-/// Records of a request.
+/// Number of records per request.
 const RECORDS: u64 = 10;
 const PACE: Duration = Duration::from_millis(50);
-/// Those that every batch passes.
+/// Fail points that every batch passes.
 const POINTS: [&str; 6] = ["Planned", "MidSlots", "BeforeCommit", "Committed", "MidPublish", "Published"];
-/// Number, and so event time, of the record that closes all windows but its own.
+/// Sequence number, and thus event time, of the record that closes all windows except its own.
 const CLOSING: u64 = 1_000_000_000;
 
 #[derive(Clone, Copy, Debug)]
@@ -33,7 +35,7 @@ enum Victim {
     Executor,
     Receiver,
     Leader,
-    /// With all that runs on it.
+    /// An agent and all processes that run on it.
     Agent,
 }
 
@@ -54,7 +56,7 @@ fn describe(seed: u64, broker: &Broker, database: &Postgres, folder: &Path) -> a
     let received = format!(
         "kind = 'http'\nlisten = '127.0.0.1:0'\nwal = '{root}/{{agent}}'\nnumbered = true\n[sink]\n{kafka}"
     );
-    // Without `sink.key`, which would hide rows that come twice.
+    // No `sink.key`, which would hide duplicate rows.
     let summed = format!(
         "{kafka}\nevent_time = {{ column = 'seq', format = 'unix_ms', watermark_delay = '20ms' }}\n[window]\nsize = '10ms'\n\
          [aggregate]\nkeys = ['key']\nvalues = [{{ function = 'count', as = 'n' }}, {{ function = 'sum', column = 'seq', as = 'sum' }}]\n\
@@ -64,7 +66,7 @@ fn describe(seed: u64, broker: &Broker, database: &Postgres, folder: &Path) -> a
     Ok([job("received", received)?, job("summed", summed)?])
 }
 
-/// Sends until it is `over`, and counts what was acknowledged.
+/// Sends records until `over` is set, and counts the acknowledged ones in `sent`.
 async fn feed(seed: u64, job: &Submitted, sent: &Cell<u64>, over: &Cell<bool>) -> anyhow::Result<()> {
     let line = |seq: u64| format!("{{\"seed\":{seed},\"seq\":{seq},\"key\":{}}}\n", seq % 997);
     let number = || Some(sent.get() / RECORDS + 1);
@@ -79,7 +81,7 @@ async fn feed(seed: u64, job: &Submitted, sent: &Cell<u64>, over: &Cell<bool>) -
     job.send(number(), &line(CLOSING)).await
 }
 
-/// Kills the first or the second of its kind; servers are started again at once.
+/// Kills the first or second process of the victim's kind. Masters and agents are restarted immediately.
 async fn strike(
     test: &mut TestCluster,
     both: [&Submitted; 2],
@@ -104,7 +106,7 @@ async fn strike(
     Ok(())
 }
 
-/// Runs both jobs to their end; returns how many records there were before the closing one.
+/// Runs both jobs to completion and returns the number of records before the closing one.
 async fn run(test: &mut TestCluster, seed: u64, [received, summed]: [Job; 2]) -> anyhow::Result<u64> {
     let (mut random, began) = (SmallRng::seed_from_u64(seed), Instant::now());
     let points = [(); 2]
@@ -119,8 +121,8 @@ async fn run(test: &mut TestCluster, seed: u64, [received, summed]: [Job; 2]) ->
             job.until("second driver", |register| register.generation > 1).await?;
         }
         for (turn, victim) in victims.into_iter().enumerate() {
-            // Some find records on their way through all of it, others the recovery from the one before. Never more than two
-            // in a row: a slot with which three executors die stops its job.
+            // Kills alternate between hitting a flowing pipeline and hitting the recovery from the previous kill. At
+            // most two come in a row, because a slot that loses three executors stops its job.
             if turn % 2 == usize::from(seed.is_multiple_of(2)) {
                 let before = sent.get() + RECORDS;
                 summed
@@ -136,7 +138,9 @@ async fn run(test: &mut TestCluster, seed: u64, [received, summed]: [Job; 2]) ->
     tokio::try_join!(Box::pin(kills), Box::pin(feed(seed, &received, &sent, &over)))?;
     let closing = Some(i64::try_from(CLOSING)?);
     summed
-        .until(&format!("end after {story}"), |register| register.committed.max_event_ms == closing)
+        .until(&format!("the closing record after {story}"), |register| {
+            register.committed.max_event_ms == closing
+        })
         .await?;
     tokio::try_join!(received.stop(), summed.stop())?;
     tell(&format!("seed {seed}: {story}; {} records in {:.1?}", sent.get(), began.elapsed()));
@@ -155,7 +159,7 @@ async fn topic_and_table_have_each_record_once_whoever_is_killed() -> anyhow::Re
     let (Some(apache), Some(database)) = (Apache::start(), Postgres::start().await) else { return Ok(()) };
     let (broker, mut runs) = (Broker::Apache(apache), Vec::new());
     for seed in seeds(2) {
-        // One partition keeps the order, so that no record is late.
+        // A single partition preserves the order, so that no record is late.
         broker.create_topic(&topic(seed), 1).await;
         let last = Box::pin(run(&mut test, seed, describe(seed, &broker, &database, folder.path())?)).await;
         let last = last.with_context(|| format!("TEPUI_STREAM_SEED={seed}\n{}", test.cluster.tails()))?;
@@ -167,7 +171,7 @@ async fn topic_and_table_have_each_record_once_whoever_is_killed() -> anyhow::Re
             .with_context(|| format!("the table of seed {seed}"))?;
         runs.push((seed, last));
     }
-    // All at once: the reader takes seconds to start.
+    // Read all topics at once, because the consumer takes seconds to start.
     let messages = broker.committed(&runs.iter().map(|(seed, _)| topic(*seed)).collect::<Vec<_>>()).await;
     for (seed, last) in runs {
         let numbers = messages

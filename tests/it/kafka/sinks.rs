@@ -1,5 +1,6 @@
-//! Apache Kafka and PostgreSQL as sinks of real processes: a driver that was replaced wakes up in the middle of publishing, and Kafka goes
-//! away. Kafka's own consumer reads the topic, SQL the table, and `recount.py` judges both.
+//! Apache Kafka and PostgreSQL sinks on real processes: a replaced driver resumes in the middle of publishing, and
+//! Kafka has an outage. The topic is read with Kafka's own consumer and the table with SQL, and `recount.py` checks
+//! both.
 
 use std::path::Path;
 
@@ -10,7 +11,8 @@ use tepui_tests::harness::TestCluster;
 
 use crate::jobs::{self, Submitted, each_once};
 
-/// Begins a job of numbered records, and returns it once its first driver has woken up, with a batch half published, beside its successor.
+/// Starts a job of numbered records. Returns it after its first driver, paused with a batch half published, has been
+/// replaced and then resumed.
 async fn haunted(test: &TestCluster, root: &Path, name: &str, sink: &str) -> anyhow::Result<Submitted> {
     let job = Job::from_toml_str(&format!(
         "name = '{name}'\nslots = 2\n[source]\nkind = 'generator'\npartitions = 1\nrecords_per_second = 100\n\
