@@ -274,7 +274,7 @@ fn look(agent: i32, work_dir: &Path) -> anyhow::Result<BTreeMap<&'static str, f6
         ("its open files", entries(Path::new(&format!("/proc/{agent}/fd")))),
         ("its threads", entries(Path::new(&format!("/proc/{agent}/task")))),
         ("its zombies", zombies as f64),
-        ("its containers' folders", entries(&work_dir.join("meta/containers"))),
+        ("container directories", entries(&work_dir.join("meta/containers"))),
         ("sandboxes", sandboxes(work_dir) as f64),
         (
             "its journal, MB",

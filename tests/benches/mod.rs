@@ -86,31 +86,35 @@ impl Figure {
     }
 }
 
-/// All benchmark IDs, in order. Those without an implementation are reported as "not yet".
-pub const IDS: [&str; 22] = [
-    "P1",
-    "P2",
-    "P3",
-    "P4",
-    "P5",
-    "P6",
-    "P7",
-    "P8",
-    "P9",
-    "P10",
-    "P11",
-    "P12",
-    "P13",
-    "P14",
-    "P15",
-    "elections",
-    "kafka",
-    "nexmark",
-    "receivers",
-    "registry",
-    "snapshots",
-    "soak",
+/// The name and the ID of every benchmark. Figures carry the ID, and the command line accepts both.
+pub const BENCHMARKS: [(&str, &str); 20] = [
+    ("allocation", "P1"),
+    ("quota", "P2"),
+    ("reoffer", "P3"),
+    ("failover", "P4"),
+    ("reregistration", "P5"),
+    ("transfer", "P6"),
+    ("launches", "P7"),
+    ("commands", "P10"),
+    ("state", "P11"),
+    ("memory", "P12"),
+    ("raft", "P13"),
+    ("streams", "P14"),
+    ("stream-recovery", "P15"),
+    ("kafka", "kafka"),
+    ("nexmark", "nexmark"),
+    ("receivers", "receivers"),
+    ("registry", "registry"),
+    ("snapshots", "snapshots"),
+    ("elections", "elections"),
+    ("soak", "soak"),
 ];
+
+/// Returns the ID of the benchmark with this name or ID. P8 and P9 are reserved IDs without a benchmark.
+pub fn resolve(name_or_id: &str) -> Option<&'static str> {
+    let mut all = BENCHMARKS.into_iter().chain([("P8", "P8"), ("P9", "P9")]);
+    all.find(|(name, id)| [*name, *id].contains(&name_or_id)).map(|(_, id)| id)
+}
 
 /// Runs the benchmark with this ID. Returns `None` if it is not implemented.
 ///
@@ -167,6 +171,12 @@ pub use tepui_fleet::simulated_agents;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_benchmark_is_selected_by_its_name_or_its_id() {
+        assert_eq!((resolve("failover"), resolve("P4"), resolve("P16")), (Some("P4"), Some("P4"), None));
+        assert!((1..=15).all(|number| resolve(&format!("P{number}")).is_some()));
+    }
 
     #[test]
     fn percentiles_are_samples() {

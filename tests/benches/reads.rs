@@ -167,8 +167,8 @@ pub(super) async fn state(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     }
     let samples = if settings.short { 20 } else { 1000 };
     let (alive, changed) = bench.probe(samples).await?;
-    figures.push(Figure::of("P11", "/health, nobody else there (compare p99)", "ms", "", alive));
-    figures.push(Figure::of("P11", "a weight is changed, nobody else there", "ms", "", changed));
+    figures.push(Figure::of("P11", "/health, no other clients (compare p99)", "ms", "", alive));
+    figures.push(Figure::of("P11", "a weight is changed, no other clients", "ms", "", changed));
 
     let (stop, whole) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
     let mut pollers = JoinSet::new();

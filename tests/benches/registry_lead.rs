@@ -83,7 +83,7 @@ impl Lead {
         lines.push((format!("{what}: in all"), "ms", "", vec![took]));
         let turns = self.turns.len();
         lines.push((format!("{what}: longest of {turns} turns"), "ms", "<= 10", vec![longest]));
-        lines.push((format!("{what}: most processor time of {turns} turns"), "ms", "", vec![busiest]));
+        lines.push((format!("{what}: highest CPU time of {turns} turns"), "ms", "", vec![busiest]));
     }
 
     /// Feeds the inputs of one event loop turn, then the applied results of their proposals as one batch.

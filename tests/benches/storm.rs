@@ -121,7 +121,7 @@ pub(super) async fn storm(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
         |what: &str, unit, target, samples| Figure::of("P5", &format!("{what}; {at}"), unit, target, samples);
     let of = |what: &str, target, samples| figure(what, "ms", target, samples);
     let used = |whose: &str, samples| {
-        let what = format!("processor time of {whose}, leader kill -9 to all agents back");
+        let what = format!("CPU time of {whose}, leader kill -9 to all agents back");
         figure(&what, "s", "", samples)
     };
     Ok(vec![

@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 
 use clap::Parser;
-use tepui_tests::benches::{self, Figure, IDS, Settings};
+use tepui_tests::benches::{self, BENCHMARKS, Figure, Settings};
 
 /// With either variable set, every error captures a backtrace, which costs 15% of the simulated agents' time in P5.
 const BACKTRACES: [&str; 2] = ["RUST_BACKTRACE", "RUST_LIB_BACKTRACE"];
@@ -13,13 +13,12 @@ const BACKTRACES: [&str; 2] = ["RUST_BACKTRACE", "RUST_LIB_BACKTRACE"];
 #[derive(Parser)]
 #[command(
     about = "Runs Tepui's benchmarks",
-    after_help = "Examples:\n  bench P4 P13\n  bench all --json\n  bench P12 --short\n  bench elections --minutes 10 --profile wan"
+    after_help = "Examples:\n  bench failover raft\n  bench all --json\n  bench memory --short\n  bench elections --minutes 10 --profile wan"
 )]
 struct Arguments {
-    /// Benchmarks to run: P1 to P15, `elections`, `kafka`, `nexmark`, `receivers`, `registry`, `snapshots`, `soak`, or
-    /// `all`.
+    /// Benchmarks to run, by their names or IDs in `docs/benchmarks.md`, or `all`.
     #[arg(required = true)]
-    ids: Vec<String>,
+    names: Vec<String>,
     /// Do a smoke run with few repetitions.
     #[arg(long)]
     short: bool,
@@ -83,14 +82,16 @@ fn run_without_backtraces() -> io::Result<()> {
 
 #[expect(clippy::print_stdout, reason = "a command that prints figures")]
 async fn measure_all(arguments: &Arguments) -> ExitCode {
-    let ids: Vec<String> = if arguments.ids.iter().any(|id| id == "all") {
-        IDS.map(str::to_owned).to_vec()
-    } else {
-        arguments.ids.clone()
-    };
-    if let Some(unknown) = ids.iter().find(|id| !IDS.contains(&id.as_str())) {
-        eprintln!("unknown benchmark {unknown}; available: {}", IDS.join(" "));
-        return ExitCode::from(2);
+    let mut ids = Vec::new();
+    for name in &arguments.names {
+        if name == "all" {
+            ids.extend(BENCHMARKS.map(|(_, id)| id));
+        } else if let Some(id) = benches::resolve(name) {
+            ids.push(id);
+        } else {
+            eprintln!("unknown benchmark {name}; available: {}", BENCHMARKS.map(|(name, _)| name).join(" "));
+            return ExitCode::from(2);
+        }
     }
     let executable = match arguments.tepui.clone().map_or_else(tepui_tests::cargo::build_release, Ok) {
         Ok(executable) => executable,
@@ -109,7 +110,7 @@ async fn measure_all(arguments: &Arguments) -> ExitCode {
     };
     let mut good = true;
     for id in ids {
-        match benches::measure(&id, &settings).await {
+        match benches::measure(id, &settings).await {
             Ok(Some(figures)) => figures.iter().for_each(|figure| show(figure, arguments.json)),
             Ok(None) if arguments.json => {}
             Ok(None) => println!("{id}: not yet"),
