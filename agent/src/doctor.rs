@@ -15,6 +15,9 @@ use crate::containerizer::{Bounds, Cgroups};
 use crate::resources;
 use crate::supervise::view;
 
+/// Identifies the check of the work directory in JSON output.
+pub const WORK_DIR_CHECK: &str = "work folder"; // released
+
 /// Recommended file descriptor limit. Below it, the agent accepts fewer connections than its default.
 const FILES_WANTED: u64 = 8192;
 
@@ -86,9 +89,9 @@ fn folder(work_dir: &Path) -> Finding {
     });
     let shown = work_dir.display().to_string();
     match tried {
-        Ok(()) => Finding::good("work folder", shown),
+        Ok(()) => Finding::good(WORK_DIR_CHECK, shown),
         Err(error) => Finding {
-            what: "work folder",
+            what: WORK_DIR_CHECK,
             fitness: Fitness::Bad,
             found: shown,
             advice: format!("failed to write in {error}; choose another directory with --work-dir"),
@@ -173,7 +176,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let findings = examine(&folder.path().join("new/work"));
         let of = |what: &str| findings.iter().find(|finding| finding.what == what).unwrap();
-        assert_eq!(of("work folder").fitness, Fitness::Good, "{findings:?}");
+        assert_eq!(of(WORK_DIR_CHECK).fitness, Fitness::Good, "{findings:?}");
         assert!(of("offer").found.contains("cpus"), "{findings:?}");
         assert_eq!(findings.len(), 9);
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);

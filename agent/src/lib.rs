@@ -32,7 +32,7 @@ mod volumes;
 
 pub use config::{Config, LogLevel, Secret, Timers};
 pub use containerizer::{Bounds, remove_control_groups};
-pub use doctor::{Finding, Fitness, examine};
+pub use doctor::{Finding, Fitness, WORK_DIR_CHECK, examine};
 pub use error::Error;
 pub use fail_point::FAIL_POINTS;
 pub use group_task::GroupTask;

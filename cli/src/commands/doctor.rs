@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use tepui_agent::{Fitness, examine};
+use tepui_agent::{Fitness, WORK_DIR_CHECK, examine};
 
 use crate::exit;
 use crate::output::{self, Format, Table};
@@ -35,7 +35,7 @@ pub fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
                 Fitness::Bad => "FAILED",
             };
             table.row([
-                finding.what.to_owned(),
+                if finding.what == WORK_DIR_CHECK { "work directory" } else { finding.what }.to_owned(),
                 sign.to_owned(),
                 finding.found.clone(),
                 finding.advice.clone(),
