@@ -60,7 +60,7 @@ mod tests {
             attempt(TaskState::TaskFailed, "command terminated with signal SIGKILL"),
             attempt(TaskState::TaskFailed, "memory limit exceeded"),
             attempt(TaskState::TaskUnreachable, "it did not renew its lease"),
-            attempt(TaskState::TaskKilled, "ended on request, to be followed by another run"),
+            attempt(TaskState::TaskKilled, "stopped on request, for a restart"),
             attempt(TaskState::TaskFinished, "command exited with status 0"),
             Attempt::default(),
         ];

@@ -167,7 +167,7 @@ impl Fault {
             Fault::DripFollower(..) => "slow drip to a follower",
             Fault::FullDisk(_) => "disk full",
             Fault::FewFiles(_) => "leader out of file handles",
-            Fault::DamagedFollower(_) => "follower's files damaged",
+            Fault::DamagedFollower(_) => "follower's files corrupted",
             Fault::ClockJump(..) => "wall clock jumps",
             Fault::RollingRestart => "rolling restart",
             Fault::FullRestart => "all masters kill -9",

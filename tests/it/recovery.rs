@@ -206,7 +206,7 @@ async fn a_backup_from_a_standby_bootstraps_a_new_cluster() -> anyhow::Result<()
         assert_eq!(verified[same], taken[same], "{same}");
     }
     assert_eq!((&verified["tasks"], &verified["agents"]), (&1.into(), &1.into()), "{verified}");
-    assert!(!folder.path().join("backup.partial").exists());
+    assert!(!file.with_extension("partial").exists());
 
     // A corrupt backup is detected, and no cluster is bootstrapped from it.
     let good = fs::read(&file)?;

@@ -266,7 +266,7 @@ pub(crate) async fn commands(cx: &mut Context) -> anyhow::Result<()> {
         framework.decline_all(0.0).await?;
         let offer = framework.offer().await?;
         let tasks = vec![
-            with("other", by("nobody", "test \"$(id -un)\" = nobody && touch own")),
+            with("other", by("nobody", "test \"$(id -un)\" = \"nobody\" && touch own")),
             with("stranger", by("no-such-user", "true")),
         ];
         framework.launch_on(&offer, tasks).await?;

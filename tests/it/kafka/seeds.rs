@@ -153,7 +153,7 @@ fn tell(line: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn topic_and_table_have_each_record_once_whoever_is_killed() -> anyhow::Result<()> {
+async fn topic_and_table_have_each_record_once_despite_kills() -> anyhow::Result<()> {
     let folder = tempfile::tempdir()?;
     let mut test = jobs::cluster().await?;
     let (Some(apache), Some(database)) = (Apache::start(), Postgres::start().await) else { return Ok(()) };

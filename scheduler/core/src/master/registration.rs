@@ -398,7 +398,7 @@ impl Master {
                 self.drop_undelivered(&key, id.clone(), Reason::AgentDraining, text);
             }
             Some(_) if self.registry.is_overfull(id) => {
-                let text = "the agent came back with less than it had";
+                let text = "the agent re-registered with fewer resources";
                 self.drop_undelivered(&key, id.clone(), Reason::ResourcesUnknown, text);
             }
             Some(_) if mutant!("launch-not-repeated") => {}
@@ -437,7 +437,7 @@ impl Master {
             return;
         }
         let agent = Some(record.agent_id().to_proto());
-        let mut status = self.verdict(key, agent, state, Reason::AgentReregistered, "agent is back");
+        let mut status = self.verdict(key, agent, state, Reason::AgentReregistered, "agent re-registered");
         // Copy health, check and container status from the last status with this state.
         let known = record.task.iter().flat_map(|task| &task.statuses).rfind(|one| one.state() == state);
         if let Some(known) = known {

@@ -66,7 +66,7 @@ pub(super) fn after(driver: &DriverRecord, end: End, message: &str, now_ms: u64)
             decide(DriverState::DriverKilled, "killed on request".to_owned())
         }
         End::Task(_) if driver.replace.is_some() => {
-            decide(DriverState::DriverQueued, "ended on request, to be followed by another run".to_owned())
+            decide(DriverState::DriverQueued, "stopped on request, for a restart".to_owned())
         }
         End::Task(TaskState::TaskFinished) if policy != Policy::Always => {
             decide(DriverState::DriverFinished, message.to_owned())
@@ -92,7 +92,7 @@ pub(super) fn after(driver: &DriverRecord, end: End, message: &str, now_ms: u64)
                 return decide(DriverState::DriverQueued, message.to_owned());
             }
             if state == TaskState::TaskFailed && is_hopeless(driver, message, now_ms) {
-                let message = format!("twice in a row, and no launch mends it: {message}");
+                let message = format!("non-retryable exit code twice in a row: {message}");
                 return Decision { counted: true, ..decide(DriverState::DriverFailed, message) };
             }
             if !lost && is_exhausted(driver, &supervise, now_ms) {

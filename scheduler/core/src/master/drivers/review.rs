@@ -133,7 +133,7 @@ impl Supervisor {
 
     fn lease_is_over(&mut self, cx: &mut Context<'_>, driver: &DriverRecord) {
         let agent_connected = has_agent(cx.registry, driver);
-        let why = if agent_connected { "it did not renew its lease" } else { "its agent is silent" };
+        let why = if agent_connected { "it did not renew its lease" } else { "its agent is disconnected" };
         let decision = policy::after(driver, End::Lease { agent_connected }, why, cx.now.cluster_ms);
         let ended = decision.state != DriverState::DriverUnreachable;
         self.observe(cx, driver, decision, ended.then_some(TaskState::TaskUnreachable));

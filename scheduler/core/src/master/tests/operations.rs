@@ -214,7 +214,7 @@ fn an_invalid_operation_fails_alone_with_a_reason() {
         ("unreserve.resources", unreserve(resources("cpus:1"))),
         ("not reserved", create(vec![unreserved])),
         ("not RW", create(vec![read_only])),
-        ("no volume", destroy(reserved("disk:1", &["web"]))),
+        ("not a volume", destroy(reserved("disk:1", &["web"]))),
         ("more than", destroy(vec![volume(10, "web", "none")])),
         ("resource provider", operation(Kind::CreateDisk)),
         ("resource provider", operation(Kind::DestroyDisk)),
