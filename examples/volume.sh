@@ -1,39 +1,40 @@
 #!/usr/bin/env bash
-# Reserves disk, makes a volume of it and has a task write into it, in one ACCEPT; acknowledges what became of the operations; then
-# takes volume and reservation back and leaves. Speaks the v1 API with curl and jq alone: bash examples/volume.sh, with TEPUI_MASTERS set
-# as `tepui local` prints it, or bash examples/volume.sh HOST:PORT
+# Uses the v1 scheduler API with only curl and jq. One ACCEPT reserves disk, creates a persistent volume and launches a
+# task that writes to it. The script then acknowledges the operation statuses, destroys the volume and unreserves.
+# Usage: bash examples/volume.sh [HOST:PORT]    (default: TEPUI_MASTERS, as `tepui local` prints it)
 set -euo pipefail
 masters=${1:-${TEPUI_MASTERS:-127.0.0.1:5050}}
 stream=
-folder=$(mktemp -d)
-trap '[ -z "$stream" ] || kill "$stream" 2>/dev/null || true; rm -rf "$folder"' EXIT
+directory=$(mktemp -d)
+trap '[ -z "$stream" ] || kill "$stream" 2>/dev/null || true; rm -rf "$directory"' EXIT
 
 json=(-sS -H 'Content-Type: application/json')
 master=
-for one in ${masters//,/ }; do  # whoever leads, says the first that knows
+for one in ${masters//,/ }; do  # ask each master for the leader until one knows it
   master=$(curl -s -o /dev/null -w '%{redirect_url}' "http://$one/redirect") && [ -n "$master" ] && break || master=
 done
 [ -n "$master" ] || { echo "no master at $masters knows who leads; set TEPUI_MASTERS to what \`tepui local\` printed" >&2; exit 1; }
 master=${master%/}
-curl "${json[@]}" -N -D "$folder/head" -o "$folder/stream" "$master/api/v1/scheduler" -d '{
+curl "${json[@]}" -N -D "$directory/head" -o "$directory/stream" "$master/api/v1/scheduler" -d '{
   "type": "SUBSCRIBE", "subscribe": {"framework_info": {
     "user": "nobody", "name": "volume", "roles": ["web"], "failover_timeout": 60,
     "capabilities": [{"type": "MULTI_ROLE"}, {"type": "RESERVATION_REFINEMENT"}]}}}' &
 stream=$!
 
-# The first event for which a jq expression holds, of all that came so far or come within a minute. Each record is one line of JSON, with the length of the next behind it.
+# Prints the first event that matches a jq expression, waiting up to a minute. Each RecordIO record is one line of JSON,
+# followed by the length of the next record.
 event() {
   for _ in $(seq 600); do
-    found=$(sed 's/}[0-9]*$/}/' "$folder/stream" 2>/dev/null | grep '^{' | jq -c "select($1)" 2>/dev/null | head -1) || true
+    found=$(sed 's/}[0-9]*$/}/' "$directory/stream" 2>/dev/null | grep '^{' | jq -c "select($1)" 2>/dev/null | head -1) || true
     [ -n "$found" ] && echo "$found" && return
     read -r -t 0.1 < <(:) || true
   done
   echo "no event with $1" >&2; return 1
 }
 call() {
-  local id=$(sed -n 's/^mesos-stream-id: *//Ip' "$folder/head" | tr -d '\r')
-  curl "${json[@]}" -H "Mesos-Stream-Id: $id" -D "$folder/answer" "$master/api/v1/scheduler" -d "$(jq -c --arg id "$framework" '.framework_id.value = $id' <<<"$1")"
-  grep -E '^(HTTP|tepui-warning)' "$folder/answer"
+  local id=$(sed -n 's/^mesos-stream-id: *//Ip' "$directory/head" | tr -d '\r')
+  curl "${json[@]}" -H "Mesos-Stream-Id: $id" -D "$directory/response" "$master/api/v1/scheduler" -d "$(jq -c --arg id "$framework" '.framework_id.value = $id' <<<"$1")"
+  grep -E '^(HTTP|tepui-warning)' "$directory/response"
 }
 
 framework=$(event '.type == "SUBSCRIBED"' | jq -r .subscribed.framework_id.value)
@@ -54,7 +55,7 @@ call "$(jq -n --argjson offer "$offer" --argjson reserved "$reserved" --argjson 
 for operation in reserve create; do
   status=$(event ".update_operation_status.status.operation_id.value == \"$operation\"" | jq -c .update_operation_status.status)
   echo "$operation: $(jq -r .state <<<"$status")"
-  # Until this is said, the status comes again, from whichever master leads.
+  # The leader resends the status until it is acknowledged.
   call "$(jq -c '{type: "ACKNOWLEDGE_OPERATION_STATUS", acknowledge_operation_status: {agent_id, operation_id, uuid: .uuid.value}}' <<<"$status")"
 done
 for state in STARTING RUNNING FINISHED; do
