@@ -12,8 +12,9 @@ use axum::body::Body;
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use futures::StreamExt;
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use crate::priority;
@@ -107,7 +108,7 @@ struct Pieces {
     packed: Vec<u8>,
     /// Whether any chunk has been sent.
     begun: bool,
-    reader: mpsc::Sender<io::Result<Bytes>>,
+    reader: mpsc::Sender<Bytes>,
     turns: Arc<Semaphore>,
     turn: Option<OwnedSemaphorePermit>,
     stop: CancellationToken,
@@ -131,7 +132,7 @@ impl Pieces {
             tokio::select! {
                 biased;
                 () = self.stop.cancelled() => Err(gone()),
-                sent = tokio::time::timeout(PATIENCE, self.reader.send(Ok(piece))) => match sent {
+                sent = tokio::time::timeout(PATIENCE, self.reader.send(piece)) => match sent {
                     Ok(sent) => sent.map_err(|_| gone()),
                     Err(_) => Err(io::Error::from(io::ErrorKind::TimedOut)),
                 },
@@ -190,7 +191,8 @@ impl Flows {
     {
         let place = Arc::clone(&self.places).try_acquire_owned().ok()?;
         let (reader, pieces) = mpsc::channel(AHEAD);
-        let failed = reader.clone();
+        // Separate from the chunks, whose queue may be full when the writer fails.
+        let (report, outcome) = oneshot::channel();
         let mut out = Pieces {
             packed: Vec::new(),
             begun: false,
@@ -208,11 +210,11 @@ impl Flows {
                 write(&mut sink)?;
                 sink.finish()
             });
-            if let Err(error) = written {
+            if let Err(error) = &written {
                 tracing::debug!(%error, "response aborted before it was fully sent");
-                // The client may have disconnected already.
-                drop(failed.try_send(Err(error)));
             }
+            // The client may have disconnected already.
+            drop(report.send(written));
             drop(place);
         });
         if let Err(error) = writer {
@@ -220,7 +222,9 @@ impl Flows {
             return None;
         }
         let pieces = futures::stream::unfold(pieces, async |mut pieces| Some((pieces.recv().await?, pieces)));
-        Some(Body::from_stream(pieces))
+        let failure = futures::stream::once(outcome)
+            .filter_map(async |outcome| outcome.unwrap_or_else(|_| Err(gone())).err().map(Err));
+        Some(Body::from_stream(pieces.map(Ok).chain(failure)))
     }
 }
 
@@ -229,7 +233,6 @@ mod tests {
     use std::io::Read;
 
     use flate2::read::GzDecoder;
-    use futures::StreamExt;
     use http_body_util::BodyExt;
 
     use super::*;
@@ -282,6 +285,24 @@ mod tests {
             Err(io::Error::other("no more"))
         };
         assert!(flows(1).open(false, fails).unwrap().collect().await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_failure_is_reported_although_the_queue_is_full() {
+        let flows = flows(1);
+        let fills_and_fails = |sink: &mut Sink| {
+            (0..AHEAD).try_for_each(|_| sink.write_all(&vec![0; PIECE]))?;
+            Err(io::Error::other("no more"))
+        };
+        let unread = flows.open(false, fills_and_fails).unwrap();
+        drop(flows.places.acquire().await);
+        assert!(unread.collect().await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_panic_of_the_writer_ends_the_body_with_an_error() {
+        let body = flows(1).open(false, |_| panic!("injected")).unwrap();
+        assert!(body.collect().await.is_err());
     }
 
     #[tokio::test]
