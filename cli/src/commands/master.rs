@@ -109,7 +109,8 @@ struct TimerArgs {
     /// Minimum time that an already disconnected framework has to resubscribe after a leader change [default: 10secs].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     framework_disconnected_grace: Option<Duration>,
-    /// Lease duration of supervised drivers that do not specify one [default: 10secs].
+    /// Lease duration of supervised drivers submitted through the API without one, at least 100ms; `tepui submit`
+    /// always sets its own [default: 10secs].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     driver_lease: Option<Duration>,
     /// How long task states reported by agents are batched before they are committed to the Raft log [default: 100ms].

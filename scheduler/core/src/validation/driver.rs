@@ -21,7 +21,7 @@ const MAX_SPAN_MS: u64 = 365 * 24 * 3600 * 1000;
 const MAX_RESTARTS: u32 = 1000;
 
 /// Minimum lease duration, in milliseconds. A lease of 0 disables leases.
-const MIN_LEASE_MS: u64 = 100;
+pub(crate) const MIN_LEASE_MS: u64 = 100;
 
 const DEFAULT_RESTARTS: u32 = 10;
 const DEFAULT_WITHIN_MS: u64 = 60_000;

@@ -21,6 +21,7 @@ use std::fmt;
 
 pub use agents::{AGENT_CALLS_TOGETHER, AGENT_LINK_FORMAT, agent_call};
 pub use calls::call;
+pub(crate) use driver::MIN_LEASE_MS;
 pub use driver::driver;
 pub use framework::{CheckedFramework, framework, roles};
 pub use group::{GroupContext, group};

@@ -12,11 +12,17 @@ use crate::registry::{
     CasResult, DriverRecord, KillDriver, Operation, Outcome, Refusal, Registry, ReplaceDriver, StateCas,
     SubmitDriver,
 };
-use crate::validation;
+use crate::validation::{self, MIN_LEASE_MS, Rejection};
+
+/// Validates a spec, with the configured lease as its default.
+fn validate(cx: &Context<'_>, mut spec: operator::DriverSpec) -> Result<operator::DriverSpec, Rejection> {
+    spec.lease_ms.get_or_insert(cx.config.driver_lease_ms.max(MIN_LEASE_MS));
+    validation::driver(spec)
+}
 
 impl Supervisor {
     pub(crate) fn submit(&mut self, cx: &mut Context<'_>, request: RequestId, spec: operator::DriverSpec) {
-        match validation::driver(spec) {
+        match validate(cx, spec) {
             Ok(spec) => {
                 let tag = Tag::Submit { request, name: spec.name().to_owned() };
                 let operation = Operation::SubmitDriver(SubmitDriver { spec: Some(spec) });
@@ -95,7 +101,7 @@ impl Supervisor {
     }
 
     pub(crate) fn update(&mut self, cx: &mut Context<'_>, request: RequestId, call: call::UpdateDriver) {
-        match validation::driver(call.spec.unwrap_or_default()) {
+        match validate(cx, call.spec.unwrap_or_default()) {
             Ok(spec) => {
                 let name = spec.name().to_owned();
                 let replace = ReplaceDriver { name, spec: Some(spec), grace_ms: call.grace_ms };

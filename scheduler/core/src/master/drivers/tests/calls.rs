@@ -1,6 +1,7 @@
 //! Tests of the supervisor API: submission, updates, tokens and fencing.
 
 use super::*;
+use crate::master::Config;
 
 fn rejected(reply: Option<Reply>) -> (u16, String) {
     match reply {
@@ -19,6 +20,23 @@ fn submitting_is_idempotent() {
     let (status, reason) = rejected(story.harness.operator(other, None));
     assert_eq!(status, 409);
     assert!(reason.contains("'d'"), "{reason}");
+}
+
+#[test]
+fn a_spec_without_a_lease_gets_the_configured_one() {
+    let lease_ms = |configured, specified| {
+        let harness = Harness::with(Config { driver_lease_ms: configured, ..Config::default() });
+        let mut story = Story { harness, updates: 0 };
+        story.submit(DriverSpec { lease_ms: specified, ..under(Policy::OnFailure) });
+        let submitted = story.driver().spec.unwrap().lease_ms();
+        story.replace(Some(DriverSpec { lease_ms: specified, ..under(Policy::Always) }));
+        assert_eq!(story.driver().spec.unwrap().lease_ms(), submitted, "after an update");
+        submitted
+    };
+    assert_eq!(lease_ms(3_000, None), 3_000);
+    assert_eq!(lease_ms(3_000, Some(0)), 0);
+    assert_eq!(lease_ms(3_000, Some(700)), 700);
+    assert_eq!(lease_ms(1, None), 100, "the minimum");
 }
 
 #[test]
