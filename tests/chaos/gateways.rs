@@ -1,7 +1,7 @@
 //! In-process TCP proxies ("gateways") that inject network faults without root privileges.
 //!
 //! Each server is advertised under the address of its proxy, which forwards bytes subject to the faults configured for
-//! the link. The origin of a connection is looked up in `/proc`, so the proxy does not need to parse the traffic.
+//! the link. The origin of a connection is looked up in the kernel, so the proxy does not need to parse the traffic.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::network::{Site, Trouble, Weather};
+use super::origin;
 
 /// Work directories of all servers, used to identify the origin of a connection. Any other origin counts as a client.
 type Folders = Arc<Vec<(Site, String)>>;
@@ -136,7 +137,7 @@ async fn connect(
     weather: watch::Receiver<Weather>,
 ) {
     let (Ok(peer), Ok(gateway)) = (stream.peer_addr(), stream.local_addr()) else { return };
-    let found = tokio::task::spawn_blocking(move || owner(peer.port(), gateway.port(), &folders)).await;
+    let found = tokio::task::spawn_blocking(move || origin::find(peer, gateway, &folders)).await;
     let Ok(from) = found else { return };
     let (there, back) = ((from, to), (to, from));
     let is = |weather: &Weather, trouble| [there, back].iter().any(|way| weather.get(way) == Some(&trouble));
@@ -241,44 +242,6 @@ async fn drip(
     to.write_all(rest).await
 }
 
-/// Returns the site that owns the connection from port `local` to port `remote`.
-fn owner(local: u16, remote: u16, folders: &[(Site, String)]) -> Site {
-    find_owner(local, remote, folders).unwrap_or(Site::Clients)
-}
-
-/// Finds a connection's inode in the text of `/proc/net/tcp`. The local port alone does not identify it: connections to
-/// other servers may share it, as may closed ones, whose inode is 0.
-fn socket_inode(table: &str, local: u16, remote: u16) -> Option<String> {
-    let port = |address: &str| u16::from_str_radix(address.rsplit_once(':')?.1, 16).ok();
-    table.lines().skip(1).find_map(|line| {
-        let mut columns = line.split_whitespace().skip(1);
-        let ports = (port(columns.next()?)?, port(columns.next()?)?);
-        let inode = columns.nth(6)?;
-        (ports == (local, remote) && inode != "0").then(|| inode.to_owned())
-    })
-}
-
-fn find_owner(local: u16, remote: u16, folders: &[(Site, String)]) -> Option<Site> {
-    // The kernel generates the table page by page and may skip a row if other rows change concurrently.
-    const SCANS: usize = 3;
-    let scan = |_| socket_inode(&std::fs::read_to_string("/proc/net/tcp").ok()?, local, remote);
-    let inode = (0..SCANS).find_map(scan)?;
-    let wanted = format!("socket:[{inode}]");
-    let has = |process: &str| {
-        let descriptors = std::fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten();
-        let mut targets = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
-        targets.any(|target| target.as_os_str() == wanted.as_str())
-    };
-    if has("self") {
-        return Some(Site::Clients);
-    }
-    let variable = tepui::cluster::NODE_VARIABLE;
-    folders.iter().find_map(|(site, folder)| {
-        let pids = tepui::cluster::find_processes(&[(variable, Path::new(folder))]);
-        pids.into_iter().any(|pid| has(&pid.to_string())).then_some(*site)
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -360,37 +323,5 @@ mod tests {
             }
             assert!(std::time::Instant::now() < until, "the connection was never closed");
         }
-    }
-
-    #[test]
-    fn an_unknown_origin_is_a_client() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let server = listener.local_addr().unwrap();
-        let client = std::net::TcpStream::connect(server).unwrap();
-        let (local, remote) = (client.local_addr().unwrap().port(), server.port());
-        let strangers = [(Site::Agent(0), "/nobody/has/this/folder".to_owned())];
-        assert_eq!(find_owner(local, remote, &strangers), Some(Site::Clients));
-        assert_eq!(owner(local, 0, &strangers), Site::Clients);
-    }
-
-    #[test]
-    fn connections_that_share_a_local_port_are_distinguished() {
-        let row = |remote, inode| {
-            format!(
-                "0: 0100007F:8000 0100007F:{remote} 01 0:0 00:0 0 0 0 {inode} 1
-"
-            )
-        };
-        let table = [
-            "header
-"
-            .to_owned(),
-            row("9000", 0),
-            row("9001", 11),
-            row("9000", 12),
-        ]
-        .concat();
-        assert_eq!(socket_inode(&table, 0x8000, 0x9000).as_deref(), Some("12"));
-        assert_eq!(socket_inode(&table, 0x8000, 0x9002), None);
     }
 }

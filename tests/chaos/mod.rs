@@ -31,6 +31,7 @@ mod members;
 mod mind;
 mod namespaces;
 pub(crate) mod network;
+mod origin;
 mod report;
 mod run;
 mod stream;
