@@ -149,8 +149,7 @@ pub(crate) async fn reuse(cx: &mut Context) -> anyhow::Result<()> {
 
 /// Returns an agent's offered CPUs, summed over all outstanding offers.
 fn free(framework: &Framework, agent: &str) -> f64 {
-    let offers = framework.offers.iter().filter(|offer| offer.agent_id.named() == agent);
-    offers.map(|offer| amount(&offer.resources, "cpus")).sum()
+    messages::total_cpus(framework.offers.iter().filter(|offer| offer.agent_id.named() == agent))
 }
 
 pub(crate) async fn invalid(cx: &mut Context) -> anyhow::Result<()> {

@@ -9,7 +9,7 @@ use tepui_proto::v1::{self, TaskState};
 use crate::conformance::Context;
 use crate::conformance::context::{AGENT, QUIET};
 use crate::conformance::wire::messages::{
-    Named, able, amount, grace, info, kill, lasting, shutdown, sleeper, task,
+    Named, able, grace, info, kill, lasting, shutdown, sleeper, task, total_cpus,
 };
 
 /// Returns a task that records SIGTERM in a file and then runs the shell command `then`.
@@ -128,8 +128,7 @@ pub(crate) async fn killed_on_the_way(cx: &mut Context) -> anyhow::Result<()> {
     framework
         .wait("the whole agent on offer", |this| {
             let of_it = this.offers.iter().filter(|one| one.agent_id == agent);
-            let cpus: f64 = of_it.map(|one| amount(&one.resources, "cpus")).sum();
-            ((cpus - AGENT.0).abs() < 1e-9).then_some(())
+            (total_cpus(of_it) == AGENT.0).then_some(())
         })
         .await
 }

@@ -12,7 +12,9 @@ use super::c_containers::default_executor;
 use super::c_executors::group;
 use crate::conformance::Context;
 use crate::conformance::context::{AGENT, QUIET};
-use crate::conformance::wire::messages::{Named, accept, amount, info, lasting, shell, sized, sleeper, task};
+use crate::conformance::wire::messages::{
+    Named, accept, amount, info, lasting, shell, sized, sleeper, task, total_cpus,
+};
 
 pub(crate) async fn running(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(lasting("runner")).await?;
@@ -133,12 +135,7 @@ pub(crate) async fn unacknowledged_end(cx: &mut Context) -> anyhow::Result<()> {
     // The task has already exited, so its resources are offered although not even TASK_STARTING is acknowledged.
     framework
         .wait("the whole agent", |this| {
-            let free: f64 = this
-                .offers
-                .iter()
-                .filter(|offer| offer.agent_id.named() == agent)
-                .map(|offer| amount(&offer.resources, "cpus"))
-                .sum();
+            let free = total_cpus(this.offers.iter().filter(|offer| offer.agent_id.named() == agent));
             (free == AGENT.0).then_some(())
         })
         .await?;
@@ -264,7 +261,7 @@ pub(crate) async fn commands(cx: &mut Context) -> anyhow::Result<()> {
     if nix::unistd::Uid::effective().is_root() {
         let by = |user: &str, line: &str| v1::CommandInfo { user: Some(user.to_owned()), ..shell(line) };
         framework.decline_all(0.0).await?;
-        let offer = framework.offer().await?;
+        let offer = framework.offer_with_cpus(0.2).await?;
         let tasks = vec![
             with("other", by("nobody", "test \"$(id -un)\" = \"nobody\" && touch own")),
             with("stranger", by("no-such-user", "true")),

@@ -10,7 +10,7 @@ use super::f_partitions::active_agents;
 use crate::conformance::Context;
 use crate::conformance::wire::Framework;
 use crate::conformance::wire::executor::{Executor, agent_of};
-use crate::conformance::wire::messages::{Named, amount, lasting, sleeper, task};
+use crate::conformance::wire::messages::{Named, amount, lasting, sleeper, task, total_cpus};
 
 pub(crate) async fn recovery(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(lasting("recovers")).await?;
@@ -102,9 +102,8 @@ pub(crate) async fn reconfigured(cx: &mut Context) -> anyhow::Result<()> {
     cx.eventually("more resources", async || offered(&cx.total(&agent).await.ok()?).then_some(())).await?;
     framework
         .wait("an offer of the added CPUs", |this| {
-            let free = |offer: &v1::Offer| amount(&offer.resources, "cpus");
-            let all = this.offers.iter().filter(|offer| offer.agent_id.named() == agent).map(free);
-            (all.sum::<f64>() > cpus).then_some(())
+            let all = this.offers.iter().filter(|offer| offer.agent_id.named() == agent);
+            (total_cpus(all) > cpus).then_some(())
         })
         .await?;
     anyhow::ensure!(

@@ -12,7 +12,7 @@ use super::g_failover::kill_leader;
 use crate::conformance::Context;
 use crate::conformance::context::{AGENT, QUIET};
 use crate::conformance::wire::Framework;
-use crate::conformance::wire::messages::{amount, in_roles, info, lasting, scalar};
+use crate::conformance::wire::messages::{in_roles, info, lasting, scalar, total_cpus};
 
 /// Sets weights and expects success.
 pub(in crate::conformance) async fn set_weights(cx: &Context, weights: &[(&str, f64)]) -> anyhow::Result<()> {
@@ -67,7 +67,7 @@ pub(super) async fn offered(framework: &mut Framework) -> anyhow::Result<f64> {
     let gone = framework.rescinded();
     let lives =
         |offer: &&v1::Offer| !gone.iter().any(|id| offer.id.as_ref().is_some_and(|own| own.value() == id));
-    Ok(framework.offers.iter().filter(lives).map(|offer| amount(&offer.resources, "cpus")).sum())
+    Ok(total_cpus(framework.offers.iter().filter(lives)))
 }
 
 pub(crate) async fn quota(cx: &mut Context) -> anyhow::Result<()> {
@@ -120,10 +120,8 @@ async fn guarantees_and_limits(cx: &Context) -> anyhow::Result<()> {
     let got = offered(&mut dev).await?;
     anyhow::ensure!(got == 1.0, "{got} CPUs are offered with a limit of 1");
     set_quota(cx, vec![config("dev", &[], &[])]).await?;
-    dev.wait("more CPUs after the limit was removed", |this| {
-        (this.offers.iter().map(|offer| amount(&offer.resources, "cpus")).sum::<f64>() > 1.0).then_some(())
-    })
-    .await?;
+    dev.wait("more CPUs after the limit was removed", |this| (total_cpus(&this.offers) > 1.0).then_some(()))
+        .await?;
     dev.tear_down().await
 }
 

@@ -333,7 +333,8 @@ impl Framework {
             })
             .collect();
         let others: Vec<&str> = self.heard.iter().map(|event| event.r#type().as_str_name()).collect();
-        format!("updates {updates:?}, {} offers, {others:?}", self.offers.len())
+        let cpus: Vec<f64> = self.offers.iter().map(|offer| amount(&offer.resources, "cpus")).collect();
+        format!("updates {updates:?}, offers of {cpus:?} CPUs, {others:?}")
     }
 }
 

@@ -73,6 +73,13 @@ pub(crate) fn amount(resources: &[v1::Resource], name: &str) -> f64 {
     named.filter_map(|one| one.scalar.as_ref()?.value).sum()
 }
 
+/// Returns the CPUs of several offers together, rounded to Mesos' three decimal places. Otherwise the sum would depend
+/// on how timing has split the resources into offers.
+pub(crate) fn total_cpus<'a>(offers: impl IntoIterator<Item = &'a v1::Offer>) -> f64 {
+    let sum: f64 = offers.into_iter().map(|offer| amount(&offer.resources, "cpus")).sum();
+    (sum * 1000.0).round() / 1000.0
+}
+
 pub(crate) fn filters(seconds: f64) -> v1::Filters {
     v1::Filters { refuse_seconds: Some(seconds) }
 }
@@ -221,3 +228,16 @@ macro_rules! named {
     };
 }
 named!(TaskId, AgentId, FrameworkId, OfferId, ExecutorId);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_parts_of_an_agent_add_up_to_exactly_its_cpus() {
+        let parts = [0.85, 0.1, 0.35, 0.2, 0.25, 0.25];
+        assert!(parts.iter().sum::<f64>() < 2.0);
+        let offer = |cpus| v1::Offer { resources: vec![scalar("cpus", cpus)], ..Default::default() };
+        assert_eq!(total_cpus(&parts.map(offer)), 2.0);
+    }
+}
