@@ -134,7 +134,19 @@ impl Probe {
         Ok(probe)
     }
 
-    async fn observe(&self, interface: &mut Interface) -> anyhow::Result<()> {
+    /// Observes the cluster twice, because some keys appear only while the framework holds an offer, and others only
+    /// while its decline filter keeps resources free.
+    async fn observe(&mut self, interface: &mut Interface) -> anyhow::Result<()> {
+        let framework = self.framework.as_mut().context("no framework")?;
+        let handle = framework.handle.clone();
+        handle.revive(Vec::new()).await?;
+        let offer = framework.offer().await?;
+        self.observe_once(interface).await?;
+        handle.decline(offer.id.into_iter().collect(), Some(3_600.0)).await?;
+        self.observe_once(interface).await
+    }
+
+    async fn observe_once(&self, interface: &mut Interface) -> anyhow::Result<()> {
         let cluster = &self.test.cluster;
         let (_, receiver) = eventually("a receiver", || async { doors(&self.job).pop() }).await?;
         for (server, address, routes) in [
@@ -233,7 +245,7 @@ static UNUSED_PORT: std::sync::LazyLock<u16> = std::sync::LazyLock::new(tepui_te
 #[tokio::test(flavor = "multi_thread")]
 async fn released_routes_keys_metrics_and_exit_codes_are_served() -> anyhow::Result<()> {
     let (released, mut interface) = (Interface::released(FIXTURE)?, Interface::default());
-    let probe = Box::pin(Probe::start(TEPUI, &mut interface)).await?;
+    let mut probe = Box::pin(Probe::start(TEPUI, &mut interface)).await?;
     let deadline = Instant::now() + PATIENCE;
     // Some keys appear only once a status update is committed or a sample is taken.
     loop {
@@ -250,7 +262,7 @@ async fn released_routes_keys_metrics_and_exit_codes_are_served() -> anyhow::Res
 #[ignore = "writes a fixture into the source tree"]
 async fn record() -> anyhow::Result<()> {
     let mut interface = Interface::default();
-    let probe = Box::pin(Probe::start(&previous_build(), &mut interface)).await?;
+    let mut probe = Box::pin(Probe::start(&previous_build(), &mut interface)).await?;
     Box::pin(probe.observe(&mut interface)).await?;
     interface.record(FIXTURE)
 }
