@@ -147,10 +147,7 @@ mod tests {
         }
         let error = |text| Isolation::limits_of(text).unwrap_err().to_string();
         assert!(error("cgroups/cpu,magic").contains("'magic'"));
-        assert!(
-            error("cgroups/cpu,posix/mem").contains("both")
-                || error("cgroups/cpu,posix/mem").contains("same")
-        );
+        assert!(error("cgroups/cpu,posix/mem").contains("mixes cgroups, posix or auto"));
     }
 
     #[test]

@@ -16,7 +16,8 @@ use crate::leadership::Gate;
 use crate::membership::answering;
 use crate::types::{Metrics, Raft};
 
-/// Maximum lag of a successor. This many entries can be sent and synced well within the transfer timeout.
+/// A leader with a slow or nearly full disk starts a transfer only if a voter lags by at most this many entries, which
+/// can be sent and synced well within the transfer timeout.
 const IN_STEP: u64 = 1_000;
 /// Time the successor gets before the others hold an election, in multiples of `fresh` (two election timeouts).
 const OFFICE: u32 = 2;

@@ -72,7 +72,7 @@ pub enum ServerError {
          or `tepui raft restore`"
     )]
     Damaged(OpenError),
-    #[error("failed to join the cluster: {0}")]
+    #[error("--join: {0}")]
     Join(#[from] JoinError),
     #[error("failed to bootstrap the cluster: {0}")]
     Bootstrap(#[from] BootstrapError),
