@@ -1,0 +1,64 @@
+//! Repository rules that a linter cannot express. `CONTRIBUTING.md` explains them.
+
+mod language;
+mod manual;
+mod packages;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// Maximum length of a source file, tests included.
+const MAX_LINES: usize = 600;
+
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the tests package is in the workspace")
+}
+
+/// Reads a file, given relative to the workspace root.
+fn read(path: impl AsRef<Path>) -> String {
+    let path = root().join(path);
+    fs::read_to_string(&path).unwrap_or_else(|error| panic!("cannot read {}: {error}", path.display()))
+}
+
+/// Returns the relative path and the text of every file with this extension, except build output and hidden
+/// directories.
+fn files(extension: &str) -> Vec<(PathBuf, String)> {
+    let (mut pending, mut found) = (vec![PathBuf::new()], Vec::new());
+    while let Some(directory) = pending.pop() {
+        for entry in fs::read_dir(root().join(&directory)).expect("list a directory") {
+            let name = entry.expect("read a directory entry").file_name();
+            let path = directory.join(&name);
+            if root().join(&path).is_dir() {
+                if name != "target" && !name.to_string_lossy().starts_with('.') {
+                    pending.push(path);
+                }
+            } else if path.extension().is_some_and(|actual| actual == extension) {
+                let text = read(&path);
+                found.push((path, text));
+            }
+        }
+    }
+    assert!(found.len() >= 10, "found only {} .{extension} files", found.len());
+    found.sort();
+    found
+}
+
+#[test]
+fn no_file_is_too_long() {
+    let long: Vec<String> = files("rs")
+        .iter()
+        .filter(|(_, text)| text.lines().count() > MAX_LINES)
+        .map(|(path, text)| format!("{}: {} lines", path.display(), text.lines().count()))
+        .collect();
+    assert!(long.is_empty(), "files over {MAX_LINES} lines:\n{}", long.join("\n"));
+}
+
+#[test]
+fn every_file_starts_with_a_module_doc() {
+    let undocumented: Vec<String> = files("rs")
+        .iter()
+        .filter(|(_, text)| !text.trim_start().starts_with("//!"))
+        .map(|(path, _)| path.display().to_string())
+        .collect();
+    assert!(undocumented.is_empty(), "files without a `//!` comment:\n{}", undocumented.join("\n"));
+}

@@ -1,0 +1,113 @@
+//! Rules for packages: allowed dependencies, the features that benchmarks link, and the Debian package's files.
+
+use std::collections::BTreeSet;
+
+use crate::{read, root};
+
+/// Returns the names under `[dependencies]` in a package's manifest.
+fn dependencies(manifest: &str) -> BTreeSet<String> {
+    let manifest: toml::Table = read(manifest).parse().expect("parse a manifest");
+    manifest["dependencies"].as_table().expect("a table of dependencies").keys().cloned().collect()
+}
+
+fn assert_never(manifest: &str, forbidden: &[&str]) {
+    let found = dependencies(manifest);
+    assert!(!found.is_empty(), "{manifest} has no dependencies: the check cannot work");
+    for name in forbidden {
+        assert!(!found.contains(*name), "{manifest} must not depend on {name}");
+    }
+}
+
+#[test]
+fn packages_depend_only_on_what_they_may() {
+    let io_crates = [
+        "tokio",
+        "axum",
+        "openraft",
+        "rand",
+        "reqwest",
+        "redb",
+        "hyper",
+        "uuid",
+        "nix",
+        "tracing",
+        "serde_json",
+    ];
+    let servers =
+        ["tepui-scheduler", "tepui-scheduler-core", "tepui-agent", "tepui-agent-core", "tepui-raft-store"];
+    for core in ["scheduler/core/Cargo.toml", "agent/core/Cargo.toml"] {
+        assert_never(core, &io_crates);
+        assert_never(core, &["tepui-raft-store", "tepui-sdk", "tepui-scheduler", "tepui-agent"]);
+    }
+    assert_never("scheduler/core/Cargo.toml", &["tepui-agent-core"]);
+    assert_never("agent/core/Cargo.toml", &["tepui-scheduler-core"]);
+    assert_never("proto/Cargo.toml", &["tokio", "axum", "reqwest"]);
+    assert_never("proto/Cargo.toml", &servers);
+    assert_never("proto/Cargo.toml", &["tepui-sdk", "tepui-streaming"]);
+    assert_never(
+        "raft-store/Cargo.toml",
+        &["tepui-proto", "tepui-scheduler", "tepui-scheduler-core", "tepui-sdk"],
+    );
+    assert_never(
+        "scheduler/Cargo.toml",
+        &["tepui-agent", "tepui-agent-core", "tepui-sdk", "openraft", "redb"],
+    );
+    assert_never(
+        "agent/Cargo.toml",
+        &["tepui-scheduler", "tepui-scheduler-core", "tepui-raft-store", "tepui-sdk"],
+    );
+    assert_never("framework-sdk/Cargo.toml", &servers);
+    assert_never("framework-sdk/streaming/Cargo.toml", &servers);
+}
+
+/// Returns every package that `cargo build -p PACKAGE` compiles, each with its features.
+fn resolved_features(package: &str) -> BTreeSet<String> {
+    let output = tepui_tests::cargo::command("tree")
+        .args(["--package", package, "--edges=normal,build", "--prefix=none", "--format={p} {f}"])
+        .output()
+        .expect("run cargo tree");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout)
+        .lines()
+        .map(|line| line.trim_end_matches(" (*)").to_owned())
+        .collect()
+}
+
+#[test]
+fn the_benchmarks_link_the_libraries_of_the_release_build() {
+    let (product, benchmarks) = (resolved_features("tepui"), resolved_features("tepui-tests"));
+    assert!(product.len() > 100, "{product:?}");
+    let changed: Vec<&String> = product.difference(&benchmarks).collect();
+    assert!(
+        changed.is_empty(),
+        "tepui-tests enables more features of these; use a dev-dependency: {changed:#?}"
+    );
+    let is_test_feature = |word: &str| ["test-util", "test-broker", "testing", "simulation"].contains(&word);
+    let with_test_code: Vec<&String> =
+        product.iter().filter(|line| line.split([' ', ',']).any(is_test_feature)).collect();
+    assert!(with_test_code.is_empty(), "the product has test features: {with_test_code:#?}");
+}
+
+/// `cargo deb` reports a missing file only after the release build, and does not check the systemd units.
+#[test]
+fn the_debian_package_has_what_its_manifest_names() {
+    let package = root().join("cli");
+    let read = |path: &str| read(package.join(path));
+    let manifest = read("Cargo.toml");
+    let (_, deb) = manifest.split_once("[package.metadata.deb]").expect("the manifest describes it");
+    let quoted = deb.split('"').skip(1).step_by(2);
+    let own: Vec<&str> =
+        quoted.filter(|text| text.starts_with("../") || text.starts_with("debian/")).collect();
+    assert!(own.len() >= 4, "{own:?}");
+    for path in own {
+        assert!(package.join(path.trim_end_matches("*.md")).exists(), "cli/{path} is missing");
+    }
+    let units = deb.split("unit-name = \"").skip(1).filter_map(|rest| rest.split('"').next());
+    let units: Vec<String> = units.map(|unit| read(&format!("debian/{unit}.service"))).collect();
+    assert_eq!(units.len(), 2);
+    assert!(units.iter().all(|unit| unit.contains("\nExecStart=/usr/bin/tepui ")));
+    // Without these, an agent cannot create cgroups, and systemd kills its tasks at every restart.
+    let agent = units.iter().find(|unit| unit.contains("tepui agent")).expect("a unit of the agent");
+    assert!(agent.contains("\nDelegate=yes\n") && agent.contains("\nKillMode=process\n"));
+    assert!(read("debian/postinst").contains("\n#DEBHELPER#\n"), "postinst does not install the units");
+}
