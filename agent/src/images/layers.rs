@@ -142,8 +142,9 @@ mod tests {
             let mut header = tar::Header::new_gnu();
             header.set_mode(0o755);
             header.set_size(text.len() as u64);
-            header.set_uid(0);
-            header.set_gid(0);
+            // Only root may give files to another user.
+            header.set_uid(nix::unistd::geteuid().as_raw().into());
+            header.set_gid(nix::unistd::getegid().as_raw().into());
             if path.ends_with('/') {
                 header.set_entry_type(EntryType::Directory);
             }
