@@ -1,7 +1,7 @@
 //! Invariant checks of the simulation: safety properties that must always hold, and liveness properties that must hold
 //! once faults have stopped. They see the whole cluster but never influence it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::Rc;
 
@@ -258,6 +258,14 @@ impl World {
             |task: &core::registry::TaskRow| task.state().is_terminal() && task.unreachable_wall_ms.is_none();
         if let Some((key, _)) = registry.tasks.iter().find(|(_, task)| ended(task)) {
             return Err(format!("the terminal update of task {key} is not acknowledged"));
+        }
+        let mut terminal_updates = BTreeSet::new();
+        for row in registry.history.values().flatten().filter(|row| !row.status_uuid().is_empty()) {
+            if row.told.is_some_and(|state| state.is_terminal())
+                && !terminal_updates.insert((&row.key, row.status_uuid()))
+            {
+                return Err(format!("task {} is listed twice as completed", row.key));
+            }
         }
         (0..self.agents.len()).try_for_each(|agent| self.agent_agrees(agent))?;
         let reserved =

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tepui_proto::tepui::agent_link::{Call, Event, call::Register, event};
+use tepui_proto::tepui::agent_link::{AgentTask, Call, Event, call::Register, event};
 use tepui_proto::v1::{DomainInfo, TaskState, task_status::Reason};
 
 use super::agents::AgentSession;
@@ -131,14 +131,11 @@ impl Master {
         connection: ConnectionId,
         fresh: bool,
         accepted: u64,
-        told: Register,
+        mut told: Register,
     ) {
+        told.tasks.retain(|task| !self.is_completed(task));
         let open = told.tasks.iter().filter(|task| task.unacknowledged.is_some());
-        let keys = open.map(|task| TaskKey {
-            framework: ids::of(task.framework_id.as_ref()),
-            task: ids::of(task.task.as_ref().and_then(|info| info.task_id.as_ref())),
-        });
-        self.questions.will_repeat(id, keys.collect());
+        self.questions.will_repeat(id, open.map(task_key).collect());
         if !told.tasks.is_empty() {
             self.may_have_lost().insert(id.clone());
         }
@@ -159,6 +156,25 @@ impl Master {
             let last = number == count;
             self.propose(operation, Pending::Registration { agent: id.clone(), connection, last });
         }
+    }
+
+    /// Returns whether the framework has acknowledged the terminal update of a task that an agent still reports,
+    /// because the acknowledgement did not reach the agent.
+    ///
+    /// The registry would adopt such a task, and list it as completed a second time. It needs no record: the agent
+    /// retries the update, and the framework's next acknowledgement is forwarded.
+    fn is_completed(&self, task: &AgentTask) -> bool {
+        let terminal = task.latest_status.as_ref().filter(|status| status.state().is_terminal());
+        let Some(uuid) = terminal.and_then(|status| status.uuid.as_ref()).filter(|uuid| !uuid.is_empty())
+        else {
+            return false;
+        };
+        let key = task_key(task);
+        if self.registry.tasks.contains_key(&key) {
+            return self.reports.is_acknowledged(uuid);
+        }
+        let mut history = self.registry.history.get(&key.framework).into_iter().flatten().rev();
+        history.any(|row| row.key == key && *row.status_uuid() == **uuid)
     }
 
     fn registration(
@@ -446,6 +462,13 @@ impl Master {
             status.container_status = known.container_status.clone();
         }
         self.tell(&key.framework, status, state);
+    }
+}
+
+fn task_key(task: &AgentTask) -> TaskKey {
+    TaskKey {
+        framework: ids::of(task.framework_id.as_ref()),
+        task: ids::of(task.task.as_ref().and_then(|info| info.task_id.as_ref())),
     }
 }
 

@@ -70,6 +70,8 @@ pub(super) struct Reports {
     seen: BTreeMap<TaskKey, Seen>,
     /// Tasks reported as terminal, by agent.
     ended: BTreeMap<AgentId, BTreeSet<TaskKey>>,
+    /// UUIDs of the terminal updates whose acknowledgements are not applied yet.
+    acknowledged: BTreeSet<Bytes>,
 }
 
 impl Reports {
@@ -83,6 +85,11 @@ impl Reports {
         self.ended.get(agent).into_iter().flatten()
     }
 
+    /// Returns whether the acknowledgement of a terminal update is on its way into the registry.
+    pub(super) fn is_acknowledged(&self, uuid: &Bytes) -> bool {
+        self.acknowledged.contains(uuid)
+    }
+
     fn note(&mut self, key: &TaskKey, mut seen: Seen) {
         seen.batch = self.open.number;
         if seen.latest.is_terminal() {
@@ -93,6 +100,9 @@ impl Reports {
 
     fn forget_batch(&mut self, batch: &Batch) {
         for event in &batch.events {
+            if let Some(Observation::Acknowledged(acknowledgement)) = &event.observation {
+                self.acknowledged.remove(&acknowledgement.uuid);
+            }
             if let Some(Observation::Status(status)) = &event.observation
                 && let Some(id) = status.status.as_ref().and_then(|status| status.task_id.as_ref())
             {
@@ -153,6 +163,7 @@ impl Master {
         } else {
             self.pass_on(acknowledgement);
         }
+        self.reports.acknowledged.insert(uuid.clone());
         self.report(Observation::Acknowledged(ObservedAcknowledgement {
             framework_id: task.framework.as_str().to_owned(),
             task_id: task.task.as_str().to_owned(),

@@ -12,6 +12,7 @@ mod frameworks;
 mod kills;
 mod leadership;
 mod levels;
+mod lost_acknowledgements;
 mod machines;
 mod numbers;
 mod offers;
