@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::fmt::{Error, Write};
 
-use crate::table::{Field, Kind, Message, Shape, Table};
+use crate::table::{Field, Kind, Message, Schema, Shape};
 
 /// Messages that also accept a string form, such as `"10mins"`.
 const TEXT_FORMS: [&str; 2] = ["mesos.v1.DurationInfo", "google.protobuf.Duration"];
@@ -15,11 +15,11 @@ const TEXT_FORMS: [&str; 2] = ["mesos.v1.DurationInfo", "google.protobuf.Duratio
 const ENVELOPES: [&str; 3] = [".Call", ".Event", ".Response"];
 
 /// The only message type with a nesting limit of its own.
-const NESTS: &str = "mesos.v1.ContainerID";
+const RECURSIVE_MESSAGE: &str = "mesos.v1.ContainerID";
 
-pub(crate) fn generate(table: &Table) -> Result<String, Error> {
+pub(crate) fn generate(schema: &Schema) -> Result<String, Error> {
     let mut out = String::new();
-    for path in &table.enums {
+    for path in &schema.enums {
         writeln!(out, "impl crate::json::Enumeration for {path} {{")?;
         writeln!(
             out,
@@ -31,8 +31,8 @@ pub(crate) fn generate(table: &Table) -> Result<String, Error> {
         )?;
         writeln!(out, "}}")?;
     }
-    let with_enums = with_enums(table);
-    for message in &table.messages {
+    let with_enums = messages_with_enums(schema);
+    for message in &schema.messages {
         let path = &message.path;
         writeln!(out, "impl crate::json::Message for {path} {{")?;
         writeln!(out, "    const NAME: &'static str = {:?};", message.name)?;
@@ -45,13 +45,13 @@ pub(crate) fn generate(table: &Table) -> Result<String, Error> {
         if ENVELOPES.iter().any(|suffix| message.name.ends_with(suffix)) {
             writeln!(out, "    crate::wire::compile_here!();")?;
         }
-        field_names(&mut out, message)?;
-        read(&mut out, message)?;
-        write(&mut out, message)?;
-        packed(&mut out, message)?;
-        missing(&mut out, message)?;
+        generate_field_names(&mut out, message)?;
+        generate_read(&mut out, message)?;
+        generate_write(&mut out, message)?;
+        generate_packed(&mut out, message)?;
+        generate_missing(&mut out, message)?;
         if with_enums.contains(path.as_str()) {
-            forget(&mut out, message, &with_enums)?;
+            generate_forget_unknown(&mut out, message, &with_enums)?;
         }
         writeln!(out, "}}")?;
         writeln!(out, "crate::json::message!({path});")?;
@@ -68,7 +68,7 @@ fn codec(kind: &Kind) -> String {
 }
 
 /// Generates the lookup from a JSON key to its field index. Unknown keys map to `None`.
-fn field_names(out: &mut String, message: &Message) -> Result<(), Error> {
+fn generate_field_names(out: &mut String, message: &Message) -> Result<(), Error> {
     writeln!(out, "    const FIELDS: &'static [&'static str] = &[")?;
     for field in &message.fields {
         writeln!(out, "        {:?},", field.name)?;
@@ -86,7 +86,7 @@ fn field_names(out: &mut String, message: &Message) -> Result<(), Error> {
     writeln!(out, "            _ => None,\n        }}\n    }}")
 }
 
-fn read(out: &mut String, message: &Message) -> Result<(), Error> {
+fn generate_read(out: &mut String, message: &Message) -> Result<(), Error> {
     if message.fields.is_empty() {
         return Ok(());
     }
@@ -114,7 +114,7 @@ fn read(out: &mut String, message: &Message) -> Result<(), Error> {
     writeln!(out, "            _ => Ok(()),\n        }}\n    }}")
 }
 
-fn write(out: &mut String, message: &Message) -> Result<(), Error> {
+fn generate_write(out: &mut String, message: &Message) -> Result<(), Error> {
     if message.fields.is_empty() {
         return Ok(());
     }
@@ -148,7 +148,7 @@ fn write(out: &mut String, message: &Message) -> Result<(), Error> {
 }
 
 /// Generates the field table for transcoding protobuf bytes directly to JSON.
-fn packed(out: &mut String, message: &Message) -> Result<(), Error> {
+fn generate_packed(out: &mut String, message: &Message) -> Result<(), Error> {
     if message.fields.is_empty() {
         return Ok(());
     }
@@ -182,12 +182,12 @@ fn packed(out: &mut String, message: &Message) -> Result<(), Error> {
     writeln!(out, "        ];\n        ALL\n    }}")
 }
 
-fn missing(out: &mut String, message: &Message) -> Result<(), Error> {
+fn generate_missing(out: &mut String, message: &Message) -> Result<(), Error> {
     let mut body = String::new();
     for field in &message.fields {
-        missing_field(&mut body, message, field)?;
+        generate_missing_field(&mut body, message, field)?;
     }
-    if message.name == NESTS {
+    if message.name == RECURSIVE_MESSAGE {
         let check = "        if crate::json::check::too_deep(self) { return Some(crate::json::check::TOO_DEEP.to_owned()); }\n";
         body.insert_str(0, check);
     }
@@ -200,7 +200,7 @@ fn missing(out: &mut String, message: &Message) -> Result<(), Error> {
     )
 }
 
-fn missing_field(body: &mut String, message: &Message, field: &Field) -> Result<(), Error> {
+fn generate_missing_field(body: &mut String, message: &Message, field: &Field) -> Result<(), Error> {
     let (name, ident) = (&field.name, &field.ident);
     if field.required {
         match &field.kind {
@@ -239,11 +239,11 @@ fn missing_field(body: &mut String, message: &Message, field: &Field) -> Result<
 }
 
 /// Returns the Rust paths of the messages that contain an enum at any depth.
-fn with_enums(table: &Table) -> BTreeSet<&str> {
+fn messages_with_enums(schema: &Schema) -> BTreeSet<&str> {
     let mut found: BTreeSet<&str> = BTreeSet::new();
     loop {
         let before = found.len();
-        for message in &table.messages {
+        for message in &schema.messages {
             let occurs = message.fields.iter().any(|field| match &field.kind {
                 Kind::Plain(_) => false,
                 Kind::Enum(_) => true,
@@ -259,7 +259,11 @@ fn with_enums(table: &Table) -> BTreeSet<&str> {
     }
 }
 
-fn forget(out: &mut String, message: &Message, with_enums: &BTreeSet<&str>) -> Result<(), Error> {
+fn generate_forget_unknown(
+    out: &mut String,
+    message: &Message,
+    with_enums: &BTreeSet<&str>,
+) -> Result<(), Error> {
     writeln!(out, "    #[inline(never)]\n    fn forget_unknown(&mut self) {{")?;
     for field in &message.fields {
         let ident = &field.ident;

@@ -25,14 +25,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     writeln!(stdout(), "cargo:rerun-if-changed=build\ncargo:rerun-if-changed=protos")?;
     let root = PathBuf::from("protos");
     let mut files = Vec::new();
-    find(&root, &mut files)?;
+    find_protos(&root, &mut files)?;
     files.sort();
 
     let mut descriptors = protox::compile(&files, [&root])?;
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
-    let table = table::Table::new(&descriptors);
-    fs::write(out.join("impls.rs"), impls::generate(&table)?)?;
+    let schema = table::Schema::new(&descriptors);
+    fs::write(out.join("impls.rs"), impls::generate(&schema)?)?;
     relabel(&mut descriptors);
     let mut config = prost_build::Config::new();
     config.bytes(["."]).btree_map(["."]);
@@ -43,11 +43,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-fn find(folder: &Path, files: &mut Vec<PathBuf>) -> Result<(), Box<dyn Error>> {
-    for entry in fs::read_dir(folder)? {
+fn find_protos(dir: &Path, files: &mut Vec<PathBuf>) -> Result<(), Box<dyn Error>> {
+    for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         if path.is_dir() {
-            find(&path, files)?;
+            find_protos(&path, files)?;
         } else if path.extension().is_some_and(|extension| extension == "proto") {
             files.push(path);
         }

@@ -9,7 +9,7 @@ use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, Fi
 
 /// All messages and enums of all `.proto` files.
 #[derive(Default)]
-pub(crate) struct Table {
+pub(crate) struct Schema {
     pub(crate) messages: Vec<Message>,
     pub(crate) enums: Vec<String>,
 }
@@ -59,7 +59,7 @@ pub(crate) enum Kind {
     Message(String),
 }
 
-impl Table {
+impl Schema {
     pub(crate) fn new(descriptors: &FileDescriptorSet) -> Self {
         let mut entries = BTreeMap::new();
         for file in &descriptors.file {
@@ -67,18 +67,18 @@ impl Table {
                 collect_map_entries(&format!(".{}", file.package()), message, &mut entries);
             }
         }
-        let mut table = Self::default();
+        let mut schema = Self::default();
         for file in &descriptors.file {
             let module =
                 file.package().split('.').fold("crate".to_owned(), |path, part| path + "::" + &snake(part));
             for message in &file.message_type {
-                table.message(file.package(), &module, message, &entries);
+                schema.message(file.package(), &module, message, &entries);
             }
             for item in &file.enum_type {
-                table.enumeration(&module, item);
+                schema.enumeration(&module, item);
             }
         }
-        table
+        schema
     }
 
     fn enumeration(&mut self, module: &str, item: &EnumDescriptorProto) {
@@ -104,9 +104,9 @@ impl Table {
         }
         let mut fields: Vec<Field> =
             message.field.iter().map(|field| Field::new(&name, field, entries)).collect();
-        fields.iter_mut().zip(&message.field).for_each(|(ours, field)| {
-            if let Shape::Member(_) = ours.shape {
-                ours.ident = field.name().to_upper_camel_case();
+        fields.iter_mut().zip(&message.field).for_each(|(generated, field)| {
+            if let Shape::Member(_) = generated.shape {
+                generated.ident = field.name().to_upper_camel_case();
             }
         });
         let oneofs = message.oneof_decl.iter().map(|oneof| Oneof {

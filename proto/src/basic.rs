@@ -13,7 +13,7 @@ use serde::Deserialize;
 /// The known principals and their secrets.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Credentials {
-    known: Vec<Credential>,
+    entries: Vec<Credential>,
 }
 
 /// One principal and its secret.
@@ -56,7 +56,7 @@ impl Credentials {
     /// # Errors
     /// The file is malformed, or a principal is invalid or duplicated. The error includes no secret.
     pub fn parse(text: &str) -> Result<Credentials, CredentialsError> {
-        let known = if text.trim_start().starts_with('{') {
+        let entries = if text.trim_start().starts_with('{') {
             // Report only the position: serde's message could quote a secret.
             let file: File = serde_json::from_str(text).map_err(|error| {
                 CredentialsError::Json(format!("line {}, column {}", error.line(), error.column()))
@@ -64,10 +64,10 @@ impl Credentials {
             let entry = |entry: Entry| Credential { principal: entry.principal, secret: entry.secret };
             file.credentials.into_iter().map(entry).collect()
         } else {
-            lines(text)?
+            parse_lines(text)?
         };
         let mut seen = std::collections::BTreeSet::new();
-        for Credential { principal, .. } in &known {
+        for Credential { principal, .. } in &entries {
             // A colon ends the user name in the header, so such a principal could never authenticate.
             if principal.is_empty() || principal.contains(':') {
                 return Err(CredentialsError::Principal(principal.clone()));
@@ -76,23 +76,24 @@ impl Credentials {
                 return Err(CredentialsError::Twice(principal.clone()));
             }
         }
-        Ok(Credentials { known })
+        Ok(Credentials { entries })
     }
 
     /// Returns whether there are no principals.
     pub fn is_empty(&self) -> bool {
-        self.known.is_empty()
+        self.entries.is_empty()
     }
 
     /// Returns the principal that this `Authorization` header authenticates. The timing reveals neither how much of a
     /// secret matched nor which principals exist.
     pub fn principal(&self, authorization: Option<&str>) -> Option<&str> {
-        let shown = pair(authorization?)?;
-        let (principal, secret) = shown.split_once(':')?;
+        let given = decode_header(authorization?)?;
+        let (principal, secret) = given.split_once(':')?;
         let mut found = None;
-        for credential in &self.known {
-            let same = same(principal, &credential.principal) & same(secret, &credential.secret);
-            if black_box(same) {
+        for credential in &self.entries {
+            let is_match = constant_time_eq(principal, &credential.principal)
+                & constant_time_eq(secret, &credential.secret);
+            if black_box(is_match) {
                 found = Some(credential.principal.as_str());
             }
         }
@@ -105,23 +106,23 @@ pub fn authorization(principal: &str, secret: &str) -> String {
     format!("Basic {}", STANDARD.encode(format!("{principal}:{secret}")))
 }
 
-fn lines(text: &str) -> Result<Vec<Credential>, CredentialsError> {
-    let mut known = Vec::new();
+fn parse_lines(text: &str) -> Result<Vec<Credential>, CredentialsError> {
+    let mut entries = Vec::new();
     for (number, line) in text.lines().enumerate() {
         let mut words = line.split_whitespace();
         match (words.next(), words.next(), words.next()) {
             (None, ..) => {}
             (Some(principal), Some(secret), None) => {
-                known.push(Credential { principal: principal.to_owned(), secret: secret.to_owned() });
+                entries.push(Credential { principal: principal.to_owned(), secret: secret.to_owned() });
             }
             _ => return Err(CredentialsError::Line(number + 1)),
         }
     }
-    Ok(known)
+    Ok(entries)
 }
 
 /// Decodes `principal:secret` from a Basic header. The scheme name is case-insensitive.
-fn pair(header: &str) -> Option<String> {
+fn decode_header(header: &str) -> Option<String> {
     let (scheme, encoded) = header.trim().split_once(' ')?;
     if !scheme.eq_ignore_ascii_case("basic") {
         return None;
@@ -129,12 +130,12 @@ fn pair(header: &str) -> Option<String> {
     String::from_utf8(STANDARD.decode(encoded.trim()).ok()?).ok()
 }
 
-/// Constant-time comparison: the running time depends only on the length of `shown`.
-fn same(shown: &str, known: &str) -> bool {
-    let known = known.as_bytes();
-    let mut different = shown.len() ^ known.len();
-    for (at, byte) in shown.bytes().enumerate() {
-        let other = known.get(at % known.len().max(1)).copied().unwrap_or_default();
+/// Constant-time comparison: the running time depends only on the length of `given`.
+fn constant_time_eq(given: &str, expected: &str) -> bool {
+    let expected = expected.as_bytes();
+    let mut different = given.len() ^ expected.len();
+    for (index, byte) in given.bytes().enumerate() {
+        let other = expected.get(index % expected.len().max(1)).copied().unwrap_or_default();
         different |= usize::from(byte ^ other);
     }
     black_box(different) == 0
@@ -142,7 +143,7 @@ fn same(shown: &str, known: &str) -> bool {
 
 impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Credentials({} principals)", self.known.len())
+        write!(f, "Credentials({} principals)", self.entries.len())
     }
 }
 
@@ -182,18 +183,18 @@ mod tests {
     #[test]
     fn only_an_exact_principal_and_secret_authenticate() {
         let credentials = Credentials::parse(JSON).unwrap();
-        let shown = |pair: &str| format!("Basic {}", STANDARD.encode(pair));
+        let header = |pair: &str| format!("Basic {}", STANDARD.encode(pair));
         assert_eq!(credentials.principal(Some(&authorization("alice", "s:1"))), Some("alice"));
-        assert_eq!(credentials.principal(Some(&shown("bob:t").replace("Basic", "bAsIc "))), Some("bob"));
+        assert_eq!(credentials.principal(Some(&header("bob:t").replace("Basic", "bAsIc "))), Some("bob"));
         for wrong in
             ["alice:s:2", "alice:s:", "alice:s:1s:1", "alice:", "alice", "bob:s:1", ":", "carol:t", ""]
         {
-            assert_eq!(credentials.principal(Some(&shown(wrong))), None, "{wrong}");
+            assert_eq!(credentials.principal(Some(&header(wrong))), None, "{wrong}");
         }
         for wrong in ["", "Basic", "Basic ", "Basic !!!", "Bearer YWxpY2U6czox", "YWxpY2U6czox"] {
             assert_eq!(credentials.principal(Some(wrong)), None, "{wrong}");
         }
         assert_eq!(credentials.principal(None), None);
-        assert_eq!(Credentials::default().principal(Some(&shown(":"))), None);
+        assert_eq!(Credentials::default().principal(Some(&header(":"))), None);
     }
 }

@@ -72,21 +72,21 @@ impl Watch {
     /// Drives a connection to completion and returns its output, or returns `None` as soon as it times out.
     pub async fn over<F: Future>(&self, mut connection: Pin<&mut F>, timer: impl Timer) -> Option<F::Output> {
         let mut wake = timer.now() + self.bounds.head;
-        let mut alarm = timer.sleep_until(wake);
-        let mut is_over = false;
+        let mut sleep = timer.sleep_until(wake);
+        let mut expired = false;
         poll_fn(|cx| {
-            if let Poll::Ready(ended) = connection.as_mut().poll(cx) {
-                return Poll::Ready(Some(ended));
+            if let Poll::Ready(output) = connection.as_mut().poll(cx) {
+                return Poll::Ready(Some(output));
             }
             loop {
-                let Some(at) = self.look(timer.now()) else { return Poll::Ready(None) };
+                let Some(at) = self.next_deadline(timer.now()) else { return Poll::Ready(None) };
                 // An early wake-up is cheaper than resetting the timer on every request.
-                if at < wake || is_over {
-                    (wake, is_over) = (at, false);
-                    timer.reset(&mut alarm, at);
+                if at < wake || expired {
+                    (wake, expired) = (at, false);
+                    timer.reset(&mut sleep, at);
                 }
-                ready!(alarm.as_mut().poll(cx));
-                is_over = true;
+                ready!(sleep.as_mut().poll(cx));
+                expired = true;
             }
         })
         .await
@@ -94,15 +94,15 @@ impl Watch {
 
     /// Returns the time of the next check, or `None` if the connection has timed out. Call it after every poll of the
     /// connection, and at the time that it returned.
-    fn look(&self, now: Instant) -> Option<Instant> {
+    fn next_deadline(&self, now: Instant) -> Option<Instant> {
         let mut state = self.state();
         let since = *state.since.get_or_insert(now);
-        let end = match state.phase {
+        let deadline = match state.phase {
             Phase::Head => since + self.bounds.head,
             Phase::Idle => since + self.bounds.idle,
             Phase::Busy => return Some(now + self.bounds.idle),
         };
-        (end > now).then_some(end)
+        (deadline > now).then_some(deadline)
     }
 
     /// Wraps `stream` so that its reads are tracked.
@@ -224,9 +224,9 @@ where
 
     fn call(&self, request: Request<R>) -> Self::Future {
         let in_flight = self.watch.on_request(request.version());
-        let answer = self.inner.call(request);
+        let pending = self.inner.call(request);
         Box::pin(async move {
-            let response = answer.await?;
+            let response = pending.await?;
             Ok(response.map(|inner| WatchedBody { inner, _in_flight: in_flight }))
         })
     }
@@ -273,25 +273,25 @@ mod tests {
     fn header_and_idle_timeouts_apply_separately() {
         let (watch, start) = watch();
         let at = |seconds: u32| start + seconds * SECOND;
-        assert_eq!(watch.look(at(0)), Some(at(3)), "the header timeout starts on connect");
+        assert_eq!(watch.next_deadline(at(0)), Some(at(3)), "the header timeout starts on connect");
         watch.on_bytes();
-        assert_eq!(watch.look(at(2)), Some(at(3)), "partial headers do not extend the timeout");
+        assert_eq!(watch.next_deadline(at(2)), Some(at(3)), "partial headers do not extend the timeout");
         let request = watch.on_request(Version::HTTP_11);
         for seconds in [2, 5, 5_000] {
             watch.on_bytes();
-            assert!(watch.look(at(seconds)).is_some(), "a request in flight does not time out");
+            assert!(watch.next_deadline(at(seconds)).is_some(), "a request in flight does not time out");
         }
         drop(request);
-        assert_eq!(watch.look(at(6_000)), Some(at(6_100)));
-        assert_eq!(watch.look(at(6_099)), Some(at(6_100)));
+        assert_eq!(watch.next_deadline(at(6_000)), Some(at(6_100)));
+        assert_eq!(watch.next_deadline(at(6_099)), Some(at(6_100)));
         watch.on_bytes();
-        assert_eq!(watch.look(at(6_099)), Some(at(6_102)), "the next request has started");
+        assert_eq!(watch.next_deadline(at(6_099)), Some(at(6_102)), "the next request has started");
         watch.on_bytes();
-        assert_eq!(watch.look(at(6_101)), Some(at(6_102)));
-        assert_eq!(watch.look(at(6_102)), None);
+        assert_eq!(watch.next_deadline(at(6_101)), Some(at(6_102)));
+        assert_eq!(watch.next_deadline(at(6_102)), None);
         drop(watch.on_request(Version::HTTP_11));
-        assert_eq!(watch.look(at(6_103)), Some(at(6_203)));
-        assert_eq!(watch.look(at(6_203)), None, "idle for too long");
+        assert_eq!(watch.next_deadline(at(6_103)), Some(at(6_203)));
+        assert_eq!(watch.next_deadline(at(6_203)), None, "idle for too long");
     }
 
     #[test]
@@ -299,13 +299,13 @@ mod tests {
         let (watch, start) = watch();
         let (first, second) = (watch.on_request(Version::HTTP_2), watch.on_request(Version::HTTP_2));
         drop(first);
-        assert!(watch.look(start + 5_000 * SECOND).is_some());
+        assert!(watch.next_deadline(start + 5_000 * SECOND).is_some());
         drop(second);
         let idle = start + 5_000 * SECOND;
-        assert_eq!(watch.look(idle), Some(idle + 100 * SECOND));
+        assert_eq!(watch.next_deadline(idle), Some(idle + 100 * SECOND));
         // A ping or a window update does not start a request.
         watch.on_bytes();
-        assert_eq!(watch.look(idle + 50 * SECOND), Some(idle + 100 * SECOND));
-        assert_eq!(watch.look(idle + 100 * SECOND), None);
+        assert_eq!(watch.next_deadline(idle + 50 * SECOND), Some(idle + 100 * SECOND));
+        assert_eq!(watch.next_deadline(idle + 100 * SECOND), None);
     }
 }

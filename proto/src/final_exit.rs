@@ -27,10 +27,10 @@ pub fn code_in(message: &str) -> Option<u8> {
 /// Returns whether a run exited on its own with a code that these labels declare non-retryable. `message` is the
 /// message of its last status.
 #[must_use]
-pub fn is_told(labels: &[Label], message: &str) -> bool {
+pub fn is_final(labels: &[Label], message: &str) -> bool {
     let Some(code) = code_in(message).filter(|_| message.starts_with(EXITED)) else { return false };
     let lists = labels.iter().filter(|label| label.key() == KEY).map(Label::value);
-    lists.flat_map(|list| list.split(',')).any(|one| one.trim().parse::<u8>() == Ok(code))
+    lists.flat_map(|list| list.split(',')).any(|item| item.trim().parse::<u8>() == Ok(code))
 }
 
 #[cfg(test)]
@@ -51,8 +51,8 @@ mod tests {
             ("65", false),
             ("", false),
         ] {
-            assert_eq!(is_told(&labels, message), expected, "{message}");
-            assert!(!is_told(&labels[..1], message));
+            assert_eq!(is_final(&labels, message), expected, "{message}");
+            assert!(!is_final(&labels[..1], message));
         }
     }
 

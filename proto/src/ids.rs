@@ -57,14 +57,14 @@ pub fn validate_id(id: &str) -> Result<(), IdError> {
 }
 
 /// An inline sort key that orders IDs without reading their strings.
-trait Rank: Copy {
+trait SortKey: Copy {
     fn of(text: &str) -> Self;
 
     /// Returns the order of the two strings, if the keys determine it.
     fn order(&self, other: &Self) -> Option<Ordering>;
 }
 
-impl Rank for () {
+impl SortKey for () {
     fn of(_: &str) {}
 
     #[inline]
@@ -79,15 +79,15 @@ impl Rank for () {
 /// A master has about twenty tables keyed by agent, and these IDs differ only after their 38th byte. Without the key,
 /// every search step loads a string from memory, which costs a new leader a fifth of its time.
 #[derive(Clone, Copy)]
-struct Minted([u64; 3]);
+struct AgentIdKey([u64; 3]);
 
-impl Minted {
-    fn read(text: &str) -> Option<Self> {
+impl AgentIdKey {
+    fn parse(text: &str) -> Option<Self> {
         let (master, rest) = text.as_bytes().split_first_chunk::<36>()?;
         let number = rest.strip_prefix(b"-S").filter(|number| !number.contains(&0))?;
         let mut uuid = 0_u128;
-        for (place, byte) in master.iter().enumerate() {
-            match (matches!(place, 8 | 13 | 18 | 23), byte) {
+        for (index, byte) in master.iter().enumerate() {
+            match (matches!(index, 8 | 13 | 18 | 23), byte) {
                 (true, b'-') => {}
                 (false, b'0'..=b'9') => uuid = uuid << 4 | u128::from(byte - b'0'),
                 (false, b'a'..=b'f') => uuid = uuid << 4 | u128::from(byte - b'a' + 10),
@@ -101,9 +101,9 @@ impl Minted {
     }
 }
 
-impl Rank for Minted {
+impl SortKey for AgentIdKey {
     fn of(text: &str) -> Self {
-        Self::read(text).unwrap_or(Self([0; 3]))
+        Self::parse(text).unwrap_or(Self([0; 3]))
     }
 
     #[inline]
@@ -273,7 +273,7 @@ id!(
 );
 id!(
     /// ID of an agent, assigned by the master.
-    AgentId, Minted
+    AgentId, AgentIdKey
 );
 id!(
     /// ID of an offer, valid only under the leadership that made it.
@@ -363,7 +363,7 @@ mod tests {
     #[test]
     fn master_assigned_agent_ids_are_compared_by_their_sort_key() {
         let [nine, ten] =
-            [9, 10].map(|number| Minted::of(&format!("5f0b6e1c-33a1-4f5f-9f2e-0c4b7a1d2e3f-S{number}")));
+            [9, 10].map(|number| AgentIdKey::of(&format!("5f0b6e1c-33a1-4f5f-9f2e-0c4b7a1d2e3f-S{number}")));
         assert_eq!(nine.order(&ten), Some(Ordering::Greater));
     }
 }

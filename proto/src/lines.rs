@@ -9,7 +9,7 @@ const WINDOW_MS: u64 = 1_000;
 pub struct Lines {
     per_second: u32,
     /// Start of the current one-second window.
-    began_ms: u64,
+    window_start_ms: u64,
     passed: u32,
     left_out: u64,
 }
@@ -17,14 +17,14 @@ pub struct Lines {
 impl Lines {
     /// Creates a limiter that allows `per_second` lines per one-second window. A window starts at its first line.
     pub fn new(per_second: u32) -> Self {
-        Self { per_second, began_ms: 0, passed: 0, left_out: 0 }
+        Self { per_second, window_start_ms: 0, passed: 0, left_out: 0 }
     }
 
     /// Returns whether a line may be logged now. Call [`left_out`](Self::left_out) first, so that the suppressed count
     /// is logged before the line.
     pub fn pass(&mut self, now_ms: u64) -> bool {
-        if self.is_over(now_ms) {
-            (self.began_ms, self.passed) = (now_ms, 0);
+        if self.is_window_over(now_ms) {
+            (self.window_start_ms, self.passed) = (now_ms, 0);
         }
         if self.passed < self.per_second {
             self.passed += 1;
@@ -36,7 +36,7 @@ impl Lines {
 
     /// Returns and resets the number of suppressed lines, once their window has ended.
     pub fn left_out(&mut self, now_ms: u64) -> Option<u64> {
-        if self.left_out == 0 || !self.is_over(now_ms) {
+        if self.left_out == 0 || !self.is_window_over(now_ms) {
             return None;
         }
         Some(std::mem::take(&mut self.left_out))
@@ -44,8 +44,8 @@ impl Lines {
 
     /// Returns whether the current window has ended. A clock that starts below one second or goes backward is harmless;
     /// going backward only lengthens the window.
-    fn is_over(&self, now_ms: u64) -> bool {
-        now_ms >= self.began_ms.saturating_add(WINDOW_MS)
+    fn is_window_over(&self, now_ms: u64) -> bool {
+        now_ms >= self.window_start_ms.saturating_add(WINDOW_MS)
     }
 }
 

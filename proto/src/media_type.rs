@@ -68,8 +68,10 @@ fn is_acceptable(accept: &str, wanted: &str) -> bool {
         };
         let allowed = !parts.any(is_zero_quality);
         best = match best {
-            Some((known, _)) if known > specificity => best,
-            Some((known, before)) if known == specificity => Some((known, before || allowed)),
+            Some((best_specificity, _)) if best_specificity > specificity => best,
+            Some((best_specificity, before)) if best_specificity == specificity => {
+                Some((best_specificity, before || allowed))
+            }
             _ => Some((specificity, allowed)),
         };
     }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 /// Minimum response size for compression. Smaller responses do not benefit.
 pub const COMPRESSED_FROM_BYTES: usize = 1024;
 /// Maximum length of a JSONP callback name.
-const CALLBACK_BYTES: usize = 100;
+const MAX_CALLBACK_BYTES: usize = 100;
 
 /// Returns the decoded name-value pairs of a query string. Undecodable parts are returned unchanged.
 pub fn pairs(query: &str) -> impl Iterator<Item = (Cow<'_, str>, Cow<'_, str>)> {
@@ -21,16 +21,16 @@ pub fn pairs(query: &str) -> impl Iterator<Item = (Cow<'_, str>, Cow<'_, str>)> 
 
 /// Returns the first value of a query parameter.
 pub fn parameter<'a>(query: Option<&'a str>, name: &str) -> Option<Cow<'a, str>> {
-    pairs(query.unwrap_or_default()).find(|(known, _)| known == name).map(|(_, value)| value)
+    pairs(query.unwrap_or_default()).find(|(key, _)| key == name).map(|(_, value)| value)
 }
 
 /// Returns the JSONP callback name (`?jsonp=name`). Anything but a plain identifier is ignored, because it would allow
 /// cross-site scripting.
 pub fn callback(query: Option<&str>) -> Option<String> {
     let name = parameter(query, "jsonp")?;
-    let fits = !name.is_empty() && name.len() <= CALLBACK_BYTES;
+    let fits = !name.is_empty() && name.len() <= MAX_CALLBACK_BYTES;
     let starts = name.starts_with(|first: char| first.is_ascii_alphabetic() || "_$".contains(first));
-    let plain = name.chars().all(|one| one.is_ascii_alphanumeric() || "_.$".contains(one));
+    let plain = name.chars().all(|character| character.is_ascii_alphanumeric() || "_.$".contains(character));
     (fits && starts && plain).then(|| name.into_owned())
 }
 
@@ -89,7 +89,7 @@ impl Form {
         let mut fields = BTreeMap::new();
         for pair in text.trim_end_matches(['\r', '\n']).split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            fields.insert(strictly(name)?, strictly(value)?);
+            fields.insert(decode_strictly(name)?, decode_strictly(value)?);
         }
         Ok(Form { fields })
     }
@@ -108,7 +108,7 @@ impl Form {
     }
 }
 
-fn strictly(text: &str) -> Result<String, FormError> {
+fn decode_strictly(text: &str) -> Result<String, FormError> {
     let bytes = percent_decoded(text).map_err(|()| FormError::Percent(text.to_owned()))?;
     String::from_utf8(bytes).map_err(|_| FormError::NotText)
 }

@@ -15,21 +15,21 @@ pub fn url((process, name, _): &Page) -> String {
     if name.is_empty() { format!("/{process}") } else { format!("/{process}/{name}") }
 }
 
-/// Returns the help text for a path under `/help`: all pages, the pages of one process, or a single page. `own` is the
+/// Returns the help text for a path under `/help`: all pages, the pages of one process, or a single page. `process` is the
 /// server's process name, which may prefix any path.
 ///
 /// # Errors
 /// No page matches. The error is the requested name.
-pub fn help(pages: &[Page], own: &str, path: &str) -> Result<String, String> {
+pub fn help(pages: &[Page], process: &str, path: &str) -> Result<String, String> {
     let path = path.replace("%28", "(").replace("%29", ")");
     let path = path.trim_matches('/');
-    let path = path.strip_prefix(own).map_or(path, |rest| rest.trim_start_matches('/'));
+    let path = path.strip_prefix(process).map_or(path, |rest| rest.trim_start_matches('/'));
     // Ignore `.json` on both sides of the comparison, since it is part of the name of `stats.json`.
     let bare = |path: &str| path.trim_matches('/').trim_end_matches(".json").to_owned();
     let wanted = bare(path.strip_prefix("help").unwrap_or_default());
-    let chosen = |page: &&Page| wanted.is_empty() || wanted == page.0 || wanted == bare(&url(page));
+    let is_selected = |page: &&Page| wanted.is_empty() || wanted == page.0 || wanted == bare(&url(page));
     let lines: Vec<String> =
-        pages.iter().filter(chosen).map(|page| format!("{}\n    {}\n", url(page), page.2)).collect();
+        pages.iter().filter(is_selected).map(|page| format!("{}\n    {}\n", url(page), page.2)).collect();
     if lines.is_empty() { Err(wanted) } else { Ok(lines.concat()) }
 }
 

@@ -11,9 +11,9 @@ use crate::v1::TaskState;
 /// that masters keep.
 #[must_use]
 pub fn by_cause(attempts: &[Attempt]) -> BTreeMap<String, u64> {
-    let followed = attempts.split_last().map_or(attempts, |(_, followed)| followed);
+    let restarted = attempts.split_last().map_or(attempts, |(_, restarted)| restarted);
     let mut causes = BTreeMap::new();
-    for attempt in followed {
+    for attempt in restarted {
         *causes.entry(cause(attempt)).or_default() += 1;
     }
     causes
@@ -27,7 +27,7 @@ fn cause(attempt: &Attempt) -> String {
     // Match the agent's status message, to which a master may have added a prefix.
     let signal = attempt.message().rsplit_once("terminated with signal ");
     let signal = signal.and_then(|(_, name)| name.split_whitespace().next());
-    let word = match attempt.state() {
+    let label = match attempt.state() {
         TaskFailed => match final_exit::code_in(attempt.message()) {
             Some(code) => return format!("exit {code}"),
             None => signal.unwrap_or("other"),
@@ -37,7 +37,7 @@ fn cause(attempt: &Attempt) -> String {
         TaskUnreachable | TaskLost | TaskDropped | TaskGone | TaskGoneByOperator => "lost",
         _ => "other",
     };
-    word.to_owned()
+    label.to_owned()
 }
 
 #[cfg(test)]

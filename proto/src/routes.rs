@@ -23,8 +23,9 @@ pub fn trimmed(path: &str) -> &str {
 pub fn find<R: Copy>(table: &Table<R>, path: &str) -> Option<R> {
     let mut prefix = path;
     loop {
-        let hit =
-            table.iter().find(|(known, tail, _)| *known == prefix && (*tail == Tail::Any || prefix == path));
+        let hit = table
+            .iter()
+            .find(|(pattern, tail, _)| *pattern == prefix && (*tail == Tail::Any || prefix == path));
         if let Some((_, _, route)) = hit {
             return Some(*route);
         }

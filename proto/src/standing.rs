@@ -43,36 +43,36 @@ pub struct TaskFacts<'a> {
 /// Builder for a state digest. The inputs are scattered in memory, so they are copied into one buffer before hashing,
 /// which lets the CPU overlap the cache misses.
 #[derive(Clone, Debug)]
-pub struct Standing(Vec<u8>);
+pub struct StateDigest(Vec<u8>);
 
-impl Standing {
+impl StateDigest {
     /// Starts a digest with the agent's own fields.
     pub fn new(agent: AgentFacts<'_>) -> Self {
-        let mut standing = Self(Vec::with_capacity(2048));
-        standing.part(FORMAT);
-        standing.part(agent.boot_id.as_bytes());
-        standing.part(agent.version.as_bytes());
-        standing.part(agent.ip.as_bytes());
-        standing.part(&agent.info.encode_to_vec());
-        standing.part(&agent.resources_version.to_le_bytes());
-        standing
+        let mut digest = Self(Vec::with_capacity(2048));
+        digest.append(FORMAT);
+        digest.append(agent.boot_id.as_bytes());
+        digest.append(agent.version.as_bytes());
+        digest.append(agent.ip.as_bytes());
+        digest.append(&agent.info.encode_to_vec());
+        digest.append(&agent.resources_version.to_le_bytes());
+        digest
     }
 
     /// Adds the next task.
     pub fn task(&mut self, task: TaskFacts<'_>) {
-        self.part(b"task");
-        self.part(task.framework.as_bytes());
-        self.part(task.task.as_bytes());
-        self.part(&task.launch_seq.to_le_bytes());
-        self.part(&i32::from(task.state).to_le_bytes());
-        self.part(task.uuid);
+        self.append(b"task");
+        self.append(task.framework.as_bytes());
+        self.append(task.task.as_bytes());
+        self.append(&task.launch_seq.to_le_bytes());
+        self.append(&i32::from(task.state).to_le_bytes());
+        self.append(task.uuid);
     }
 
     /// Adds the next executor that has not terminated.
     pub fn executor(&mut self, framework: &str, executor: &str) {
-        self.part(b"executor");
-        self.part(framework.as_bytes());
-        self.part(executor.as_bytes());
+        self.append(b"executor");
+        self.append(framework.as_bytes());
+        self.append(executor.as_bytes());
     }
 
     /// Returns the 32-byte SHA-256 digest.
@@ -82,7 +82,7 @@ impl Standing {
 
     /// Appends a length-prefixed part, so that different sequences of parts never produce the same bytes.
     #[inline]
-    fn part(&mut self, bytes: &[u8]) {
+    fn append(&mut self, bytes: &[u8]) {
         self.0.extend_from_slice(&(bytes.len() as u64).to_le_bytes());
         self.0.extend_from_slice(bytes);
     }
@@ -92,7 +92,7 @@ impl Standing {
 mod tests {
     use super::*;
 
-    fn standing(change: impl FnOnce(&mut AgentFacts<'_>, &mut TaskFacts<'_>)) -> Bytes {
+    fn digest_with(change: impl FnOnce(&mut AgentFacts<'_>, &mut TaskFacts<'_>)) -> Bytes {
         let info = v1::AgentInfo::default();
         let mut agent =
             AgentFacts { boot_id: "b", version: "v", ip: "10.0.0.1", info: &info, resources_version: 1 };
@@ -104,26 +104,26 @@ mod tests {
             uuid: b"u",
         };
         change(&mut agent, &mut task);
-        let mut standing = Standing::new(agent);
-        standing.task(task);
-        standing.executor("f", "e");
-        standing.digest()
+        let mut digest = StateDigest::new(agent);
+        digest.task(task);
+        digest.executor("f", "e");
+        digest.digest()
     }
 
     #[test]
     fn agent_and_task_fields_change_the_digest() {
-        let same = standing(|_, _| {});
-        assert_eq!(same, standing(|_, _| {}));
+        let same = digest_with(|_, _| {});
+        assert_eq!(same, digest_with(|_, _| {}));
         let others = [
-            standing(|agent, _| agent.boot_id = "c"),
-            standing(|agent, _| agent.ip = "10.0.0.2"),
-            standing(|agent, _| agent.version = "w"),
-            standing(|agent, _| agent.resources_version = 2),
-            standing(|_, task| task.framework = "g"),
-            standing(|_, task| task.task = "s"),
-            standing(|_, task| task.launch_seq = 8),
-            standing(|_, task| task.state = v1::TaskState::TaskFinished),
-            standing(|_, task| task.uuid = b"w"),
+            digest_with(|agent, _| agent.boot_id = "c"),
+            digest_with(|agent, _| agent.ip = "10.0.0.2"),
+            digest_with(|agent, _| agent.version = "w"),
+            digest_with(|agent, _| agent.resources_version = 2),
+            digest_with(|_, task| task.framework = "g"),
+            digest_with(|_, task| task.task = "s"),
+            digest_with(|_, task| task.launch_seq = 8),
+            digest_with(|_, task| task.state = v1::TaskState::TaskFinished),
+            digest_with(|_, task| task.uuid = b"w"),
         ];
         for (number, other) in others.into_iter().enumerate() {
             assert_ne!(other, same, "{number}");
@@ -133,8 +133,8 @@ mod tests {
     #[test]
     fn field_boundaries_change_the_digest() {
         assert_ne!(
-            standing(|_, task| (task.framework, task.task) = ("fa", "b")),
-            standing(|_, task| (task.framework, task.task) = ("f", "ab")),
+            digest_with(|_, task| (task.framework, task.task) = ("fa", "b")),
+            digest_with(|_, task| (task.framework, task.task) = ("f", "ab")),
         );
     }
 }

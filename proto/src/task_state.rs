@@ -46,7 +46,7 @@ impl TaskState {
     /// Returns the state to report to a framework. Without PARTITION_AWARE, all partition-aware states become
     /// TASK_LOST.
     #[must_use]
-    pub fn as_told(self, partition_aware: bool) -> Self {
+    pub fn for_framework(self, partition_aware: bool) -> Self {
         if !partition_aware && self.needs_partition_awareness() { Self::TaskLost } else { self }
     }
 }
@@ -67,9 +67,9 @@ mod tests {
     fn frameworks_without_partition_awareness_get_task_lost() {
         for number in 0..14 {
             let state = TaskState::try_from(number).unwrap();
-            assert_eq!(state.as_told(true), state);
+            assert_eq!(state.for_framework(true), state);
             let expected = if [9, 10, 11, 12, 13].contains(&number) { TaskState::TaskLost } else { state };
-            assert_eq!(state.as_told(false), expected);
+            assert_eq!(state.for_framework(false), expected);
         }
     }
 }

@@ -96,13 +96,13 @@ pub fn unknown_type(media: MediaType, body: &[u8]) -> Option<String> {
     struct Typed {
         r#type: Option<String>,
     }
-    const SHOWN: usize = 64;
+    const MAX_QUOTED_CHARS: usize = 64;
     if media != MediaType::Json {
         return None;
     }
-    let named = serde_json::from_slice::<Typed>(body).ok()?.r#type?;
-    let shown: String = named.chars().take(SHOWN).collect();
-    Some(format!("expecting 'type' to be a call type, but {shown:?} is not known"))
+    let name = serde_json::from_slice::<Typed>(body).ok()?.r#type?;
+    let excerpt: String = name.chars().take(MAX_QUOTED_CHARS).collect();
+    Some(format!("expecting 'type' to be a call type, but {excerpt:?} is not known"))
 }
 
 /// Encodes one message.

@@ -15,7 +15,7 @@ use tepui_proto::MediaType::{Json, Protobuf};
 use tepui_proto::v1::{executor, master, scheduler};
 use tepui_proto::wire::{WireMessage, decode, encode, encode_record};
 
-fn folder(name: &str) -> PathBuf {
+fn golden_dir(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name)
 }
 
@@ -28,7 +28,7 @@ fn unhex(text: &str) -> Vec<u8> {
 /// Checks every golden file in a directory and returns the `type` of each message.
 fn check<M: WireMessage + PartialEq + std::fmt::Debug>(name: &str) -> BTreeSet<String> {
     let mut types = BTreeSet::new();
-    for entry in fs::read_dir(folder(name)).unwrap() {
+    for entry in fs::read_dir(golden_dir(name)).unwrap() {
         let path = entry.unwrap().path();
         let file = path.display();
         if path.extension().is_none_or(|extension| extension != "hex") {

@@ -51,8 +51,8 @@ fn feed_all(media: MediaType, bytes: &[u8]) {
 fn samples() -> Vec<(MediaType, Vec<u8>)> {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let mut samples = Vec::new();
-    for folder in fs::read_dir(golden).unwrap().filter(|entry| entry.as_ref().unwrap().path().is_dir()) {
-        for entry in fs::read_dir(folder.unwrap().path()).unwrap() {
+    for dir in fs::read_dir(golden).unwrap().filter(|entry| entry.as_ref().unwrap().path().is_dir()) {
+        for entry in fs::read_dir(dir.unwrap().path()).unwrap() {
             let path = entry.unwrap().path();
             let text = fs::read_to_string(&path).unwrap();
             if path.extension().is_some_and(|extension| extension == "hex") {
@@ -70,37 +70,37 @@ fn samples() -> Vec<(MediaType, Vec<u8>)> {
 }
 
 #[derive(Debug, Clone)]
-enum Damage {
-    Cut(Index),
+enum Corruption {
+    Truncate(Index),
     Set(Index, u8),
     Insert(Index, u8),
     Remove(Index),
     Repeat(Index, Index),
 }
 
-fn damage() -> impl Strategy<Value = Damage> {
+fn corruption() -> impl Strategy<Value = Corruption> {
     let json = prop::sample::select(b"{}[]\",:0123456789-+.eE\\utfn \xff".to_vec());
     let byte = prop_oneof![any::<u8>(), json];
     prop_oneof![
-        any::<Index>().prop_map(Damage::Cut),
-        (any::<Index>(), byte.clone()).prop_map(|(at, byte)| Damage::Set(at, byte)),
-        (any::<Index>(), byte).prop_map(|(at, byte)| Damage::Insert(at, byte)),
-        any::<Index>().prop_map(Damage::Remove),
-        (any::<Index>(), any::<Index>()).prop_map(|(from, to)| Damage::Repeat(from, to)),
+        any::<Index>().prop_map(Corruption::Truncate),
+        (any::<Index>(), byte.clone()).prop_map(|(at, byte)| Corruption::Set(at, byte)),
+        (any::<Index>(), byte).prop_map(|(at, byte)| Corruption::Insert(at, byte)),
+        any::<Index>().prop_map(Corruption::Remove),
+        (any::<Index>(), any::<Index>()).prop_map(|(from, to)| Corruption::Repeat(from, to)),
     ]
 }
 
-fn apply(bytes: &mut Vec<u8>, damage: &Damage) {
+fn apply(bytes: &mut Vec<u8>, corruption: &Corruption) {
     if bytes.is_empty() {
         return;
     }
     let length = bytes.len();
-    match damage {
-        Damage::Cut(at) => bytes.truncate(at.index(length)),
-        Damage::Set(at, byte) => bytes[at.index(length)] = *byte,
-        Damage::Insert(at, byte) => bytes.insert(at.index(length), *byte),
-        Damage::Remove(at) => drop(bytes.remove(at.index(length))),
-        Damage::Repeat(from, to) => {
+    match corruption {
+        Corruption::Truncate(at) => bytes.truncate(at.index(length)),
+        Corruption::Set(at, byte) => bytes[at.index(length)] = *byte,
+        Corruption::Insert(at, byte) => bytes.insert(at.index(length), *byte),
+        Corruption::Remove(at) => drop(bytes.remove(at.index(length))),
+        Corruption::Repeat(from, to) => {
             let (from, to) = (from.index(length), to.index(length));
             let piece = bytes[from.min(to)..from.max(to)].to_vec();
             bytes.extend(piece);
@@ -131,11 +131,11 @@ proptest! {
     }
 
     #[test]
-    fn corrupt_messages(start in any::<Index>(), damages in prop::collection::vec(damage(), 1..6)) {
+    fn corrupt_messages(start in any::<Index>(), corruptions in prop::collection::vec(corruption(), 1..6)) {
         let samples = samples();
         let (media, mut bytes) = samples[start.index(samples.len())].clone();
-        for one in &damages {
-            apply(&mut bytes, one);
+        for corruption in &corruptions {
+            apply(&mut bytes, corruption);
         }
         feed_all(media, &bytes);
     }

@@ -4,7 +4,7 @@
 //! (TELL_ALL). This module decides when the digest is sufficient, and also checkpoints the masters' addresses.
 
 use bytes::Bytes;
-use tepui_proto::standing::{AgentFacts, Standing, TaskFacts};
+use tepui_proto::standing::{AgentFacts, StateDigest, TaskFacts};
 use tepui_proto::tepui::agent_link::{Call, call};
 
 use crate::agent::{Agent, Turn};
@@ -36,7 +36,7 @@ impl Agent {
     fn standing(&self) -> Bytes {
         let mut info = self.config.agent_info.clone();
         info.id = self.wire_agent_id();
-        let mut standing = Standing::new(AgentFacts {
+        let mut standing = StateDigest::new(AgentFacts {
             boot_id: &self.config.boot_id,
             version: &self.config.version,
             ip: &self.config.ip,

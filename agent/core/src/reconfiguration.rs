@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use tepui_proto::resources::{Resources, apply_made};
+use tepui_proto::resources::{Resources, apply_dynamic};
 use tepui_proto::v1;
 
 use crate::checkpoint::{State, TaskRecord};
@@ -72,7 +72,7 @@ fn runs_something(known: &State) -> bool {
 /// Checks that the reservations and volumes still fit, since they hold data or are promised to a role.
 fn reservations(known: &State, now: &v1::AgentInfo) -> Result<(), String> {
     let own = Resources::from_proto(&now.resources).map_err(|error| error.to_string())?;
-    let (_, left) = apply_made(&own, &known.resources.made);
+    let (_, left) = apply_dynamic(&own, &known.resources.made);
     let names: BTreeSet<&str> = left.iter().map(v1::Resource::name).collect();
     if names.is_empty() {
         return Ok(());

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use tepui_agent_core::{
     Agent, CompletedExecutor, CompletedTask, ExecutorKey, ExecutorView, TaskKey, TaskView,
 };
-use tepui_proto::resources::{Resources, apply_made};
+use tepui_proto::resources::{Resources, apply_dynamic};
 use tepui_proto::v1;
 
 use super::known::{Executor, Framework, Known, Phase, Stage, Task};
@@ -223,7 +223,7 @@ type Executors<'a> = BTreeMap<&'a str, Vec<Executor>>;
 /// longer has are left out.
 fn total(own: &[v1::Resource], made: &[v1::Resource]) -> Vec<v1::Resource> {
     match Resources::from_proto(own) {
-        Ok(counted) if !made.is_empty() => apply_made(&counted, made).0.to_proto(),
+        Ok(counted) if !made.is_empty() => apply_dynamic(&counted, made).0.to_proto(),
         // Keep the configured form if nothing changed it.
         Ok(_) | Err(_) => own.to_vec(),
     }

@@ -6,9 +6,9 @@ use serde::Serialize;
 use serde_json::ser::{Formatter, Serializer};
 
 /// Compact JSON that escapes everything outside ASCII as `\uXXXX`, in surrogate pairs where needed.
-struct Ascii;
+struct AsciiFormatter;
 
-impl Formatter for Ascii {
+impl Formatter for AsciiFormatter {
     fn write_string_fragment<W: ?Sized + Write>(&mut self, writer: &mut W, fragment: &str) -> io::Result<()> {
         if fragment.is_ascii() {
             return writer.write_all(fragment.as_bytes());
@@ -18,8 +18,8 @@ impl Formatter for Ascii {
             let (plain, tail) = rest.split_at(start);
             writer.write_all(plain.as_bytes())?;
             let end = tail.bytes().position(|byte| byte.is_ascii()).unwrap_or(tail.len());
-            let (foreign, tail) = tail.split_at(end);
-            for unit in foreign.encode_utf16() {
+            let (non_ascii, tail) = tail.split_at(end);
+            for unit in non_ascii.encode_utf16() {
                 write!(writer, "\\u{unit:04x}")?;
             }
             rest = tail;
@@ -58,7 +58,7 @@ pub fn to_vec<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, serde_json::E
 /// # Errors
 /// The writer fails, or the value cannot be represented in JSON.
 pub fn to_writer<W: Write, T: Serialize + ?Sized>(out: W, value: &T) -> Result<(), serde_json::Error> {
-    value.serialize(&mut Serializer::with_formatter(out, Ascii))
+    value.serialize(&mut Serializer::with_formatter(out, AsciiFormatter))
 }
 
 /// Like [`to_vec`], but returns a string.

@@ -14,13 +14,13 @@ pub(crate) fn under(name: &str, path: &str) -> String {
 
 /// Maximum nesting depth of a container ID. A deeper ID might decode on its own but hit the decoder's recursion limit
 /// once it is wrapped in another message.
-const MAX_CONTAINERS: usize = 32;
+const MAX_CONTAINER_DEPTH: usize = 32;
 
 /// The last element of the reported path if the nesting limit is exceeded.
 pub(crate) const TOO_DEEP: &str = "parent (containers are nested too deeply)";
 
 pub(crate) fn too_deep(id: &crate::v1::ContainerId) -> bool {
-    std::iter::successors(Some(id), |id| id.parent.as_deref()).nth(MAX_CONTAINERS).is_some()
+    std::iter::successors(Some(id), |id| id.parent.as_deref()).nth(MAX_CONTAINER_DEPTH).is_some()
 }
 
 pub(crate) fn many<T: Message>(values: &[T]) -> Option<String> {

@@ -18,33 +18,33 @@ pub(crate) trait Kind {
     const EXPECTED: &'static str;
 
     fn text<E: Error>(_text: &str) -> Result<Option<Self::Value>, E> {
-        Err(wrong::<Self, E>("a string"))
+        Err(wrong_type::<Self, E>("a string"))
     }
     fn boolean<E: Error>(_value: bool) -> Result<Option<Self::Value>, E> {
-        Err(wrong::<Self, E>("a boolean"))
+        Err(wrong_type::<Self, E>("a boolean"))
     }
     fn signed<E: Error>(_value: i64) -> Result<Option<Self::Value>, E> {
-        Err(wrong::<Self, E>("a number"))
+        Err(wrong_type::<Self, E>("a number"))
     }
     fn unsigned<E: Error>(_value: u64) -> Result<Option<Self::Value>, E> {
-        Err(wrong::<Self, E>("a number"))
+        Err(wrong_type::<Self, E>("a number"))
     }
     fn real<E: Error>(_value: f64) -> Result<Option<Self::Value>, E> {
-        Err(wrong::<Self, E>("a number"))
+        Err(wrong_type::<Self, E>("a number"))
     }
     fn object<'de, A: MapAccess<'de>>(_input: A) -> Result<Option<Self::Value>, A::Error> {
-        Err(wrong::<Self, A::Error>("an object"))
+        Err(wrong_type::<Self, A::Error>("an object"))
     }
 
     /// Returns whether the value can be represented in JSON.
-    fn is_shown(_value: &Self::Value) -> bool {
+    fn is_representable(_value: &Self::Value) -> bool {
         true
     }
     fn write<S: Serializer>(value: &Self::Value, serializer: S) -> Result<S::Ok, S::Error>;
 }
 
 /// Returns a type mismatch error. It omits the value, which may be megabytes long.
-pub(crate) fn wrong<K: Kind + ?Sized, E: Error>(found: &str) -> E {
+pub(crate) fn wrong_type<K: Kind + ?Sized, E: Error>(found: &str) -> E {
     mismatch(K::EXPECTED, found)
 }
 
@@ -55,13 +55,13 @@ fn mismatch<E: Error>(expected: &str, found: &str) -> E {
 }
 
 #[cold]
-fn unreadable<K: Kind, E: Error>(value: impl Display) -> E {
-    let mut shown: String = value.to_string();
-    if let Some((end, _)) = shown.char_indices().nth(40) {
-        shown.truncate(end);
-        shown.push('…');
+fn invalid_value<K: Kind, E: Error>(value: impl Display) -> E {
+    let mut excerpt: String = value.to_string();
+    if let Some((end, _)) = excerpt.char_indices().nth(40) {
+        excerpt.truncate(end);
+        excerpt.push('…');
     }
-    E::custom(format_args!("expected {}, found {shown:?}", K::EXPECTED))
+    E::custom(format_args!("expected {}, found {excerpt:?}", K::EXPECTED))
 }
 
 pub(crate) struct Text;
@@ -96,7 +96,7 @@ impl Kind for Bool {
     type Value = bool;
     const EXPECTED: &'static str = "a boolean";
     fn text<E: Error>(text: &str) -> Result<Option<bool>, E> {
-        text.parse().map(Some).map_err(|_| unreadable::<Self, E>(text))
+        text.parse().map(Some).map_err(|_| invalid_value::<Self, E>(text))
     }
     fn boolean<E: Error>(value: bool) -> Result<Option<bool>, E> {
         Ok(Some(value))
@@ -113,18 +113,18 @@ macro_rules! integer {
             type Value = $type;
             const EXPECTED: &'static str = $expected;
             fn text<E: Error>(text: &str) -> Result<Option<$type>, E> {
-                text.parse().map(Some).map_err(|_| unreadable::<Self, E>(text))
+                text.parse().map(Some).map_err(|_| invalid_value::<Self, E>(text))
             }
             fn signed<E: Error>(value: i64) -> Result<Option<$type>, E> {
-                value.try_into().map(Some).map_err(|_| unreadable::<Self, E>(value))
+                value.try_into().map(Some).map_err(|_| invalid_value::<Self, E>(value))
             }
             fn unsigned<E: Error>(value: u64) -> Result<Option<$type>, E> {
-                value.try_into().map(Some).map_err(|_| unreadable::<Self, E>(value))
+                value.try_into().map(Some).map_err(|_| invalid_value::<Self, E>(value))
             }
             fn real<E: Error>(value: f64) -> Result<Option<$type>, E> {
-                match whole(value) {
+                match exact_integer(value) {
                     Some(value) => Self::signed(value),
-                    None => Err(unreadable::<Self, E>(value)),
+                    None => Err(invalid_value::<Self, E>(value)),
                 }
             }
             fn write<S: Serializer>(value: &$type, serializer: S) -> Result<S::Ok, S::Error> {
@@ -139,14 +139,14 @@ integer!(Uint32, u32, "an unsigned 32-bit integer");
 integer!(Uint64, u64, "an unsigned 64-bit integer");
 
 /// Converts values such as `5.0` and `1e3` to integers, within the range where a double is exact.
-fn whole(value: f64) -> Option<i64> {
-    const EXACT: f64 = 9_007_199_254_740_992.0;
+fn exact_integer(value: f64) -> Option<i64> {
+    const MAX_EXACT: f64 = 9_007_199_254_740_992.0;
     #[expect(clippy::cast_possible_truncation, reason = "whole and within 2^53")]
-    (value.fract() == 0.0 && value.abs() <= EXACT).then_some(value as i64)
+    (value.fract() == 0.0 && value.abs() <= MAX_EXACT).then_some(value as i64)
 }
 
 /// Parses a double. Stricter than Rust's parser: `nan` and `inf` are rejected.
-fn decimal(text: &str) -> Option<f64> {
+fn parse_double(text: &str) -> Option<f64> {
     match text {
         "Infinity" => Some(f64::INFINITY),
         "-Infinity" => Some(f64::NEG_INFINITY),
@@ -158,7 +158,7 @@ fn decimal(text: &str) -> Option<f64> {
     }
 }
 
-fn special(value: f64) -> Option<&'static str> {
+fn non_finite_name(value: f64) -> Option<&'static str> {
     if value.is_nan() {
         Some("NaN")
     } else if value.is_infinite() {
@@ -173,7 +173,7 @@ impl Kind for Double {
     type Value = f64;
     const EXPECTED: &'static str = "a number";
     fn text<E: Error>(text: &str) -> Result<Option<f64>, E> {
-        decimal(text).map(Some).ok_or_else(|| unreadable::<Self, E>(text))
+        parse_double(text).map(Some).ok_or_else(|| invalid_value::<Self, E>(text))
     }
     #[expect(clippy::cast_precision_loss, reason = "the nearest double is what the field can hold")]
     fn signed<E: Error>(value: i64) -> Result<Option<f64>, E> {
@@ -187,7 +187,7 @@ impl Kind for Double {
         Ok(Some(value))
     }
     fn write<S: Serializer>(value: &f64, serializer: S) -> Result<S::Ok, S::Error> {
-        match special(*value) {
+        match non_finite_name(*value) {
             Some(name) => serializer.serialize_str(name),
             None => serializer.serialize_f64(*value),
         }
@@ -202,7 +202,7 @@ impl<T: Enumeration> Kind for Name<T> {
     fn text<E: Error>(text: &str) -> Result<Option<i32>, E> {
         Ok(T::number(text))
     }
-    fn is_shown(value: &i32) -> bool {
+    fn is_representable(value: &i32) -> bool {
         T::name(*value).is_some()
     }
     fn write<S: Serializer>(value: &i32, serializer: S) -> Result<S::Ok, S::Error> {
@@ -215,7 +215,7 @@ impl<T: Message> Kind for Object<T> {
     type Value = T;
     const EXPECTED: &'static str = "an object";
     fn text<E: Error>(text: &str) -> Result<Option<T>, E> {
-        T::from_text(text).map(Some).ok_or_else(|| wrong::<Self, E>("a string"))
+        T::from_text(text).map(Some).ok_or_else(|| wrong_type::<Self, E>("a string"))
     }
     fn object<'de, A: MapAccess<'de>>(input: A) -> Result<Option<T>, A::Error> {
         read::fields(input).map(Some)

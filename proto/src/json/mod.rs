@@ -41,12 +41,12 @@ pub trait Message: Default + Sized {
         None
     }
 
-    /// Reads the value of the field at index `place`.
+    /// Reads the value of the field at index `index`.
     ///
     /// # Errors
     /// The value does not match the field's type.
-    fn read<'de, A: MapAccess<'de>>(&mut self, place: usize, input: &mut A) -> Result<(), A::Error> {
-        let _ = (place, input);
+    fn read<'de, A: MapAccess<'de>>(&mut self, index: usize, input: &mut A) -> Result<(), A::Error> {
+        let _ = (index, input);
         Ok(())
     }
 

@@ -71,17 +71,17 @@ fn long_varint(bytes: &mut &[u8]) -> Option<u64> {
 /// Iterates over the fields of an encoded message, with their field numbers. Stops at the first malformed field.
 #[inline]
 pub fn fields(message: &[u8]) -> impl Iterator<Item = (u32, Value<'_>)> {
-    let mut left = message;
+    let mut remaining = message;
     iter::from_fn(move || {
-        let mut rest = left;
+        let mut rest = remaining;
         let key = u32::try_from(varint(&mut rest)?).ok().filter(|key| key >> 3 > 0)?;
-        let (place, kind) = (key >> 3, WireType::try_from(u64::from(key & 7)).ok()?);
+        let (field_number, kind) = (key >> 3, WireType::try_from(u64::from(key & 7)).ok()?);
         let (mut number, mut bytes): (u64, &[u8]) = (0, &[]);
         match kind {
             WireType::Varint => number = varint(&mut rest)?,
             WireType::SixtyFourBit => {
-                let (bits, behind) = rest.split_first_chunk::<8>()?;
-                (number, rest) = (u64::from_le_bytes(*bits), behind);
+                let (bits, tail) = rest.split_first_chunk::<8>()?;
+                (number, rest) = (u64::from_le_bytes(*bits), tail);
             }
             WireType::LengthDelimited => {
                 let length = usize::try_from(varint(&mut rest)?).ok()?;
@@ -90,9 +90,9 @@ pub fn fields(message: &[u8]) -> impl Iterator<Item = (u32, Value<'_>)> {
             // No message uses floats, groups or fixed-width integers.
             WireType::ThirtyTwoBit | WireType::StartGroup | WireType::EndGroup => return None,
         }
-        let (field, behind) = left.split_at(left.len() - rest.len());
-        left = behind;
-        Some((place, Value { number, bytes, field }))
+        let (field, tail) = remaining.split_at(remaining.len() - rest.len());
+        remaining = tail;
+        Some((field_number, Value { number, bytes, field }))
     })
 }
 
@@ -139,17 +139,17 @@ pub fn write<M: Message>(bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Error> {
     message(M::packed(), bytes, out)
 }
 
-fn message(shown: &[Field], bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Error> {
+fn message(declared: &[Field], bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Error> {
     out.push(b'{');
-    let (mut lying, mut before) = (fields(bytes), 0);
-    let mut next = lying.next();
-    for field in shown {
-        if field.number < before {
+    let (mut encoded, mut previous) = (fields(bytes), 0);
+    let mut next = encoded.next();
+    for field in declared {
+        if field.number < previous {
             // This field is declared after one with a higher number, so restart the scan.
-            lying = fields(bytes);
-            next = lying.next();
+            encoded = fields(bytes);
+            next = encoded.next();
         }
-        before = field.number;
+        previous = field.number;
         let mut found = false;
         while let Some((number, value)) = next
             && number <= field.number
@@ -158,7 +158,7 @@ fn message(shown: &[Field], bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Error
                 field.write(value, !found, out)?;
                 found = true;
             }
-            next = lying.next();
+            next = encoded.next();
         }
         match (found, field.shape, field.unset) {
             (true, Shape::Many, _) => out.push(b']'),
@@ -175,7 +175,7 @@ fn message(shown: &[Field], bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Error
 }
 
 /// Writes a comma if a value precedes this position.
-fn separate(out: &mut Vec<u8>) {
+fn write_separator(out: &mut Vec<u8>) {
     if !matches!(out.last(), Some(b'{' | b'[' | b':')) {
         out.push(b',');
     }
@@ -183,20 +183,20 @@ fn separate(out: &mut Vec<u8>) {
 
 impl Field {
     fn begin(&self, out: &mut Vec<u8>) {
-        separate(out);
+        write_separator(out);
         out.extend_from_slice(self.key.as_bytes());
     }
 
     fn write(&self, value: Value<'_>, first: bool, out: &mut Vec<u8>) -> Result<(), Error> {
         // Unknown enum values are omitted. A list that has only unknown values is written as empty.
-        let shown = if let Form::Name(name) = self.form { name(value.int()).is_some() } else { true };
-        if first && (shown || self.shape != Shape::One) {
+        let is_known = if let Form::Name(name) = self.form { name(value.int()).is_some() } else { true };
+        if first && (is_known || self.shape != Shape::One) {
             self.begin(out);
         }
-        if !shown {
+        if !is_known {
             return Ok(());
         }
-        separate(out);
+        write_separator(out);
         if self.shape != Shape::Map {
             return self.form.write(value, out);
         }
@@ -226,7 +226,7 @@ impl Form {
             Form::Uint32 => text::<kinds::Uint32>(value.number as u32, out),
             Form::Uint64 => text::<kinds::Uint64>(value.number, out),
             Form::Name(name) => quoted(name(value.int()).unwrap_or_default().as_bytes(), out),
-            Form::Message(shown) => message(shown(), value.bytes, out),
+            Form::Message(is_known) => message(is_known(), value.bytes, out),
         }
     }
 }

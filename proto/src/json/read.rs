@@ -11,26 +11,26 @@ use serde::Deserializer;
 use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
 use super::Message;
-use super::kinds::{Kind, Object, wrong};
+use super::kinds::{Kind, Object, wrong_type};
 
 /// Reads a top-level message, which must be a JSON object.
 pub(crate) fn message<'de, T: Message, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
     let read = deserializer.deserialize_any(One::<Object<T>>(PhantomData))?;
-    read.ok_or_else(|| wrong::<Object<T>, D::Error>("null"))
+    read.ok_or_else(|| wrong_type::<Object<T>, D::Error>("null"))
 }
 
 /// Reads the members of an object into a message.
 #[inline(never)]
 pub(crate) fn fields<'de, T: Message, A: MapAccess<'de>>(mut input: A) -> Result<T, A::Error> {
     let mut message = T::default();
-    while let Some(place) = input.next_key_seed(Place(T::place))? {
-        let Some(place) = place else {
+    while let Some(index) = input.next_key_seed(FieldIndex(T::place))? {
+        let Some(index) = index else {
             input.next_value::<IgnoredAny>()?;
             continue;
         };
         message
-            .read(place, &mut input)
-            .map_err(|error| within(T::FIELDS.get(place).unwrap_or(&"?"), &error))?;
+            .read(index, &mut input)
+            .map_err(|error| prefix_error(T::FIELDS.get(index).unwrap_or(&"?"), &error))?;
     }
     Ok(message)
 }
@@ -88,7 +88,7 @@ const PREFIX: &str = "field `";
 /// Prepends a path segment to an error: ``field `accept.offer_ids[2].value`: expected a string``.
 #[cold]
 #[inline(never)]
-fn within<E: Error>(part: &str, error: &E) -> E {
+fn prefix_error<E: Error>(part: &str, error: &E) -> E {
     let text = error.to_string();
     E::custom(match text.strip_prefix(PREFIX) {
         Some(rest) if rest.starts_with('[') => format!("{PREFIX}{part}{rest}"),
@@ -97,16 +97,16 @@ fn within<E: Error>(part: &str, error: &E) -> E {
     })
 }
 
-struct Place(fn(&str) -> Option<usize>);
+struct FieldIndex(fn(&str) -> Option<usize>);
 
-impl<'de> DeserializeSeed<'de> for Place {
+impl<'de> DeserializeSeed<'de> for FieldIndex {
     type Value = Option<usize>;
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
         deserializer.deserialize_str(self)
     }
 }
 
-impl Visitor<'_> for Place {
+impl Visitor<'_> for FieldIndex {
     type Value = Option<usize>;
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a field name")
@@ -153,7 +153,7 @@ impl<'de, K: Kind> Visitor<'de> for One<K> {
         K::object(input)
     }
     fn visit_seq<A: SeqAccess<'de>>(self, _input: A) -> Result<Self::Value, A::Error> {
-        Err(wrong::<K, A::Error>("an array"))
+        Err(wrong_type::<K, A::Error>("an array"))
     }
 }
 
@@ -204,7 +204,7 @@ impl<'de, K: Kind> Visitor<'de> for Push<'_, K> {
             match input.next_element_seed(Push::<K>(self.0)) {
                 Ok(Some(())) => {}
                 Ok(None) => break,
-                Err(error) => return Err(within(&format!("[{index}]"), &error)),
+                Err(error) => return Err(prefix_error(&format!("[{index}]"), &error)),
             }
         }
         Ok(())
@@ -232,7 +232,7 @@ impl<'de, K: Kind> Visitor<'de> for Entries<'_, K> {
     fn visit_map<A: MapAccess<'de>>(self, mut input: A) -> Result<(), A::Error> {
         while let Some(key) = input.next_key::<String>()? {
             let value = input.next_value_seed(One::<K>(PhantomData));
-            if let Some(value) = value.map_err(|error| within(&key, &error))? {
+            if let Some(value) = value.map_err(|error| prefix_error(&key, &error))? {
                 self.0.insert(key, value);
             }
         }

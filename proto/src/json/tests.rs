@@ -139,10 +139,10 @@ fn doubles() {
     for bad in ["inf", "infinity", "nan", "", "1,5", "0x10", "1e999"] {
         assert!(scalar(json!(bad)).is_err(), "{bad}");
     }
-    let shown = |value| written(&v1::value::Scalar { value: Some(value) });
-    assert_eq!(shown(15.0), r#"{"value":15.0}"#);
-    assert_eq!(shown(0.1), r#"{"value":0.1}"#);
-    assert_eq!(shown(f64::INFINITY), r#"{"value":"Infinity"}"#);
+    let to_json = |value| written(&v1::value::Scalar { value: Some(value) });
+    assert_eq!(to_json(15.0), r#"{"value":15.0}"#);
+    assert_eq!(to_json(0.1), r#"{"value":0.1}"#);
+    assert_eq!(to_json(f64::INFINITY), r#"{"value":"Infinity"}"#);
 }
 
 /// By default, the JSON parser uses a fast algorithm that may be off by one ULP.
@@ -262,25 +262,25 @@ fn oneofs_round_trip() {
 
 #[test]
 fn declared_defaults_are_written_unless_deprecated() {
-    let shown = |text: String| serde_json::from_str::<serde_json::Value>(&text).unwrap();
-    let info = shown(written(&v1::FrameworkInfo::default()));
+    let parse = |text: String| serde_json::from_str::<serde_json::Value>(&text).unwrap();
+    let info = parse(written(&v1::FrameworkInfo::default()));
     assert_eq!(info, json!({"failover_timeout": 0.0, "checkpoint": false}));
-    assert_eq!(shown(written(&v1::CommandInfo::default())), json!({"shell": true}));
-    assert_eq!(shown(written(&v1::command_info::Uri::default())), json!({"extract": true}));
-    assert_eq!(shown(written(&v1::AgentInfo::default())), json!({"port": 5051}));
-    assert_eq!(shown(written(&v1::Filters::default())), json!({"refuse_seconds": 5.0}));
-    assert_eq!(shown(written(&v1::Image::default())), json!({"cached": true}));
+    assert_eq!(parse(written(&v1::CommandInfo::default())), json!({"shell": true}));
+    assert_eq!(parse(written(&v1::command_info::Uri::default())), json!({"extract": true}));
+    assert_eq!(parse(written(&v1::AgentInfo::default())), json!({"port": 5051}));
+    assert_eq!(parse(written(&v1::Filters::default())), json!({"refuse_seconds": 5.0}));
+    assert_eq!(parse(written(&v1::Image::default())), json!({"cached": true}));
     let docker = v1::container_info::DockerInfo::default();
-    assert_eq!(shown(written(&docker)), json!({"network": "HOST", "privileged": false}));
-    assert_eq!(shown(written(&v1::Resource::default())), json!({}));
+    assert_eq!(parse(written(&docker)), json!({"network": "HOST", "privileged": false}));
+    assert_eq!(parse(written(&v1::Resource::default())), json!({}));
     let role = v1::Resource { role: Some("*".into()), ..Default::default() };
-    assert_eq!(shown(written(&role)), json!({"role": "*"}));
+    assert_eq!(parse(written(&role)), json!({"role": "*"}));
     assert_eq!(
-        shown(written(&v1::CheckInfo::default())),
+        parse(written(&v1::CheckInfo::default())),
         json!({"delay_seconds": 15.0, "interval_seconds": 10.0, "timeout_seconds": 20.0})
     );
     assert_eq!(
-        shown(written(&v1::HealthCheck::default())),
+        parse(written(&v1::HealthCheck::default())),
         json!({
             "consecutive_failures": 3, "delay_seconds": 15.0, "grace_period_seconds": 10.0,
             "interval_seconds": 10.0, "timeout_seconds": 20.0,
@@ -305,11 +305,11 @@ fn missing_fields_are_named_with_their_path() {
         let expected = format!("mesos.v1.scheduler.Call lacks the required field '{path}'");
         assert_eq!(read::<scheduler::Call>(&body).unwrap_err(), expected);
         // The protobuf encoding of the same message reports the same missing field.
-        let gappy: scheduler::Call = serde_json::from_value(body).unwrap();
-        let error =
-            decode::<scheduler::Call>(MediaType::Protobuf, &encode(MediaType::Protobuf, &gappy)).unwrap_err();
+        let incomplete: scheduler::Call = serde_json::from_value(body).unwrap();
+        let error = decode::<scheduler::Call>(MediaType::Protobuf, &encode(MediaType::Protobuf, &incomplete))
+            .unwrap_err();
         assert_eq!(error.to_string(), expected);
-        assert_eq!(gappy.missing().as_deref(), Some(path));
+        assert_eq!(incomplete.missing().as_deref(), Some(path));
     }
 }
 

@@ -24,7 +24,7 @@ where
     S: SerializeMap,
 {
     let value = value.borrow();
-    if K::is_shown(value) { output.serialize_entry(name, &Out::<K>(value)) } else { Ok(()) }
+    if K::is_representable(value) { output.serialize_entry(name, &Out::<K>(value)) } else { Ok(()) }
 }
 
 pub(crate) fn one<K, B, S>(output: &mut S, name: &'static str, slot: &Option<B>) -> Result<(), S::Error>
@@ -82,7 +82,7 @@ struct List<'a, K: Kind>(&'a [K::Value]);
 
 impl<K: Kind> Serialize for List<'_, K> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_seq(self.0.iter().filter(|value| K::is_shown(value)).map(Out::<K>))
+        serializer.collect_seq(self.0.iter().filter(|value| K::is_representable(value)).map(Out::<K>))
     }
 }
 
@@ -90,7 +90,7 @@ struct Entries<'a, K: Kind>(&'a BTreeMap<String, K::Value>);
 
 impl<K: Kind> Serialize for Entries<'_, K> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let shown = self.0.iter().filter(|(_, value)| K::is_shown(value));
-        serializer.collect_map(shown.map(|(key, value)| (key, Out::<K>(value))))
+        let representable = self.0.iter().filter(|(_, value)| K::is_representable(value));
+        serializer.collect_map(representable.map(|(key, value)| (key, Out::<K>(value))))
     }
 }

@@ -11,7 +11,7 @@ use super::millis::Millis;
 use super::ranges::Ranges;
 
 /// Up to this length, lists grow by one entry at a time and are added by inserting each entry.
-const FEW: usize = 8;
+const SMALL_LEN: usize = 8;
 
 /// A normalized collection of resources. Equal collections compare equal, regardless of how their inputs were ordered
 /// or split. Clones are copy-on-write.
@@ -41,9 +41,9 @@ impl Resources {
     }
 
     /// Builds a collection from any number of parts with a single sort and merge.
-    pub(super) fn of(mut parts: Vec<(Identity, Amount)>) -> Self {
+    pub(super) fn from_parts(mut parts: Vec<(Identity, Amount)>) -> Self {
         parts.retain(|(_, amount)| !amount.is_empty());
-        parts.sort_by(|(one, _), (other, _)| one.cmp(other));
+        parts.sort_by(|(first, _), (second, _)| first.cmp(second));
         parts.dedup_by(|(identity, more), (own, sum)| {
             let same = identity == own;
             if same {
@@ -70,12 +70,12 @@ impl Resources {
         self.0.iter().map(|(identity, _)| identity)
     }
 
-    fn place(&self, identity: &Identity) -> Result<usize, usize> {
+    fn position(&self, identity: &Identity) -> Result<usize, usize> {
         self.0.binary_search_by(|(own, _)| own.cmp(identity))
     }
 
     fn get(&self, identity: &Identity) -> Option<&Amount> {
-        let (_, amount) = self.0.get(self.place(identity).ok()?)?;
+        let (_, amount) = self.0.get(self.position(identity).ok()?)?;
         Some(amount)
     }
 
@@ -84,20 +84,20 @@ impl Resources {
         if amount.is_empty() {
             return;
         }
-        let place = self.place(&identity);
+        let index = self.position(&identity);
         let list = Arc::make_mut(&mut self.0);
-        match place {
-            Ok(place) => {
-                if let Some((_, own)) = list.get_mut(place) {
+        match index {
+            Ok(index) => {
+                if let Some((_, own)) = list.get_mut(index) {
                     own.add(&amount);
                 }
             }
-            Err(place) => {
+            Err(index) => {
                 // Avoid spare capacity, because collections are long-lived.
-                if list.len() < FEW {
+                if list.len() < SMALL_LEN {
                     list.reserve_exact(1);
                 }
-                list.insert(place, (identity, amount));
+                list.insert(index, (identity, amount));
             }
         }
     }
@@ -126,8 +126,8 @@ impl Resources {
         }
         let list = Arc::make_mut(&mut left.0);
         for (identity, part) in other.iter() {
-            let place = list.binary_search_by(|(own, _)| own.cmp(identity));
-            if let Some((_, own)) = place.ok().and_then(|place| list.get_mut(place)) {
+            let index = list.binary_search_by(|(own, _)| own.cmp(identity));
+            if let Some((_, own)) = index.ok().and_then(|index| list.get_mut(index)) {
                 own.subtract(part);
             }
         }
@@ -268,7 +268,7 @@ impl Resources {
     fn map(&self, change: impl Fn(&mut Identity)) -> Self {
         let mut changed = Vec::clone(&self.0);
         changed.iter_mut().for_each(|(identity, _)| change(identity));
-        Self::of(changed)
+        Self::from_parts(changed)
     }
 }
 
@@ -278,8 +278,8 @@ impl AddAssign<&Resources> for Resources {
             self.clone_from(other);
             return;
         }
-        if other.0.len() > FEW {
-            *self = Self::of(self.0.iter().chain(other.0.iter()).cloned().collect());
+        if other.0.len() > SMALL_LEN {
+            *self = Self::from_parts(self.0.iter().chain(other.0.iter()).cloned().collect());
             return;
         }
         for (identity, amount) in other.iter() {

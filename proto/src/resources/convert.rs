@@ -37,7 +37,7 @@ impl Resources {
             let problem = |problem| ResourceError { index, name: proto.name().to_owned(), problem };
             parts.push(read(proto).map_err(problem)?);
         }
-        Ok(Self::of(parts))
+        Ok(Self::from_parts(parts))
     }
 
     /// Converts to protobuf resources with reservation stacks.
@@ -51,17 +51,19 @@ impl Resources {
     pub fn to_proto_in(&self, format: ReservationFormat) -> Vec<Resource> {
         let mut list = Vec::new();
         for (identity, amount) in self.iter() {
-            let frame = || frame(identity, format);
+            let template = || resource_without_value(identity, format);
             let scalar = |millis: Millis| Resource {
                 scalar: Some(value::Scalar { value: Some(millis.to_f64()) }),
-                ..frame()
+                ..template()
             };
             match amount {
                 Amount::Scalar(millis) => list.push(scalar(*millis)),
-                Amount::Ranges(ranges) => list.push(Resource { ranges: Some(ranges.to_proto()), ..frame() }),
+                Amount::Ranges(ranges) => {
+                    list.push(Resource { ranges: Some(ranges.to_proto()), ..template() })
+                }
                 Amount::Set(names) => {
                     let set = value::Set { item: names.iter().cloned().collect() };
-                    list.push(Resource { set: Some(set), ..frame() });
+                    list.push(Resource { set: Some(set), ..template() });
                 }
                 Amount::Pieces(pieces) => {
                     for (size, count) in pieces {
@@ -175,7 +177,7 @@ fn read_ranges(proto: &value::Ranges) -> Result<Ranges, Problem> {
 
 fn read_reservations(proto: &Resource) -> Result<Vec<Reservation>, Problem> {
     if proto.reservations.is_empty() {
-        return read_old_reservation(proto);
+        return read_legacy_reservation(proto);
     }
     if proto.role.is_some() || proto.reservation.is_some() {
         return Err(Problem::TwoReservationForms);
@@ -204,7 +206,7 @@ fn read_reservations(proto: &Resource) -> Result<Vec<Reservation>, Problem> {
 
 /// Reads the legacy format. `role` alone is a static reservation, `role` with `reservation` is a dynamic one, and `*`
 /// or no role means unreserved.
-fn read_old_reservation(proto: &Resource) -> Result<Vec<Reservation>, Problem> {
+fn read_legacy_reservation(proto: &Resource) -> Result<Vec<Reservation>, Problem> {
     let info = proto.reservation.as_ref();
     match (proto.role.as_deref().unwrap_or(role::ANY), info) {
         (role::ANY, None) => Ok(Vec::new()),
@@ -234,7 +236,7 @@ fn read_reservation(
 }
 
 /// Builds a `Resource` with every field except its value.
-fn frame(identity: &Identity, format: ReservationFormat) -> Resource {
+fn resource_without_value(identity: &Identity, format: ReservationFormat) -> Resource {
     let kind = match identity.kind {
         ValueKind::Scalar => Type::Scalar,
         ValueKind::Ranges => Type::Ranges,

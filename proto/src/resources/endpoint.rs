@@ -9,17 +9,17 @@ use crate::v1::resource::{ReservationInfo, reservation_info};
 /// ones. A refined reservation has no legacy form.
 #[must_use]
 pub fn both_forms(resource: &Resource) -> Resource {
-    let mut shown = resource.clone();
+    let mut converted = resource.clone();
     if let [only] = resource.reservations.as_slice() {
-        shown.role.clone_from(&only.role);
+        converted.role.clone_from(&only.role);
         if only.r#type == Some(reservation_info::Type::Dynamic as i32) {
             let (principal, labels) = (only.principal.clone(), only.labels.clone());
-            shown.reservation = Some(ReservationInfo { principal, labels, ..Default::default() });
+            converted.reservation = Some(ReservationInfo { principal, labels, ..Default::default() });
         }
     } else if resource.reservations.is_empty() && resource.role.is_none() {
-        shown.role = Some("*".to_owned());
+        converted.role = Some("*".to_owned());
     }
-    shown
+    converted
 }
 
 /// Removes the legacy fields if they match `reservations`, so that an endpoint's output can be sent back as input. If
@@ -56,7 +56,7 @@ mod tests {
         let fixed = both_forms(&with(vec![reserved("a", Static)]));
         assert_eq!((fixed.role.as_deref(), fixed.reservation), (Some("a"), None));
         let dynamic = both_forms(&with(vec![reserved("a", Dynamic)]));
-        assert_eq!(dynamic.reservation.and_then(|one| one.principal).as_deref(), Some("p"));
+        assert_eq!(dynamic.reservation.and_then(|info| info.principal).as_deref(), Some("p"));
         let refined = both_forms(&with(vec![reserved("a", Dynamic), reserved("a/b", Dynamic)]));
         assert_eq!((refined.role, refined.reservation), (None, None));
     }
@@ -66,12 +66,12 @@ mod tests {
         use reservation_info::Type::{Dynamic, Static};
         let with = |reservations| Resource { reservations, ..Default::default() };
         for kind in [Static, Dynamic] {
-            let own = with(vec![reserved("a", kind)]);
-            let mut back = both_forms(&own);
-            assert_ne!(back, own);
+            let original = with(vec![reserved("a", kind)]);
+            let mut back = both_forms(&original);
+            assert_ne!(back, original);
             one_form(&mut back);
-            assert_eq!(back, own);
-            let mut contradiction = Resource { role: Some("b".into()), ..both_forms(&own) };
+            assert_eq!(back, original);
+            let mut contradiction = Resource { role: Some("b".into()), ..both_forms(&original) };
             let before = contradiction.clone();
             one_form(&mut contradiction);
             assert_eq!(contradiction, before);

@@ -60,13 +60,13 @@ pub struct Identity {
 }
 
 /// Interned names of the common resources. Resources are stored for every task, so sharing the names saves memory.
-static COMMON: LazyLock<[Arc<str>; 5]> =
+static COMMON_NAMES: LazyLock<[Arc<str>; 5]> =
     LazyLock::new(|| ["cpus", "mem", "disk", "ports", "gpus"].map(Arc::from));
 
 static UNRESERVED: LazyLock<Arc<[Reservation]>> = LazyLock::new(|| Arc::new([]));
 
 fn shared_name(name: &str) -> Arc<str> {
-    COMMON.iter().find(|common| ***common == *name).map_or_else(|| name.into(), Arc::clone)
+    COMMON_NAMES.iter().find(|common| ***common == *name).map_or_else(|| name.into(), Arc::clone)
 }
 
 impl Identity {
@@ -192,7 +192,7 @@ pub(crate) struct Disk {
 impl Disk {
     pub(crate) fn new(proto: DiskInfo) -> Self {
         let persistence = proto.persistence.as_ref();
-        let persistence = persistence.map(|one| Persistence { id: one.id.clone(), principal: None });
+        let persistence = persistence.map(|info| Persistence { id: info.id.clone(), principal: None });
         let identity = DiskInfo { persistence, volume: None, source: proto.source.clone() };
         Self { encoded: identity.encode_to_vec().into(), proto: Arc::new(proto) }
     }

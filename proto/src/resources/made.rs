@@ -25,22 +25,25 @@ pub fn base(resource: &Resource) -> Resource {
         Some(disk) if disk.persistence.is_some() => without_volume(resource),
         _ => resource.clone(),
     };
-    resource.reservations.retain(|one| one.r#type == Some(reservation_info::Type::Static as i32));
+    resource
+        .reservations
+        .retain(|reservation| reservation.r#type == Some(reservation_info::Type::Static as i32));
     resource
 }
 
-/// Applies the reservations and volumes in `made` to the agent's resources `own`. Returns the total, and the entries of
-/// `made` that no longer fit.
+/// Applies the reservations and volumes in `dynamic` to the agent's resources `provided`. Returns the total, and the entries of
+/// `dynamic` that no longer fit.
 #[must_use]
-pub fn apply_made(own: &Resources, made: &[Resource]) -> (Resources, Vec<Resource>) {
-    let mut total = own.clone();
-    let mut left = Vec::new();
-    for one in made {
-        let parts = (Resources::from_proto(&[base(one)]), Resources::from_proto(std::slice::from_ref(one)));
+pub fn apply_dynamic(provided: &Resources, dynamic: &[Resource]) -> (Resources, Vec<Resource>) {
+    let mut total = provided.clone();
+    let mut unfit = Vec::new();
+    for resource in dynamic {
+        let parts =
+            (Resources::from_proto(&[base(resource)]), Resources::from_proto(std::slice::from_ref(resource)));
         match parts {
             (Ok(base), Ok(whole)) if total.contains(&base) => total = total.saturating_sub(&base) + &whole,
-            _ => left.push(one.clone()),
+            _ => unfit.push(resource.clone()),
         }
     }
-    (total, left)
+    (total, unfit)
 }

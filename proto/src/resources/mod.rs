@@ -27,7 +27,7 @@ pub use convert::ReservationFormat;
 pub use endpoint::{both_forms, one_form};
 pub use error::{Problem, ResourceError, TextError};
 pub use identity::{Identity, Reservation, ReservationKind, ValueKind};
-pub use made::{apply_made, base, without_volume};
+pub use made::{apply_dynamic, base, without_volume};
 pub use millis::Millis;
 pub use ranges::Ranges;
 pub use text::parse_attributes;

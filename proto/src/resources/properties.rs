@@ -7,7 +7,7 @@ use crate::v1;
 
 /// Generates collections in which identities often repeat. Collections with a different `side` have disjoint ranges and
 /// sets.
-fn some(side: u64) -> impl Strategy<Value = Resources> {
+fn arbitrary_resources(side: u64) -> impl Strategy<Value = Resources> {
     let role = prop::sample::select(vec!["*", "web", "web/api"]);
     let name = prop::sample::select(vec!["cpus", "mem", "x"]);
     let scalars = prop::collection::vec((name, role.clone(), 0u32..5_000), 0..6);
@@ -31,14 +31,14 @@ fn some(side: u64) -> impl Strategy<Value = Resources> {
 
 proptest! {
     #[test]
-    fn addition_commutes_and_associates(a in some(0), b in some(1), c in some(0)) {
+    fn addition_commutes_and_associates(a in arbitrary_resources(0), b in arbitrary_resources(1), c in arbitrary_resources(0)) {
         prop_assert_eq!(&a + &b, &b + &a);
         prop_assert_eq!(&(&a + &b) + &c, &a + &(&b + &c));
         prop_assert_eq!(&a + &Resources::new(), a);
     }
 
     #[test]
-    fn subtraction_undoes_addition(a in some(0), b in some(1)) {
+    fn subtraction_undoes_addition(a in arbitrary_resources(0), b in arbitrary_resources(1)) {
         let sum = &a + &b;
         prop_assert!(sum.contains(&a) && sum.contains(&b));
         prop_assert_eq!(sum.checked_sub(&b), Some(a.clone()));
@@ -46,7 +46,7 @@ proptest! {
     }
 
     #[test]
-    fn containment_and_subtraction_agree(a in some(0), b in some(0)) {
+    fn containment_and_subtraction_agree(a in arbitrary_resources(0), b in arbitrary_resources(0)) {
         prop_assert_eq!(a.contains(&b), a.checked_sub(&b).is_some());
         if let Some(rest) = a.checked_sub(&b) {
             prop_assert!(a.contains(&rest));
@@ -59,7 +59,7 @@ proptest! {
     }
 
     #[test]
-    fn sums_of_scalars_are_exact(a in some(0), b in some(1)) {
+    fn sums_of_scalars_are_exact(a in arbitrary_resources(0), b in arbitrary_resources(1)) {
         let sum = &a + &b;
         for (name, millis) in sum.scalars() {
             prop_assert_eq!(a.scalar(&name) + b.scalar(&name), millis);
@@ -68,7 +68,7 @@ proptest! {
     }
 
     #[test]
-    fn protobuf_and_text_round_trip(a in some(0)) {
+    fn protobuf_and_text_round_trip(a in arbitrary_resources(0)) {
         prop_assert_eq!(&Resources::from_proto(&a.to_proto()).unwrap(), &a);
         let mut backwards = a.to_proto();
         backwards.reverse();

@@ -131,7 +131,7 @@ mod tests {
 
     use super::*;
 
-    fn some() -> impl Strategy<Value = Ranges> {
+    fn arbitrary_ranges() -> impl Strategy<Value = Ranges> {
         prop::collection::vec((0u64..60, 0u64..6), 0..8)
             .prop_map(|ranges| Ranges::new(ranges.into_iter().map(|(begin, length)| (begin, begin + length))))
     }
@@ -159,7 +159,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ranges_behave_like_sets_of_integers(a in some(), b in some()) {
+        fn ranges_behave_like_sets_of_integers(a in arbitrary_ranges(), b in arbitrary_ranges()) {
             prop_assert_eq!(set(&a.union(&b)), &set(&a) | &set(&b));
             prop_assert_eq!(set(&a.difference(&b)), &set(&a) - &set(&b));
             prop_assert_eq!(a.contains(&b), set(&a).is_superset(&set(&b)));

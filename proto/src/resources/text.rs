@@ -26,28 +26,32 @@ impl Resources {
         for (name, value) in items(text)? {
             let (name, role) = match name.split_once('(') {
                 Some((name, rest)) => {
-                    let role =
-                        rest.strip_suffix(')').ok_or_else(|| bad(&name_value(name, value), "missing ')'"))?;
+                    let role = rest
+                        .strip_suffix(')')
+                        .ok_or_else(|| bad_value(&name_value(name, value), "missing ')'"))?;
                     (name.trim(), Some(role.trim().to_owned()))
                 }
                 None => (name, None),
             };
-            let value = Parsed::read(value).map_err(|problem| bad(&name_value(name, value), problem))?;
+            let value =
+                ParsedValue::read(value).map_err(|problem| bad_value(&name_value(name, value), problem))?;
             let mut resource = Resource { name: Some(name.to_owned()), role, ..Default::default() };
             match value {
-                Parsed::Scalar(scalar) => {
+                ParsedValue::Scalar(scalar) => {
                     resource.r#type = Some(Type::Scalar.into());
                     resource.scalar = Some(scalar);
                 }
-                Parsed::Ranges(ranges) => {
+                ParsedValue::Ranges(ranges) => {
                     resource.r#type = Some(Type::Ranges.into());
                     resource.ranges = Some(ranges);
                 }
-                Parsed::Set(set) => {
+                ParsedValue::Set(set) => {
                     resource.r#type = Some(Type::Set.into());
                     resource.set = Some(set);
                 }
-                Parsed::Text(text) => return Err(bad(&name_value(name, &text), "a resource cannot be text")),
+                ParsedValue::Text(text) => {
+                    return Err(bad_value(&name_value(name, &text), "a resource cannot be text"));
+                }
             }
             list.push(resource);
         }
@@ -64,21 +68,24 @@ pub fn parse_attributes(text: &str) -> Result<Vec<Attribute>, TextError> {
     let mut attributes = Vec::new();
     for (name, value) in items(text)? {
         let mut attribute = Attribute { name: Some(name.to_owned()), ..Default::default() };
-        let kind = match Parsed::read(value).map_err(|problem| bad(&name_value(name, value), problem))? {
-            Parsed::Scalar(scalar) => {
-                attribute.scalar = Some(scalar);
-                Type::Scalar
-            }
-            Parsed::Ranges(ranges) => {
-                attribute.ranges = Some(ranges);
-                Type::Ranges
-            }
-            Parsed::Set(_) => return Err(bad(&name_value(name, value), "an attribute cannot be a set")),
-            Parsed::Text(text) => {
-                attribute.text = Some(value::Text { value: Some(text) });
-                Type::Text
-            }
-        };
+        let kind =
+            match ParsedValue::read(value).map_err(|problem| bad_value(&name_value(name, value), problem))? {
+                ParsedValue::Scalar(scalar) => {
+                    attribute.scalar = Some(scalar);
+                    Type::Scalar
+                }
+                ParsedValue::Ranges(ranges) => {
+                    attribute.ranges = Some(ranges);
+                    Type::Ranges
+                }
+                ParsedValue::Set(_) => {
+                    return Err(bad_value(&name_value(name, value), "an attribute cannot be a set"));
+                }
+                ParsedValue::Text(text) => {
+                    attribute.text = Some(value::Text { value: Some(text) });
+                    Type::Text
+                }
+            };
         attribute.r#type = Some(kind.into());
         attributes.push(attribute);
     }
@@ -101,23 +108,23 @@ fn name_value(name: &str, value: &str) -> String {
     format!("{name}:{value}")
 }
 
-fn bad(item: &str, problem: impl Into<String>) -> TextError {
+fn bad_value(item: &str, problem: impl Into<String>) -> TextError {
     TextError::BadValue { item: item.to_owned(), problem: problem.into() }
 }
 
-enum Parsed {
+enum ParsedValue {
     Scalar(value::Scalar),
     Ranges(value::Ranges),
     Set(value::Set),
     Text(String),
 }
 
-impl Parsed {
+impl ParsedValue {
     fn read(text: &str) -> Result<Self, String> {
         if let Some(inner) = text.strip_prefix('[') {
             let inner = inner.strip_suffix(']').ok_or("missing ']'")?;
             return Ok(Self::Ranges(value::Ranges {
-                range: parts(inner).map(range).collect::<Result<_, _>>()?,
+                range: parts(inner).map(parse_range).collect::<Result<_, _>>()?,
             }));
         }
         if let Some(inner) = text.strip_prefix('{') {
@@ -137,7 +144,7 @@ fn parts(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Parses a range such as `31000-32000`. As in Mesos, a single number is not a range.
-fn range(text: &str) -> Result<value::Range, String> {
+fn parse_range(text: &str) -> Result<value::Range, String> {
     let number =
         |text: &str| text.trim().parse::<u64>().map_err(|_| format!("'{text}' is not a whole number"));
     let (begin, end) =

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use tepui_proto::resources::{Amount, Identity, ResourceError, Resources};
-pub use tepui_proto::resources::{apply_made, base, without_volume};
+pub use tepui_proto::resources::{apply_dynamic, base, without_volume};
 use tepui_proto::v1::resource::{ReservationInfo, reservation_info};
 use tepui_proto::v1::{Resource, resource};
 
@@ -142,7 +142,7 @@ mod tests {
             one
         };
         let list = [reserved("cpus", 3.0, &["b"]), refined, reserved("disk", 101.0, &["b"])];
-        let (total, left) = apply_made(&own, &list);
+        let (total, left) = apply_dynamic(&own, &list);
         assert_eq!(left, [list[2].clone()], "the agent does not have that much disk");
         assert_eq!(bases(&total), Some(own));
         assert_eq!(made(&total).scalar("cpus").to_f64(), 4.0);

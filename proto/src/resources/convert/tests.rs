@@ -183,11 +183,11 @@ fn resources_with_different_identities_are_not_merged() {
     let resources = Resources::from_proto(&all).unwrap();
     assert_eq!(resources.to_proto().len(), all.len());
     assert_eq!(resources.scalar("disk"), Millis(70_000));
-    for one in &all {
-        let one = Resources::from_proto(std::slice::from_ref(one)).unwrap();
-        let rest = resources.checked_sub(&one).unwrap();
-        assert!(!rest.contains(&one));
-        assert_eq!(rest + &one, resources);
+    for resource in &all {
+        let resource = Resources::from_proto(std::slice::from_ref(resource)).unwrap();
+        let rest = resources.checked_sub(&resource).unwrap();
+        assert!(!rest.contains(&resource));
+        assert_eq!(rest + &resource, resources);
     }
 }
 
@@ -298,22 +298,22 @@ fn ranges_and_sets_may_overlap_in_two_resources_but_not_in_one() {
 
 #[test]
 fn disks_are_divided_as_their_source_allows() {
-    let of = |source: Value, size: f64| {
-        let one = with(scalar("disk", size), "disk", json!({ "source": source }));
-        Resources::from_proto(&list(&json!([one]))).unwrap()
+    let disk_of = |source: Value, size: f64| {
+        let resource = with(scalar("disk", size), "disk", json!({ "source": source }));
+        Resources::from_proto(&list(&json!([resource]))).unwrap()
     };
     let path = json!({"type": "PATH", "path": {"root": "/a"}});
     let named = json!({"type": "PATH", "path": {"root": "/a"}, "id": "i"});
     let pool = json!({"type": "RAW", "profile": "fast"});
     for source in [path, named, pool] {
-        let (whole, part) = (of(source.clone(), 10.0), of(source.clone(), 4.0));
-        assert_eq!(whole.checked_sub(&part), Some(of(source, 6.0)));
+        let (whole, part) = (disk_of(source.clone(), 10.0), disk_of(source.clone(), 4.0));
+        assert_eq!(whole.checked_sub(&part), Some(disk_of(source, 6.0)));
     }
     let mount = json!({"type": "MOUNT", "mount": {"root": "/m"}});
     let block = json!({"type": "BLOCK", "id": "b"});
     let raw = json!({"type": "RAW", "id": "r", "profile": "fast"});
     for source in [mount, block, raw] {
-        let (whole, part) = (of(source.clone(), 10.0), of(source.clone(), 4.0));
+        let (whole, part) = (disk_of(source.clone(), 10.0), disk_of(source.clone(), 4.0));
         assert_eq!(whole.checked_sub(&part), None, "{source}");
         assert_eq!((whole.clone() + &whole).to_proto().len(), 2, "{source}");
     }

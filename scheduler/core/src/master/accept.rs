@@ -263,7 +263,7 @@ impl Master {
     /// Fails the whole call because of an invalid offer: drops every task and fails every operation that has an ID.
     fn refuse_accept(&mut self, id: &FrameworkId, accept: &call::Accept, reason: &str) {
         let aware = self.registry.frameworks.get(id).is_some_and(|record| record.partition_aware());
-        let state = TaskState::TaskDropped.as_told(aware);
+        let state = TaskState::TaskDropped.for_framework(aware);
         for operation in &accept.operations {
             let group = operation.launch_group.iter().flat_map(|group| &group.task_group);
             let grouped = group.flat_map(|group| &group.tasks);

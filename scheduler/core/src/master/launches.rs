@@ -162,7 +162,7 @@ impl Master {
         let key = &task.key;
         let record = self.registry.frameworks.get(&key.framework);
         let aware = record.is_some_and(|record| record.partition_aware());
-        let state = state.as_told(aware);
+        let state = state.for_framework(aware);
         let status = self.verdict_on(key, &task.info, Some(agent.to_proto()), state, reason, text);
         self.tell(&key.framework, status, state);
     }

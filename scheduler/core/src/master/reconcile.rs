@@ -264,7 +264,7 @@ impl Master {
         let mut status = self.verdict(
             key,
             agent.as_ref().map(AgentId::to_proto),
-            state.as_told(aware),
+            state.for_framework(aware),
             Reason::Reconciliation,
             "reconciliation: the task is unknown",
         );

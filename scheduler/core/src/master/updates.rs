@@ -36,8 +36,8 @@ impl Master {
             return;
         };
         let aware = owner.partition_aware() || framework.as_str() == DRIVERS_FRAMEWORK;
-        status.state = Some(status.state().as_told(aware) as i32);
-        let latest = latest.as_told(aware);
+        status.state = Some(status.state().for_framework(aware) as i32);
+        let latest = latest.for_framework(aware);
         let here = self.registry.agents.get(agent).map(|record| &**record);
         let latest = drain_status(&self.registry, here, framework, &mut status, latest);
         // A retried update may carry a newer latest state, such as a terminal one that frees resources.

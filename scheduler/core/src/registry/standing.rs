@@ -2,7 +2,7 @@
 //! nothing new to report.
 
 use bytes::Bytes;
-use tepui_proto::standing::{AgentFacts, Standing, TaskFacts};
+use tepui_proto::standing::{AgentFacts, StateDigest, TaskFacts};
 
 use super::tables::Registry;
 use crate::ids::AgentId;
@@ -17,7 +17,7 @@ impl Registry {
         if agent.unreachable_ms.is_some() || !agent.orphaned.is_empty() {
             return None;
         }
-        let mut standing = Standing::new(AgentFacts {
+        let mut standing = StateDigest::new(AgentFacts {
             boot_id: &agent.boot_id,
             version: &agent.version,
             ip: &agent.ip,

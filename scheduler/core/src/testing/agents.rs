@@ -1,7 +1,7 @@
 //! Fake agent for master tests.
 
 use bytes::Bytes;
-use tepui_proto::standing::{AgentFacts, Standing, TaskFacts};
+use tepui_proto::standing::{AgentFacts, StateDigest, TaskFacts};
 use tepui_proto::tepui::agent_link::{AgentExecutor, AgentTask, Call, Event, call, event};
 use tepui_proto::v1::{self, TaskState};
 
@@ -37,7 +37,7 @@ impl AgentPeer {
     pub fn standing(&self) -> Bytes {
         let mut info = self.info.clone();
         info.id = Some(self.id.to_proto());
-        let mut standing = Standing::new(AgentFacts {
+        let mut standing = StateDigest::new(AgentFacts {
             boot_id: &self.boot_id,
             version: VERSION,
             ip: IP,

@@ -140,7 +140,7 @@ fn is_hopeless(driver: &DriverRecord, message: &str, now_ms: u64) -> bool {
 }
 
 fn is_final(driver: &DriverRecord, message: &str) -> bool {
-    driver.spec.as_ref().is_some_and(|spec| final_exit::is_told(&spec.labels, message))
+    driver.spec.as_ref().is_some_and(|spec| final_exit::is_final(&spec.labels, message))
 }
 
 fn supervise(driver: &DriverRecord) -> Supervise {

@@ -119,7 +119,7 @@ impl Master {
         text: &str,
     ) {
         let aware = self.registry.frameworks.get(&key.framework).is_some_and(|one| one.partition_aware());
-        let state = TaskState::TaskDropped.as_told(aware);
+        let state = TaskState::TaskDropped.for_framework(aware);
         let status = self.verdict(key, Some(agent.to_proto()), state, reason, text);
         self.report_status(&agent, key, status.clone(), state);
         self.tell(&key.framework.clone(), status, state);

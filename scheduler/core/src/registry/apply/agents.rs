@@ -265,7 +265,7 @@ impl Step<'_> {
             self.conclude(
                 &mut new,
                 Verdict {
-                    state: TaskState::TaskUnreachable.as_told(aware),
+                    state: TaskState::TaskUnreachable.for_framework(aware),
                     reason: Reason::AgentRemoved,
                     message: "agent is unreachable",
                     wall_ms,

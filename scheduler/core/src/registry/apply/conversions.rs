@@ -214,7 +214,7 @@ impl Step<'_> {
         let own =
             amounts::unallocated(new.info.as_ref().map(|info| info.resources.as_slice()).unwrap_or_default());
         let own = conversion::bases(&own).unwrap_or(own);
-        let (total, lost) = conversion::apply_made(&own, &made);
+        let (total, lost) = conversion::apply_dynamic(&own, &made);
         let made = conversion::made(&total);
         new.converted = total.to_proto();
         new.destroyed.clone_from(&old.destroyed);
