@@ -57,7 +57,7 @@ pub struct Backup {
 }
 
 impl Backup {
-    pub(crate) fn of(file: SnapshotFile) -> Result<Backup, String> {
+    pub(crate) fn from_snapshot(file: SnapshotFile) -> Result<Backup, String> {
         let info = info(&file)?;
         Ok(Backup { info, file })
     }
@@ -69,7 +69,7 @@ impl Backup {
 
     /// Returns a reader over the whole file. Reads block on disk I/O.
     pub fn reader(&self) -> impl Read + Send + use<> {
-        self.file.raw(0)
+        self.file.raw_reader(0)
     }
 }
 
@@ -82,13 +82,13 @@ pub fn read_backup<T>(
     path: &Path,
     state: impl FnOnce(&mut dyn Read) -> Result<T, anyhow::Error>,
 ) -> Result<(BackupInfo, T), OpenError> {
-    let damaged = |reason: String| OpenError::Damaged { file: path.to_owned(), reason };
+    let corrupt = |reason: String| OpenError::Damaged { file: path.to_owned(), reason };
     let file = SnapshotFile::verify(path).map_err(|source| match source.kind() {
-        std::io::ErrorKind::InvalidData => damaged(source.to_string()),
+        std::io::ErrorKind::InvalidData => corrupt(source.to_string()),
         _ => OpenError::Io { what: path.display().to_string(), source },
     })?;
-    let info = info(&file).map_err(damaged)?;
-    let mut body = file.body().map_err(|e| damaged(e.to_string()))?;
+    let info = info(&file).map_err(corrupt)?;
+    let mut body = file.body().map_err(|e| corrupt(e.to_string()))?;
     let read = state(&mut body)
         .map_err(|e| OpenError::Install { file: path.to_owned(), reason: format!("{e:#}") })?;
     Ok((info, read))
@@ -99,14 +99,14 @@ fn info(file: &SnapshotFile) -> Result<BackupInfo, String> {
     Ok(BackupInfo {
         cluster_id: file.header.cluster_id.clone(),
         last: file.header.last.map(Position::from),
-        members: members(&meta.last_membership),
+        members: list_members(&meta.last_membership),
         bytes: file.bytes().map_err(|e| e.to_string())?,
     })
 }
 
 /// Returns the members, each with a flag that is true for voters.
-pub(crate) fn members(stored: &StoredMembership) -> BTreeMap<NodeId, (Peer, bool)> {
+pub(crate) fn list_members(stored: &StoredMembership) -> BTreeMap<NodeId, (Peer, bool)> {
     let membership = stored.membership();
     let voters: Vec<NodeId> = membership.voter_ids().collect();
-    membership.nodes().map(|(id, seat)| (*id, (seat.peer.clone(), voters.contains(id)))).collect()
+    membership.nodes().map(|(id, record)| (*id, (record.peer.clone(), voters.contains(id)))).collect()
 }

@@ -1,8 +1,8 @@
 //! Storage monitor: once a second, checks the disk, transfers leadership if it is slow or nearly full, trims the log to
 //! its size limit and updates the storage metrics.
 //!
-//! A cooldown after each transfer attempt keeps leadership from flapping. The measurements come from `pace.rs`,
-//! `space.rs` and `meter.rs`; `standing.rs` decides whether the replica campaigns.
+//! A cooldown after each transfer attempt keeps leadership from flapping. The measurements come from `latency.rs`,
+//! `space.rs` and `snapshot_policy.rs`; `candidacy.rs` decides whether the replica campaigns.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,98 +13,98 @@ use tokio::time::{Instant, MissedTickBehavior};
 use crate::config::Config;
 use crate::error::HandOverError;
 use crate::handover;
-use crate::leadership::Gate;
+use crate::leadership::LeadershipGate;
 use crate::log::LogStore;
-use crate::log::faults::Faults;
-use crate::meter::Meter;
-use crate::space::{DiskLevel, Space};
+use crate::log::faults::FaultInjector;
+use crate::meter::SnapshotTrigger;
+use crate::space::{DiskLevel, SpaceMonitor};
 use crate::status::Leadership;
 use crate::types::Raft;
 
-const EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Cooldown after a leadership transfer or an attempt at one. It is long because a disk may be slow only under a
 /// leader's load.
-const PAUSE: Duration = Duration::from_secs(60);
+const TRANSFER_COOLDOWN: Duration = Duration::from_secs(60);
 /// Cooldown after a successful transfer caused by low disk space. It is shorter because free space does not depend on
 /// leadership, but still limits how often clients notice a successor that starts serving and dies again.
-const PAUSE_FOR_ROOM: Duration = Duration::from_secs(10);
+const LOW_SPACE_COOLDOWN: Duration = Duration::from_secs(10);
 /// Timeout of a leadership transfer. Writes are blocked during the transfer.
-const HAND_OVER_WITHIN: Duration = Duration::from_millis(500);
+const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval at which a leader with a full disk looks for a successor.
-const SOON: Duration = Duration::from_millis(100);
+const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The storage monitor task.
-pub(crate) struct Caretaker {
+pub(crate) struct StorageMonitor {
     config: Config,
     raft: Raft,
-    gate: Arc<Gate>,
+    gate: Arc<LeadershipGate>,
     log: LogStore,
-    meter: Arc<Meter>,
-    space: Option<Space>,
+    snapshot_trigger: Arc<SnapshotTrigger>,
+    space: Option<SpaceMonitor>,
     /// Time of the last transfer attempt, and whether it succeeded.
-    tried: Option<(Instant, bool)>,
+    last_transfer: Option<(Instant, bool)>,
     /// The stalled commit index and the start of the stall, while uncommitted entries are waiting.
     stalled: Option<(Option<u64>, Instant)>,
 }
 
-impl Caretaker {
+impl StorageMonitor {
     pub(crate) fn new(
         config: &Config,
         raft: Raft,
-        gate: Arc<Gate>,
+        gate: Arc<LeadershipGate>,
         log: LogStore,
-        meter: Arc<Meter>,
+        snapshot_trigger: Arc<SnapshotTrigger>,
     ) -> Self {
-        let faults = Faults::told_by(config.faults.as_deref());
-        let space = Space::new(&config.dir, config.disk, faults);
-        Caretaker {
+        let faults = FaultInjector::from_control_file(config.faults.as_deref());
+        let space = SpaceMonitor::new(&config.dir, config.disk, faults);
+        StorageMonitor {
             config: config.clone(),
             raft,
             gate,
             log,
-            meter,
-            space: space.watched().then_some(space),
-            tried: None,
+            snapshot_trigger,
+            space: space.is_enabled().then_some(space),
+            last_transfer: None,
             stalled: None,
         }
     }
 
     /// Runs until dropped.
     pub(crate) async fn run(mut self) {
-        let mut clock = tokio::time::interval(EVERY);
-        clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticker = tokio::time::interval(CHECK_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let gate = Arc::clone(&self.gate);
         loop {
-            let useless = self.leads() && self.gate.health().level() >= DiskLevel::Full;
+            let leads_on_full_disk = self.is_leader() && self.gate.health().level() >= DiskLevel::Full;
             tokio::select! {
                 biased;
-                _ = clock.tick() => {
-                    self.look_at_space().await;
-                    self.look_at_pace();
-                    self.look_at_commits();
-                    self.bound_log().await;
+                _ = ticker.tick() => {
+                    self.check_space().await;
+                    self.check_latency();
+                    self.check_commit_stall();
+                    self.trim_log().await;
                 }
                 // This replica may just have been elected as a last resort.
-                () = gate.changes() => {}
-                () = tokio::time::sleep(SOON), if useless => {}
+                () = gate.await_change() => {}
+                () = tokio::time::sleep(FULL_DISK_RETRY_INTERVAL), if leads_on_full_disk => {}
             }
-            if self.gate.health().unfit() {
-                self.give_away().await;
+            if self.gate.health().is_unfit() {
+                self.try_transfer_leadership().await;
             }
         }
     }
 
-    async fn look_at_space(&mut self) {
+    async fn check_space(&mut self) {
         let Some(mut space) = self.space.take() else { return };
-        let looked = crate::blocking::run(move || {
-            let found = space.look();
-            (space, found)
+        let measuring = crate::blocking::run(move || {
+            let measured = space.measure();
+            (space, measured)
         });
         // The check panicked: space is no longer monitored, and a full disk shows up as a write error.
-        let Ok((space, found)) = looked.await else { return };
+        let Ok((space, measured)) = measuring.await else { return };
         self.space = Some(space);
-        let (free, level) = match found {
-            Ok(found) => found,
+        let (free, level) = match measured {
+            Ok(measured) => measured,
             Err(error) => {
                 tracing::warn!(%error, "failed to read free disk space");
                 return;
@@ -116,15 +116,16 @@ impl Caretaker {
         } else if level < before {
             tracing::info!(free, ?level, "the disk of this replica has more free space again");
         }
-        self.gate.health().note_space(free, level);
+        self.gate.health().set_space(free, level);
     }
 
-    fn look_at_pace(&self) {
+    fn check_latency(&self) {
         let (limit, seconds) = (self.config.disk.slow_sync, self.config.disk.slow_for.as_secs());
-        let slow = !limit.is_zero() && self.log.pace().is_some_and(|pace| pace.slow(limit, seconds));
+        let slow =
+            !limit.is_zero() && self.log.latency().is_some_and(|latency| latency.is_slow(limit, seconds));
         let health = self.gate.health();
         if slow != health.slow() {
-            health.note_slow(slow);
+            health.set_slow(slow);
             match slow {
                 true => tracing::warn!(?limit, seconds, "the disk of this replica is slow"),
                 false => tracing::info!("the disk of this replica is no longer slow"),
@@ -132,7 +133,7 @@ impl Caretaker {
         }
     }
 
-    fn look_at_commits(&mut self) {
+    fn check_commit_stall(&mut self) {
         let metrics = self.raft.metrics();
         let (last, committed) = {
             let metrics = metrics.borrow_watched();
@@ -145,39 +146,48 @@ impl Caretaker {
             _ => Some((committed, now)),
         };
         let stall = self.stalled.map_or(Duration::ZERO, |(_, since)| now - since);
-        self.gate.health().note_stall(stall);
+        self.gate.health().set_stall(stall);
     }
 
     /// Purges entries that are covered by the snapshot and exceed `keep_bytes`. Openraft itself limits the number of
     /// entries.
-    async fn bound_log(&self) {
+    async fn trim_log(&self) {
         let snapshot = self.raft.metrics().borrow_watched().snapshot.map(|id| id.index);
-        if let Some(upto) = self.meter.excess(self.config.keep_bytes).filter(|upto| Some(*upto) <= snapshot) {
+        if let Some(upto) =
+            self.snapshot_trigger.purge_point(self.config.keep_bytes).filter(|upto| Some(*upto) <= snapshot)
+        {
             // An error means that Raft has stopped, so the log no longer grows.
             drop(self.raft.trigger().purge_log(upto).await);
-            self.meter.purged(upto);
+            self.snapshot_trigger.record_purged(upto);
         }
     }
 
-    async fn give_away(&mut self) {
+    async fn try_transfer_leadership(&mut self) {
         let level = self.gate.health().level();
-        let paused = self.tried.is_some_and(|(at, taken)| at.elapsed() < pause_after(level, taken));
-        if paused || !self.leads() {
+        let cooling_down =
+            self.last_transfer.is_some_and(|(at, succeeded)| at.elapsed() < cooldown_after(level, succeeded));
+        if cooling_down || !self.is_leader() {
             return;
         }
-        let fresh = Duration::from_millis(2 * self.config.timing.election_max_ms);
-        if !handover::has_fit_successor(&self.raft, &self.gate, self.config.node_id, fresh) {
+        let liveness_timeout = Duration::from_millis(2 * self.config.timing.election_max_ms);
+        if !handover::has_fit_successor(&self.raft, &self.gate, self.config.node_id, liveness_timeout) {
             return;
         }
-        let given =
-            handover::hand_over(&self.raft, &self.gate, self.config.node_id, None, fresh, HAND_OVER_WITHIN)
-                .await;
+        let result = handover::transfer_leadership(
+            &self.raft,
+            &self.gate,
+            self.config.node_id,
+            None,
+            liveness_timeout,
+            TRANSFER_TIMEOUT,
+        )
+        .await;
         // Lost leadership or the lack of a candidate does not count as an attempt.
-        if matches!(given, Ok(_) | Err(HandOverError::TimedOut { .. })) {
-            self.tried = Some((Instant::now(), given.is_ok()));
+        if matches!(result, Ok(_) | Err(HandOverError::TimedOut { .. })) {
+            self.last_transfer = Some((Instant::now(), result.is_ok()));
         }
         let full = level >= DiskLevel::Low;
-        match given {
+        match result {
             Ok(to) => tracing::warn!(to, full, "transferred leadership: the disk is slow or nearly full"),
             Err(error) => {
                 tracing::warn!(%error, full, "failed to transfer leadership to a healthier replica")
@@ -185,18 +195,18 @@ impl Caretaker {
         }
     }
 
-    fn leads(&self) -> bool {
+    fn is_leader(&self) -> bool {
         matches!(&*self.gate.watch().borrow(), Leadership::Leading(_))
     }
 }
 
-/// Returns the cooldown after a transfer attempt; `taken` is whether it succeeded. A leader that cannot accept commands
+/// Returns the cooldown after a transfer attempt; `succeeded` is whether it succeeded. A leader that cannot accept commands
 /// has no cooldown, since keeping leadership helps no client.
-fn pause_after(level: DiskLevel, taken: bool) -> Duration {
+fn cooldown_after(level: DiskLevel, succeeded: bool) -> Duration {
     match level {
         DiskLevel::Full | DiskLevel::Exhausted => Duration::ZERO,
-        DiskLevel::Low if taken => PAUSE_FOR_ROOM,
-        DiskLevel::Low | DiskLevel::Enough => PAUSE,
+        DiskLevel::Low if succeeded => LOW_SPACE_COOLDOWN,
+        DiskLevel::Low | DiskLevel::Enough => TRANSFER_COOLDOWN,
     }
 }
 
@@ -206,13 +216,13 @@ mod tests {
 
     #[test]
     fn the_cooldown_applies_only_to_a_leader_that_accepts_commands() {
-        for taken in [true, false] {
-            assert_eq!(pause_after(DiskLevel::Enough, taken), PAUSE, "slow");
+        for succeeded in [true, false] {
+            assert_eq!(cooldown_after(DiskLevel::Enough, succeeded), TRANSFER_COOLDOWN, "slow");
             for level in [DiskLevel::Full, DiskLevel::Exhausted] {
-                assert_eq!(pause_after(level, taken), Duration::ZERO, "{level:?}");
+                assert_eq!(cooldown_after(level, succeeded), Duration::ZERO, "{level:?}");
             }
         }
-        assert_eq!(pause_after(DiskLevel::Low, true), PAUSE_FOR_ROOM);
-        assert_eq!(pause_after(DiskLevel::Low, false), PAUSE, "the transfer failed");
+        assert_eq!(cooldown_after(DiskLevel::Low, true), LOW_SPACE_COOLDOWN);
+        assert_eq!(cooldown_after(DiskLevel::Low, false), TRANSFER_COOLDOWN, "the transfer failed");
     }
 }

@@ -6,9 +6,9 @@
 use std::hash::BuildHasher;
 
 /// Returns a random number.
-pub(crate) fn number() -> u64 {
+pub(crate) fn random_u64() -> u64 {
     #[cfg(any(test, feature = "simulation"))]
-    if let Some(number) = crate::simulation::chance() {
+    if let Some(number) = crate::simulation::next_random() {
         return number;
     }
     // The OS seeds the keys once per thread, and they change with each call.
@@ -16,17 +16,17 @@ pub(crate) fn number() -> u64 {
 }
 
 /// Returns a globally unique random number.
-pub(crate) fn unique() -> u128 {
+pub(crate) fn unique_u128() -> u128 {
     #[cfg(any(test, feature = "simulation"))]
-    if let (Some(high), Some(low)) = (crate::simulation::chance(), crate::simulation::chance()) {
+    if let (Some(high), Some(low)) = (crate::simulation::next_random(), crate::simulation::next_random()) {
         return (u128::from(high) << 64) | u128::from(low);
     }
     uuid::Uuid::new_v4().as_u128()
 }
 
 /// Returns a random UUID as a string.
-pub(crate) fn name() -> String {
-    uuid::Builder::from_random_bytes(unique().to_be_bytes()).into_uuid().to_string()
+pub(crate) fn random_uuid() -> String {
+    uuid::Builder::from_random_bytes(unique_u128().to_be_bytes()).into_uuid().to_string()
 }
 
 /// Returns whether this replica runs in a simulation. Always false in production.

@@ -1,7 +1,7 @@
 //! Cluster identity and peer authentication.
 //!
 //! The replica that bootstraps the cluster generates the cluster ID, and every other replica adopts it once. Each peer
-//! request carries identifying headers (`Greeting`). A request is rejected if it comes from another cluster, is
+//! request carries identifying headers (`PeerHeaders`). A request is rejected if it comes from another cluster, is
 //! addressed to another replica or lacks the secret.
 
 use std::sync::Arc;
@@ -11,14 +11,14 @@ use tokio::sync::Mutex;
 
 use crate::config::NodeId;
 use crate::error::BootstrapError;
-use crate::levels::Levels;
-use crate::log::{Identity, LogStore};
-use crate::roster::{Expelled, Roster};
+use crate::levels::FeatureLevels;
+use crate::log::{LogIdentity, LogStore};
+use crate::roster::{Expelled, MembershipView};
 use crate::seat::Incarnation;
 
 /// Identifying headers of a peer request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Greeting {
+pub(crate) struct PeerHeaders {
     pub(crate) cluster_id: String,
     pub(crate) from: NodeId,
     pub(crate) to: NodeId,
@@ -28,60 +28,65 @@ pub(crate) struct Greeting {
     /// Incarnation of the sender's data directory. Older versions do not send it.
     pub(crate) incarnation: Option<Incarnation>,
     /// Incarnation that the sender expects the recipient to have, if known.
-    pub(crate) expects: Option<Incarnation>,
+    pub(crate) expected_incarnation: Option<Incarnation>,
 }
 
 /// Reason for rejecting a peer request.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Refusal {
+pub(crate) enum PeerRejection {
     #[error("incomplete peer request headers: {0}")]
-    Incomplete(&'static str),
+    IncompleteHeaders(&'static str),
     #[error("the secret does not match")]
-    Secret,
+    WrongSecret,
     #[error("this is replica {here}, not {to}")]
-    NotMe { here: NodeId, to: NodeId },
+    WrongRecipient { here: NodeId, to: NodeId },
     #[error("the sender has the same node ID as this replica")]
-    Myself,
+    SameNodeId,
     #[error("this replica belongs to cluster {here}, not to {theirs}")]
     OtherCluster { here: String, theirs: String },
     #[error("replica {0} was removed from the cluster")]
     Removed(NodeId),
     #[error("replica {0} is bound to another data directory: its disk was lost, wiped or replaced")]
-    OtherFolder(NodeId),
+    SenderIncarnation(NodeId),
     #[error("this replica's data directory is not the one that the sender expects")]
-    NotThisFolder,
+    RecipientIncarnation,
     #[error("failed to store the cluster ID: {0}")]
     Storage(String),
 }
 
 /// Cluster identity of this replica. Clones share state.
 #[derive(Clone)]
-pub(crate) struct Cluster {
+pub(crate) struct ClusterIdentity {
     shared: Arc<Shared>,
 }
 
 struct Shared {
     node_id: NodeId,
     secret: Option<String>,
-    levels: Levels,
+    levels: FeatureLevels,
     log: LogStore,
     id: ArcSwapOption<String>,
     /// Held while the cluster ID is being assigned.
-    giving: Mutex<()>,
+    assign_lock: Mutex<()>,
 }
 
-impl Cluster {
-    pub(crate) fn new(node_id: NodeId, secret: Option<String>, log: LogStore) -> Cluster {
-        Self::of_level(node_id, secret, log, 0)
+impl ClusterIdentity {
+    pub(crate) fn new(node_id: NodeId, secret: Option<String>, log: LogStore) -> ClusterIdentity {
+        Self::with_level(node_id, secret, log, 0)
     }
 
     /// Like `new`, with the feature level of this build.
-    pub(crate) fn of_level(node_id: NodeId, secret: Option<String>, log: LogStore, level: u32) -> Cluster {
+    pub(crate) fn with_level(
+        node_id: NodeId,
+        secret: Option<String>,
+        log: LogStore,
+        level: u32,
+    ) -> ClusterIdentity {
         let id = log.identity().and_then(|identity| identity.cluster_id).map(Arc::new);
-        let levels = Levels::new(node_id, level);
+        let levels = FeatureLevels::new(node_id, level);
         let id = ArcSwapOption::from(id);
-        let shared = Shared { node_id, secret, levels, log, id, giving: Mutex::new(()) };
-        Cluster { shared: Arc::new(shared) }
+        let shared = Shared { node_id, secret, levels, log, id, assign_lock: Mutex::new(()) };
+        ClusterIdentity { shared: Arc::new(shared) }
     }
 
     pub(crate) fn id(&self) -> Option<String> {
@@ -90,87 +95,104 @@ impl Cluster {
 
     /// Returns the cluster that this replica permanently belongs to. Returns `None` while it has only an ID that it
     /// generated itself: its bootstrap was interrupted and can still be completed.
-    pub(crate) fn joined(&self) -> Option<String> {
+    pub(crate) fn joined_id(&self) -> Option<String> {
         let log = &self.shared.log;
-        let begun_here = log.identity().is_some_and(|identity| identity.created_here);
-        self.id().filter(|_| !(begun_here && log.is_pristine()))
+        let created_here = log.identity().is_some_and(|identity| identity.created_here);
+        self.id().filter(|_| !(created_here && log.is_pristine()))
     }
 
     /// Returns whether `secret` is the cluster secret.
-    pub(crate) fn knows(&self, secret: Option<&str>) -> bool {
-        same_secret(secret, self.shared.secret.as_deref())
+    pub(crate) fn is_valid_secret(&self, secret: Option<&str>) -> bool {
+        secrets_match(secret, self.shared.secret.as_deref())
     }
 
     /// Returns the headers for a request to a peer, or `None` if this replica has no cluster yet.
-    pub(crate) fn greet(
+    pub(crate) fn build_headers(
         &self,
         to: NodeId,
         incarnation: Incarnation,
-        expects: Option<Incarnation>,
-    ) -> Option<Greeting> {
+        expected_incarnation: Option<Incarnation>,
+    ) -> Option<PeerHeaders> {
         let cluster_id = self.id()?;
         let Shared { node_id, secret, levels, .. } = &*self.shared;
         let (from, secret) = (*node_id, secret.clone());
         let level = Some(levels.own());
-        Some(Greeting { cluster_id, from, to, secret, level, incarnation: Some(incarnation), expects })
+        Some(PeerHeaders {
+            cluster_id,
+            from,
+            to,
+            secret,
+            level,
+            incarnation: Some(incarnation),
+            expected_incarnation,
+        })
     }
 
     /// Returns the last reported feature level of each replica.
-    pub(crate) fn levels(&self) -> &Levels {
+    pub(crate) fn levels(&self) -> &FeatureLevels {
         &self.shared.levels
     }
 
     /// Validates the headers of a peer request. A replica without a cluster adopts the cluster ID of the first valid
     /// request.
-    pub(crate) async fn check(&self, greeting: &Greeting, roster: &Roster) -> Result<(), Refusal> {
+    pub(crate) async fn validate_request(
+        &self,
+        headers: &PeerHeaders,
+        view: &MembershipView,
+    ) -> Result<(), PeerRejection> {
         let shared = &self.shared;
-        if !self.knows(greeting.secret.as_deref()) {
-            return Err(Refusal::Secret);
+        if !self.is_valid_secret(headers.secret.as_deref()) {
+            return Err(PeerRejection::WrongSecret);
         }
-        if greeting.to != shared.node_id {
-            return Err(Refusal::NotMe { here: shared.node_id, to: greeting.to });
+        if headers.to != shared.node_id {
+            return Err(PeerRejection::WrongRecipient { here: shared.node_id, to: headers.to });
         }
-        if greeting.from == shared.node_id {
-            return Err(Refusal::Myself);
+        if headers.from == shared.node_id {
+            return Err(PeerRejection::SameNodeId);
         }
-        if greeting.cluster_id.is_empty() {
-            return Err(Refusal::Incomplete("no cluster ID"));
+        if headers.cluster_id.is_empty() {
+            return Err(PeerRejection::IncompleteHeaders("no cluster ID"));
         }
         if let Some(here) = shared.id.load().as_ref() {
-            compare(here, &greeting.cluster_id)?;
-            welcome(greeting, roster)?;
-            shared.levels.heard(greeting.from, greeting.level);
+            validate_cluster_id(here, &headers.cluster_id)?;
+            validate_sender(headers, view)?;
+            shared.levels.reported(headers.from, headers.level);
             return Ok(());
         }
         // Adopt the cluster ID only after checking that the request is meant for this incarnation.
-        welcome(greeting, roster)?;
-        let _giving = shared.giving.lock().await;
+        validate_sender(headers, view)?;
+        let _guard = shared.assign_lock.lock().await;
         if let Some(here) = shared.id.load().as_ref() {
-            return compare(here, &greeting.cluster_id);
+            return validate_cluster_id(here, &headers.cluster_id);
         }
-        self.give(&greeting.cluster_id, false).await.map_err(|e| Refusal::Storage(e.to_string()))?;
-        tracing::info!(cluster = %greeting.cluster_id, from = greeting.from, "joined a cluster");
+        self.assign_id(&headers.cluster_id, false)
+            .await
+            .map_err(|e| PeerRejection::Storage(e.to_string()))?;
+        tracing::info!(cluster = %headers.cluster_id, from = headers.from, "joined a cluster");
         Ok(())
     }
 
     /// Generates the ID of a new cluster. Returns the same ID again until an entry or a vote is stored, so that an
     /// interrupted bootstrap can be completed.
-    pub(crate) async fn create(&self) -> Result<String, BootstrapError> {
-        let _giving = self.shared.giving.lock().await;
-        if let Some(cluster_id) = self.joined() {
+    pub(crate) async fn create_id(&self) -> Result<String, BootstrapError> {
+        let _guard = self.shared.assign_lock.lock().await;
+        if let Some(cluster_id) = self.joined_id() {
             return Err(BootstrapError::AlreadyBootstrapped { cluster_id });
         }
         if let Some(cluster_id) = self.id() {
             return Ok(cluster_id);
         }
-        let cluster_id = crate::chance::name();
-        self.give(&cluster_id, true).await.map_err(|e| BootstrapError::Failed(e.to_string()))?;
+        let cluster_id = crate::chance::random_uuid();
+        self.assign_id(&cluster_id, true).await.map_err(|e| BootstrapError::Failed(e.to_string()))?;
         Ok(cluster_id)
     }
 
-    async fn give(&self, cluster_id: &str, created_here: bool) -> std::io::Result<()> {
-        let identity =
-            Identity { node_id: self.shared.node_id, cluster_id: Some(cluster_id.to_owned()), created_here };
+    async fn assign_id(&self, cluster_id: &str, created_here: bool) -> std::io::Result<()> {
+        let identity = LogIdentity {
+            node_id: self.shared.node_id,
+            cluster_id: Some(cluster_id.to_owned()),
+            created_here,
+        };
         self.shared.log.save_identity(identity).await?;
         self.shared.id.store(Some(Arc::new(cluster_id.to_owned())));
         Ok(())
@@ -178,33 +200,34 @@ impl Cluster {
 }
 
 /// Checks that the sender was not removed and that the incarnations of both sides are the expected ones.
-fn welcome(greeting: &Greeting, roster: &Roster) -> Result<(), Refusal> {
-    let from = greeting.from;
-    if greeting.expects.is_some_and(|expected| expected != roster.incarnation()) {
-        roster.expel(Expelled::OtherFolder, &format!("according to replica {from}"));
-        return Err(Refusal::NotThisFolder);
+fn validate_sender(headers: &PeerHeaders, view: &MembershipView) -> Result<(), PeerRejection> {
+    let from = headers.from;
+    if headers.expected_incarnation.is_some_and(|expected| expected != view.incarnation()) {
+        view.expel(Expelled::OtherFolder, &format!("according to replica {from}"));
+        return Err(PeerRejection::RecipientIncarnation);
     }
-    if roster.is_removed(from) {
-        return Err(Refusal::Removed(from));
+    if view.is_removed(from) {
+        return Err(PeerRejection::Removed(from));
     }
-    if greeting.incarnation.is_some_and(|incarnation| !roster.hear(from, incarnation)) {
-        return Err(Refusal::OtherFolder(from));
+    if headers.incarnation.is_some_and(|incarnation| !view.record_incarnation(from, incarnation)) {
+        return Err(PeerRejection::SenderIncarnation(from));
     }
     Ok(())
 }
 
-fn compare(here: &str, theirs: &str) -> Result<(), Refusal> {
+fn validate_cluster_id(here: &str, theirs: &str) -> Result<(), PeerRejection> {
     if here == theirs {
         return Ok(());
     }
-    Err(Refusal::OtherCluster { here: here.to_owned(), theirs: theirs.to_owned() })
+    Err(PeerRejection::OtherCluster { here: here.to_owned(), theirs: theirs.to_owned() })
 }
 
 /// Compares secrets in constant time, so that timing does not reveal how many bytes matched.
-fn same_secret(shown: Option<&str>, expected: Option<&str>) -> bool {
-    let (shown, expected) = (shown.unwrap_or_default().as_bytes(), expected.unwrap_or_default().as_bytes());
-    let differences = shown.iter().zip(expected).fold(0, |acc, (a, b)| acc | (a ^ b));
-    shown.len() == expected.len() && differences == 0
+fn secrets_match(presented: Option<&str>, expected: Option<&str>) -> bool {
+    let (presented, expected) =
+        (presented.unwrap_or_default().as_bytes(), expected.unwrap_or_default().as_bytes());
+    let differences = presented.iter().zip(expected).fold(0, |acc, (a, b)| acc | (a ^ b));
+    presented.len() == expected.len() && differences == 0
 }
 
 #[cfg(test)]
@@ -213,7 +236,7 @@ mod tests {
 
     #[test]
     fn secrets_must_match_exactly() {
-        for (shown, expected, same) in [
+        for (presented, expected, same) in [
             (None, None, true),
             (Some("a"), Some("a"), true),
             (Some("a"), None, false),
@@ -221,7 +244,7 @@ mod tests {
             (Some("ab"), Some("a"), false),
             (Some("b"), Some("a"), false),
         ] {
-            assert_eq!(same_secret(shown, expected), same, "{shown:?} {expected:?}");
+            assert_eq!(secrets_match(presented, expected), same, "{presented:?} {expected:?}");
         }
     }
 }

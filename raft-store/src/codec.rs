@@ -8,52 +8,52 @@ use openraft::EntryPayload;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::config::{NodeId, Peer};
-use crate::seat::Seat;
+use crate::seat::MemberRecord;
 use crate::types::{
     Command, LeaderId, LogId, Membership, Payload, RaftEntry, StoredMembership, Vote, log_id,
 };
 
 /// Format version of newly written records.
-pub(crate) const FORMAT: u8 = 1;
+pub(crate) const FORMAT_VERSION: u8 = 1;
 
 /// Error from decoding a record.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CodecError {
     #[error("record is truncated")]
-    Short,
+    Truncated,
     #[error("unknown format version {0}")]
     Version(u8),
     #[error("checksum does not match")]
     Checksum,
     #[error("failed to decode record: {0}")]
-    Shape(String),
+    Malformed(String),
 }
 
-/// Frames `body` as a record: the version, a checksum over version, `place` and body, then the body. `place` is a log
+/// Frames `body` as a record: the version, a checksum over version, `location` and body, then the body. `location` is a log
 /// index or a key, so a record stored in the wrong location fails its checksum.
-pub(crate) fn seal(place: u64, body: &[u8]) -> Vec<u8> {
+pub(crate) fn seal(location: u64, body: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(5 + body.len());
-    out.push(FORMAT);
-    out.extend_from_slice(&checksum(place, body).to_le_bytes());
+    out.push(FORMAT_VERSION);
+    out.extend_from_slice(&checksum(location, body).to_le_bytes());
     out.extend_from_slice(body);
     out
 }
 
 /// Verifies a record framed by `seal` and returns its body.
-pub(crate) fn unseal(place: u64, bytes: &[u8]) -> Result<&[u8], CodecError> {
-    let (head, body) = bytes.split_at_checked(5).ok_or(CodecError::Short)?;
-    if head[0] != FORMAT {
-        return Err(CodecError::Version(head[0]));
+pub(crate) fn unseal(location: u64, bytes: &[u8]) -> Result<&[u8], CodecError> {
+    let (header, body) = bytes.split_at_checked(5).ok_or(CodecError::Truncated)?;
+    if header[0] != FORMAT_VERSION {
+        return Err(CodecError::Version(header[0]));
     }
-    if head[1..] != checksum(place, body).to_le_bytes() {
+    if header[1..] != checksum(location, body).to_le_bytes() {
         return Err(CodecError::Checksum);
     }
     Ok(body)
 }
 
-fn checksum(place: u64, body: &[u8]) -> u32 {
-    let mut prefix = [FORMAT; 9];
-    prefix[1..].copy_from_slice(&place.to_le_bytes());
+fn checksum(location: u64, body: &[u8]) -> u32 {
+    let mut prefix = [FORMAT_VERSION; 9];
+    prefix[1..].copy_from_slice(&location.to_le_bytes());
     crc32c::crc32c_append(crc32c::crc32c(&prefix), body)
 }
 
@@ -64,16 +64,16 @@ pub(crate) fn to_bytes<T: Serialize>(value: &T) -> Vec<u8> {
 
 /// Decodes one of this crate's structs. Trailing bytes are an error.
 pub(crate) fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-    let (value, rest) = split(bytes)?;
+    let (value, rest) = decode_prefix(bytes)?;
     if !rest.is_empty() {
-        return Err(CodecError::Shape(format!("{} trailing bytes", rest.len())));
+        return Err(CodecError::Malformed(format!("{} trailing bytes", rest.len())));
     }
     Ok(value)
 }
 
 /// Decodes a struct from the start of `bytes` and returns it with the remaining bytes.
-pub(crate) fn split<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), CodecError> {
-    postcard::take_from_bytes(bytes).map_err(|e| CodecError::Shape(e.to_string()))
+pub(crate) fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), CodecError> {
+    postcard::take_from_bytes(bytes).map_err(|e| CodecError::Malformed(e.to_string()))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -118,30 +118,31 @@ impl From<VoteRecord> for Vote {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MembershipRecord {
     voters: Vec<Vec<NodeId>>,
-    nodes: Vec<(NodeId, Seat)>,
+    nodes: Vec<(NodeId, MemberRecord)>,
 }
 
 /// Legacy membership format, without incarnations. It is still written until the members are bound to their data
-/// directories; see [`seat`](crate::seat).
+/// directories; see `membership/record.rs`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct PlainMembershipRecord {
+struct LegacyMembershipRecord {
     voters: Vec<Vec<NodeId>>,
     nodes: Vec<(NodeId, Peer)>,
 }
 
-impl From<PlainMembershipRecord> for MembershipRecord {
-    fn from(r: PlainMembershipRecord) -> Self {
-        let nodes = r.nodes.into_iter().map(|(id, peer)| (id, Seat::plain(peer))).collect();
+impl From<LegacyMembershipRecord> for MembershipRecord {
+    fn from(r: LegacyMembershipRecord) -> Self {
+        let nodes = r.nodes.into_iter().map(|(id, peer)| (id, MemberRecord::legacy(peer))).collect();
         MembershipRecord { voters: r.voters, nodes }
     }
 }
 
 impl MembershipRecord {
     /// Returns the legacy form that older builds can read, unless that would lose information.
-    fn plain(&self) -> Option<PlainMembershipRecord> {
-        let plain = |(id, seat): &(NodeId, Seat)| seat.is_plain().then(|| (*id, seat.peer.clone()));
-        let nodes = self.nodes.iter().map(plain).collect::<Option<_>>()?;
-        Some(PlainMembershipRecord { voters: self.voters.clone(), nodes })
+    fn to_legacy(&self) -> Option<LegacyMembershipRecord> {
+        let legacy =
+            |(id, member): &(NodeId, MemberRecord)| member.is_legacy().then(|| (*id, member.peer.clone()));
+        let nodes = self.nodes.iter().map(legacy).collect::<Option<_>>()?;
+        Some(LegacyMembershipRecord { voters: self.voters.clone(), nodes })
     }
 }
 
@@ -149,7 +150,7 @@ impl From<&Membership> for MembershipRecord {
     fn from(m: &Membership) -> Self {
         MembershipRecord {
             voters: m.get_joint_config().iter().map(|set| set.iter().copied().collect()).collect(),
-            nodes: m.nodes().map(|(id, seat)| (*id, seat.clone())).collect(),
+            nodes: m.nodes().map(|(id, member)| (*id, member.clone())).collect(),
         }
     }
 }
@@ -161,9 +162,9 @@ impl TryFrom<MembershipRecord> for Membership {
         if r.voters.is_empty() && r.nodes.is_empty() {
             return Ok(Membership::default());
         }
-        let nodes: std::collections::BTreeMap<NodeId, Seat> = r.nodes.into_iter().collect();
+        let nodes: std::collections::BTreeMap<NodeId, MemberRecord> = r.nodes.into_iter().collect();
         Membership::new(r.voters.into_iter().map(|v| v.into_iter().collect()).collect(), nodes)
-            .map_err(|e| CodecError::Shape(e.to_string()))
+            .map_err(|e| CodecError::Malformed(e.to_string()))
     }
 }
 
@@ -174,23 +175,23 @@ pub(crate) struct StoredMembershipRecord {
     membership: MembershipRecord,
 }
 
-/// Legacy form of a stored membership, with a [`PlainMembershipRecord`].
+/// Legacy form of a stored membership, with a [`LegacyMembershipRecord`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PlainStoredMembershipRecord {
+pub(crate) struct LegacyStoredMembershipRecord {
     log_id: Option<LogIdRecord>,
-    membership: PlainMembershipRecord,
+    membership: LegacyMembershipRecord,
 }
 
-impl From<PlainStoredMembershipRecord> for StoredMembershipRecord {
-    fn from(r: PlainStoredMembershipRecord) -> Self {
+impl From<LegacyStoredMembershipRecord> for StoredMembershipRecord {
+    fn from(r: LegacyStoredMembershipRecord) -> Self {
         StoredMembershipRecord { log_id: r.log_id, membership: r.membership.into() }
     }
 }
 
 impl StoredMembershipRecord {
     /// Returns the legacy form that older builds can read, unless that would lose information.
-    pub(crate) fn plain(&self) -> Option<PlainStoredMembershipRecord> {
-        Some(PlainStoredMembershipRecord { log_id: self.log_id, membership: self.membership.plain()? })
+    pub(crate) fn to_legacy(&self) -> Option<LegacyStoredMembershipRecord> {
+        Some(LegacyStoredMembershipRecord { log_id: self.log_id, membership: self.membership.to_legacy()? })
     }
 }
 
@@ -212,36 +213,36 @@ impl TryFrom<StoredMembershipRecord> for StoredMembership {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Kind {
+enum EntryKind {
     Blank,
     Command {
         term: u64,
     },
-    /// A [`PlainMembershipRecord`].
-    PlainMembership,
+    /// A [`LegacyMembershipRecord`].
+    LegacyMembership,
     Membership,
 }
 
 #[derive(Serialize, Deserialize)]
-struct EntryHead {
+struct EntryHeader {
     id: LogIdRecord,
-    kind: Kind,
+    kind: EntryKind,
 }
 
 /// Encodes a log entry as a record whose checksum covers its index.
 pub(crate) fn encode_entry(entry: &RaftEntry) -> Vec<u8> {
     let id = LogIdRecord::from(entry.log_id);
-    let head = |kind| to_bytes(&EntryHead { id, kind });
+    let header = |kind| to_bytes(&EntryHeader { id, kind });
     let body = match &entry.payload {
-        EntryPayload::Blank => head(Kind::Blank),
+        EntryPayload::Blank => header(EntryKind::Blank),
         EntryPayload::Normal(command) => {
-            [head(Kind::Command { term: command.term }).as_slice(), &command.bytes].concat()
+            [header(EntryKind::Command { term: command.term }).as_slice(), &command.bytes].concat()
         }
         EntryPayload::Membership(m) => {
             let record = MembershipRecord::from(m);
-            match record.plain() {
-                Some(plain) => [head(Kind::PlainMembership), to_bytes(&plain)].concat(),
-                None => [head(Kind::Membership), to_bytes(&record)].concat(),
+            match record.to_legacy() {
+                Some(legacy) => [header(EntryKind::LegacyMembership), to_bytes(&legacy)].concat(),
+                None => [header(EntryKind::Membership), to_bytes(&record)].concat(),
             }
         }
     };
@@ -250,21 +251,23 @@ pub(crate) fn encode_entry(entry: &RaftEntry) -> Vec<u8> {
 
 /// Decodes the record that [`encode_entry`] wrote for `index`.
 pub(crate) fn decode_entry(index: u64, bytes: &[u8]) -> Result<RaftEntry, CodecError> {
-    let (head, rest) = split::<EntryHead>(unseal(index, bytes)?)?;
-    if head.id.index != index {
-        return Err(CodecError::Shape(format!("entry {} is stored at index {index}", head.id.index)));
+    let (header, rest) = decode_prefix::<EntryHeader>(unseal(index, bytes)?)?;
+    if header.id.index != index {
+        return Err(CodecError::Malformed(format!("entry {} is stored at index {index}", header.id.index)));
     }
-    let payload: Payload = match head.kind {
-        Kind::Blank if rest.is_empty() => EntryPayload::Blank,
-        Kind::Blank => return Err(CodecError::Shape("blank entry with a payload".to_owned())),
-        Kind::Command { term } => EntryPayload::Normal(Command { term, bytes: Bytes::copy_from_slice(rest) }),
-        Kind::PlainMembership => {
-            let record = MembershipRecord::from(from_bytes::<PlainMembershipRecord>(rest)?);
+    let payload: Payload = match header.kind {
+        EntryKind::Blank if rest.is_empty() => EntryPayload::Blank,
+        EntryKind::Blank => return Err(CodecError::Malformed("blank entry with a payload".to_owned())),
+        EntryKind::Command { term } => {
+            EntryPayload::Normal(Command { term, bytes: Bytes::copy_from_slice(rest) })
+        }
+        EntryKind::LegacyMembership => {
+            let record = MembershipRecord::from(from_bytes::<LegacyMembershipRecord>(rest)?);
             EntryPayload::Membership(record.try_into()?)
         }
-        Kind::Membership => EntryPayload::Membership(from_bytes::<MembershipRecord>(rest)?.try_into()?),
+        EntryKind::Membership => EntryPayload::Membership(from_bytes::<MembershipRecord>(rest)?.try_into()?),
     };
-    Ok(RaftEntry { log_id: head.id.into(), payload })
+    Ok(RaftEntry { log_id: header.id.into(), payload })
 }
 
 /// Returns the approximate memory size of an entry in bytes.
@@ -284,9 +287,9 @@ mod tests {
 
     fn entries() -> Vec<RaftEntry> {
         let peer = |n: u64| Peer { peer_addr: format!("h{n}:1"), api_addr: format!("h{n}:2") };
-        let incarnation = |n: u64| (n > 2).then(crate::seat::Incarnation::draw);
-        let seat = |n: u64| Seat { peer: peer(n), incarnation: incarnation(n), newest: 9 };
-        let nodes: BTreeMap<u64, Seat> = (1..=4).map(|n| (n, seat(n))).collect();
+        let incarnation = |n: u64| (n > 2).then(crate::seat::Incarnation::generate);
+        let member = |n: u64| MemberRecord { peer: peer(n), incarnation: incarnation(n), max_node_id: 9 };
+        let nodes: BTreeMap<u64, MemberRecord> = (1..=4).map(|n| (n, member(n))).collect();
         let joint = vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([2, 3, 4])];
         let payloads = [
             EntryPayload::Blank,
@@ -312,13 +315,13 @@ mod tests {
     #[test]
     fn a_membership_of_an_earlier_version_is_read() {
         let peer = Peer { peer_addr: "a:1".to_owned(), api_addr: "a:2".to_owned() };
-        let membership = PlainMembershipRecord { voters: vec![vec![3]], nodes: vec![(3, peer.clone())] };
+        let membership = LegacyMembershipRecord { voters: vec![vec![3]], nodes: vec![(3, peer.clone())] };
         let id = LogIdRecord { term: 1, node: 3, index: 5 };
-        let head = to_bytes(&EntryHead { id, kind: Kind::PlainMembership });
-        assert_eq!(head.last(), Some(&2), "the tag that the earlier version wrote");
-        let body = [head, to_bytes(&membership)].concat();
+        let header = to_bytes(&EntryHeader { id, kind: EntryKind::LegacyMembership });
+        assert_eq!(header.last(), Some(&2), "the tag that the earlier version wrote");
+        let body = [header, to_bytes(&membership)].concat();
         let entry = decode_entry(5, &seal(5, &body)).unwrap();
-        let nodes = BTreeMap::from([(3, Seat::plain(peer))]);
+        let nodes = BTreeMap::from([(3, MemberRecord::legacy(peer))]);
         let expected = Membership::new(vec![BTreeSet::from([3])], nodes).unwrap();
         assert_eq!(entry.payload, EntryPayload::Membership(expected.clone()));
         assert_eq!(
@@ -326,7 +329,7 @@ mod tests {
             seal(5, &body),
             "it is re-encoded in the legacy format, for older builds"
         );
-        let stored = PlainStoredMembershipRecord { log_id: Some(id), membership };
+        let stored = LegacyStoredMembershipRecord { log_id: Some(id), membership };
         let stored = StoredMembership::try_from(StoredMembershipRecord::from(stored)).unwrap();
         assert_eq!(stored.membership(), &expected);
     }

@@ -161,32 +161,32 @@ impl Config {
     }
 
     /// Rejects invalid values and timer combinations under which elections cannot work.
-    pub(crate) fn check(&self) -> Result<(), OpenError> {
+    pub(crate) fn validate(&self) -> Result<(), OpenError> {
         let Timing { heartbeat_ms, election_min_ms, election_max_ms } = self.timing;
-        let wrong = |reason: String| Err(OpenError::Config(reason));
+        let invalid = |reason: String| Err(OpenError::Config(reason));
         if heartbeat_ms == 0 || election_min_ms <= heartbeat_ms.saturating_mul(3) {
-            return wrong(format!(
+            return invalid(format!(
                 "election_min_ms {election_min_ms} must exceed three heartbeats of {heartbeat_ms} ms"
             ));
         }
         // Replicas that time out at the same moment split the vote.
         if election_max_ms < election_min_ms.saturating_add(40) {
-            return wrong(format!(
+            return invalid(format!(
                 "election_max_ms {election_max_ms} must exceed election_min_ms {election_min_ms} by 40 ms or more"
             ));
         }
         if election_max_ms > MAX_ELECTION_MS {
-            return wrong(format!("election_max_ms {election_max_ms} is more than {MAX_ELECTION_MS} ms"));
+            return invalid(format!("election_max_ms {election_max_ms} is more than {MAX_ELECTION_MS} ms"));
         }
         let DiskLimits { low_bytes, full_bytes, slow_for, .. } = self.disk;
         if low_bytes > 0 && low_bytes < full_bytes {
-            return wrong(format!("low_bytes {low_bytes} must not be less than full_bytes {full_bytes}"));
+            return invalid(format!("low_bytes {low_bytes} must not be less than full_bytes {full_bytes}"));
         }
         if slow_for.as_secs() == 0 || slow_for.as_secs() > 59 {
-            return wrong(format!("slow_for {slow_for:?} must be between 1 and 59 seconds"));
+            return invalid(format!("slow_for {slow_for:?} must be between 1 and 59 seconds"));
         }
         if self.max_command_bytes == 0 || self.max_command_bytes > 16 << 20 {
-            return wrong(format!(
+            return invalid(format!(
                 "max_command_bytes {} must be between 1 and 16 MiB",
                 self.max_command_bytes
             ));
@@ -194,16 +194,16 @@ impl Config {
         if let Some(secret) = &self.secret
             && (secret.is_empty() || !secret.bytes().all(|b| (0x21..=0x7e).contains(&b)))
         {
-            return wrong("the secret must be non-empty printable ASCII without spaces".to_owned());
+            return invalid("the secret must be non-empty printable ASCII without spaces".to_owned());
         }
         if self.snapshot_every_entries == 0 || self.snapshot_every_bytes == 0 {
-            return wrong("the snapshot interval must be at least one entry and one byte".to_owned());
+            return invalid("the snapshot interval must be at least one entry and one byte".to_owned());
         }
         Ok(())
     }
 
     /// Returns how recently a peer must have responded to count as reachable.
-    pub(crate) fn fresh(&self) -> Duration {
+    pub(crate) fn liveness_timeout(&self) -> Duration {
         Duration::from_millis(2 * self.timing.election_max_ms)
     }
 
@@ -224,7 +224,7 @@ mod tests {
     #[test]
     fn the_defaults_are_accepted() {
         for timing in [Timing::LAN, Timing::WAN] {
-            Config { timing, ..config() }.check().unwrap();
+            Config { timing, ..config() }.validate().unwrap();
         }
     }
 
@@ -235,18 +235,18 @@ mod tests {
         {
             let mut c = config();
             c.timing = Timing { heartbeat_ms: hb, election_min_ms: min, election_max_ms: max };
-            assert!(c.check().is_err(), "{hb}/{min}/{max}");
+            assert!(c.validate().is_err(), "{hb}/{min}/{max}");
         }
     }
 
     #[test]
     fn invalid_disk_limits_are_rejected() {
-        let with = |disk| Config { disk, ..config() }.check();
-        let house = DiskLimits::default();
-        assert!(with(DiskLimits { low_bytes: house.full_bytes - 1, ..house }).is_err());
-        assert!(with(DiskLimits { low_bytes: 0, ..house }).is_ok(), "off");
-        assert!(with(DiskLimits { slow_for: Duration::from_millis(999), ..house }).is_err());
-        assert!(with(DiskLimits { slow_for: Duration::from_secs(60), ..house }).is_err());
+        let with = |disk| Config { disk, ..config() }.validate();
+        let defaults = DiskLimits::default();
+        assert!(with(DiskLimits { low_bytes: defaults.full_bytes - 1, ..defaults }).is_err());
+        assert!(with(DiskLimits { low_bytes: 0, ..defaults }).is_ok(), "off");
+        assert!(with(DiskLimits { slow_for: Duration::from_millis(999), ..defaults }).is_err());
+        assert!(with(DiskLimits { slow_for: Duration::from_secs(60), ..defaults }).is_err());
     }
 
     #[test]

@@ -117,7 +117,7 @@ pub enum BootstrapError {
 pub enum ProposeError {
     /// This replica is not the leader, or the given leadership has ended. The command is not committed and never will
     /// be.
-    #[error("not the leader{}", leader_text(leader))]
+    #[error("not the leader{}", describe_leader(leader))]
     NotLeading {
         /// The current leader, if known.
         leader: Option<(NodeId, Peer)>,
@@ -149,7 +149,7 @@ pub enum ProposeError {
 #[non_exhaustive]
 pub enum HandOverError {
     /// Only the leader can transfer leadership.
-    #[error("not the leader{}", leader_text(leader))]
+    #[error("not the leader{}", describe_leader(leader))]
     NotLeading {
         /// The current leader, if known.
         leader: Option<(NodeId, Peer)>,
@@ -183,7 +183,7 @@ pub enum HandOverError {
 #[non_exhaustive]
 pub enum MembershipError {
     /// Only the leader can change the membership.
-    #[error("not the leader{}", leader_text(leader))]
+    #[error("not the leader{}", describe_leader(leader))]
     NotLeading {
         /// The current leader, if known.
         leader: Option<(NodeId, Peer)>,
@@ -224,7 +224,7 @@ pub enum JoinError {
 #[error("failed to take a snapshot: {0}")]
 pub struct SnapshotError(pub String);
 
-fn leader_text(leader: &Option<(NodeId, Peer)>) -> String {
+fn describe_leader(leader: &Option<(NodeId, Peer)>) -> String {
     match leader {
         Some((id, peer)) => format!("; the leader is replica {id} at {peer}"),
         None => "; no leader is known".to_owned(),

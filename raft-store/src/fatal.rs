@@ -10,14 +10,14 @@ use tokio::sync::watch;
 
 /// Cheaply cloneable handle for reporting a fatal error.
 #[derive(Clone, Debug)]
-pub(crate) struct Fatal {
+pub(crate) struct FatalReporter {
     sender: watch::Sender<Option<String>>,
     closing: Arc<AtomicBool>,
 }
 
-impl Fatal {
-    pub(crate) fn new() -> Fatal {
-        Fatal { sender: watch::Sender::new(None), closing: Arc::new(AtomicBool::new(false)) }
+impl FatalReporter {
+    pub(crate) fn new() -> FatalReporter {
+        FatalReporter { sender: watch::Sender::new(None), closing: Arc::new(AtomicBool::new(false)) }
     }
 
     /// Reports a fatal error. Only the first one is kept.
@@ -53,7 +53,7 @@ mod tests {
 
     #[test]
     fn the_first_reason_is_kept() {
-        let fatal = Fatal::new();
+        let fatal = FatalReporter::new();
         assert_eq!(*fatal.watch().borrow(), None);
         fatal.report("disk gone");
         fatal.report("and more");
@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn errors_during_shutdown_are_not_fatal() {
-        let fatal = Fatal::new();
+        let fatal = FatalReporter::new();
         fatal.closing();
         fatal.report("channel closed");
         assert_eq!(*fatal.watch().borrow(), None);

@@ -13,28 +13,28 @@ use crate::space::DiskLevel;
 
 /// Latest disk health values, shared between tasks.
 #[derive(Debug, Default)]
-pub(crate) struct Health {
+pub(crate) struct DiskHealth {
     level: AtomicU8,
-    free: AtomicU64,
+    free_bytes: AtomicU64,
     slow: AtomicBool,
     stall_ms: AtomicU64,
     /// Peers that reported a slow or nearly full disk.
     unfit_peers: Mutex<BTreeSet<NodeId>>,
     /// Serial of the latest leadership that has had its first command on a full disk.
-    opened: AtomicU64,
+    last_admitted_serial: AtomicU64,
 }
 
-impl Health {
-    pub(crate) fn note_space(&self, free: u64, level: DiskLevel) {
-        self.free.store(free, Ordering::Release);
+impl DiskHealth {
+    pub(crate) fn set_space(&self, free: u64, level: DiskLevel) {
+        self.free_bytes.store(free, Ordering::Release);
         self.level.store(level as u8, Ordering::Release);
     }
 
-    pub(crate) fn note_slow(&self, slow: bool) {
+    pub(crate) fn set_slow(&self, slow: bool) {
         self.slow.store(slow, Ordering::Release);
     }
 
-    pub(crate) fn note_stall(&self, stall: Duration) {
+    pub(crate) fn set_stall(&self, stall: Duration) {
         self.stall_ms.store(u64::try_from(stall.as_millis()).unwrap_or(u64::MAX), Ordering::Release);
     }
 
@@ -47,8 +47,8 @@ impl Health {
         }
     }
 
-    pub(crate) fn free(&self) -> u64 {
-        self.free.load(Ordering::Acquire)
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.free_bytes.load(Ordering::Acquire)
     }
 
     pub(crate) fn slow(&self) -> bool {
@@ -60,12 +60,12 @@ impl Health {
     }
 
     /// Returns whether the disk is slow or nearly full, so that another replica should lead.
-    pub(crate) fn unfit(&self) -> bool {
+    pub(crate) fn is_unfit(&self) -> bool {
         self.slow() || self.level() >= DiskLevel::Low
     }
 
     /// Records whether a peer reported a slow or nearly full disk in its response.
-    pub(crate) fn note_peer(&self, peer: NodeId, unfit: bool) {
+    pub(crate) fn set_peer_unfit(&self, peer: NodeId, unfit: bool) {
         let mut peers = self.peers();
         if unfit {
             peers.insert(peer)
@@ -85,16 +85,16 @@ impl Health {
 
     /// Rejects a command if the disk is full. The first command of each leadership is exempt unless the disk is
     /// exhausted: a new leader starts with that command and cannot serve reads without it.
-    pub(crate) fn admit(&self, lead_serial: u64) -> Result<(), ProposeError> {
+    pub(crate) fn admit_command(&self, lead_serial: u64) -> Result<(), ProposeError> {
         let level = self.level();
         if level < DiskLevel::Full {
             return Ok(());
         }
-        let first = self.opened.fetch_max(lead_serial, Ordering::AcqRel) < lead_serial;
+        let first = self.last_admitted_serial.fetch_max(lead_serial, Ordering::AcqRel) < lead_serial;
         if first && level < DiskLevel::Exhausted {
             return Ok(());
         }
-        Err(ProposeError::DiskFull { free_bytes: self.free() })
+        Err(ProposeError::DiskFull { free_bytes: self.free_bytes() })
     }
 }
 
@@ -104,18 +104,18 @@ mod tests {
 
     #[test]
     fn a_full_disk_rejects_all_but_the_first_command_of_a_leadership() {
-        let health = Health::default();
-        assert!(health.admit(1).is_ok() && health.admit(1).is_ok());
-        health.note_space(5, DiskLevel::Low);
-        assert!(health.admit(1).is_ok() && health.unfit());
-        health.note_space(5, DiskLevel::Full);
-        assert!(health.admit(1).is_ok(), "the first command since the disk became full");
-        assert!(matches!(health.admit(1), Err(ProposeError::DiskFull { free_bytes: 5 })));
-        assert!(health.admit(2).is_ok());
-        assert!(health.admit(2).is_err());
-        health.note_space(0, DiskLevel::Exhausted);
-        assert!(health.admit(3).is_err());
-        health.note_space(500, DiskLevel::Enough);
-        assert!(health.admit(2).is_ok() && !health.unfit());
+        let health = DiskHealth::default();
+        assert!(health.admit_command(1).is_ok() && health.admit_command(1).is_ok());
+        health.set_space(5, DiskLevel::Low);
+        assert!(health.admit_command(1).is_ok() && health.is_unfit());
+        health.set_space(5, DiskLevel::Full);
+        assert!(health.admit_command(1).is_ok(), "the first command since the disk became full");
+        assert!(matches!(health.admit_command(1), Err(ProposeError::DiskFull { free_bytes: 5 })));
+        assert!(health.admit_command(2).is_ok());
+        assert!(health.admit_command(2).is_err());
+        health.set_space(0, DiskLevel::Exhausted);
+        assert!(health.admit_command(3).is_err());
+        health.set_space(500, DiskLevel::Enough);
+        assert!(health.admit_command(2).is_ok() && !health.is_unfit());
     }
 }

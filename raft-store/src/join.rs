@@ -8,153 +8,163 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::card::Card;
-use crate::cluster::Cluster;
+use crate::card::NodeIdentity;
+use crate::cluster::ClusterIdentity;
 use crate::config::{Join, NodeId, Peer};
 use crate::error::{JoinError, MembershipError};
-use crate::fatal::Fatal;
-use crate::leadership::Gate;
-use crate::membership::Changes;
-use crate::network::joining::{JoinAsk, JoinReply, Stranger};
-use crate::roster::Roster;
+use crate::fatal::FatalReporter;
+use crate::leadership::LeadershipGate;
+use crate::membership::MembershipChanger;
+use crate::network::joining::{JoinClient, JoinRequest, JoinResponse};
+use crate::roster::MembershipView;
 
 /// Time the leader spends on one request before it asks the client to retry.
-const ANSWER_WITHIN: Duration = Duration::from_secs(4);
+const HANDLER_TIMEOUT: Duration = Duration::from_secs(4);
 /// Client timeout of one join request.
-const WAIT: Duration = Duration::from_secs(8);
-const PAUSE: Duration = Duration::from_millis(300);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// Handler of join requests on the leader.
 #[derive(Clone)]
-pub(crate) struct Desk {
-    pub(crate) cluster: Cluster,
-    pub(crate) changes: Changes,
-    pub(crate) gate: Arc<Gate>,
-    pub(crate) roster: Roster,
+pub(crate) struct JoinHandler {
+    pub(crate) cluster: ClusterIdentity,
+    pub(crate) changer: MembershipChanger,
+    pub(crate) gate: Arc<LeadershipGate>,
+    pub(crate) view: MembershipView,
 }
 
-impl Desk {
-    pub(crate) async fn answer(&self, ask: JoinAsk) -> JoinReply {
-        match self.serve(ask).await {
-            Ok(reply) => reply,
+impl JoinHandler {
+    pub(crate) async fn handle(&self, request: JoinRequest) -> JoinResponse {
+        match self.try_handle(request).await {
+            Ok(response) => response,
             Err(MembershipError::NotLeading { leader }) => {
                 let known = leader.or_else(|| self.gate.other_leader());
-                JoinReply::NotLeading { leader: known.map(|(_, peer)| peer) }
+                JoinResponse::NotLeading { leader: known.map(|(_, peer)| peer) }
             }
-            Err(MembershipError::Refused(text)) => JoinReply::Refused(text),
-            Err(MembershipError::Busy(text) | MembershipError::Unknown(text)) => JoinReply::Later(text),
+            Err(MembershipError::Refused(text)) => JoinResponse::Rejected(text),
+            Err(MembershipError::Busy(text) | MembershipError::Unknown(text)) => {
+                JoinResponse::RetryLater(text)
+            }
         }
     }
 
-    async fn serve(&self, ask: JoinAsk) -> Result<JoinReply, MembershipError> {
+    async fn try_handle(&self, request: JoinRequest) -> Result<JoinResponse, MembershipError> {
         let Some(cluster_id) = self.cluster.id() else {
-            return Ok(JoinReply::Later("the cluster is not bootstrapped yet".to_owned()));
+            return Ok(JoinResponse::RetryLater("the cluster is not bootstrapped yet".to_owned()));
         };
-        if let Some(id) = ask.node_id.filter(|id| self.roster.is_removed(*id)) {
+        if let Some(id) = request.node_id.filter(|id| self.view.is_removed(*id)) {
             return Err(MembershipError::Refused(format!("replica {id} was removed from the cluster")));
         }
         // A node ID is assigned before the store is first opened, so a replica that sends one is or was a member.
-        let node_id = self.changes.seat(ask.node_id, ask.peer, Some(ask.incarnation), ANSWER_WITHIN).await?;
-        let voter = |id| self.roster.watch().borrow().list.get(&id).is_some_and(|member| member.voter);
-        if ask.vote && !voter(node_id) {
-            match self.changes.promote(node_id, ANSWER_WITHIN).await {
+        let node_id = self
+            .changer
+            .add_learner(request.node_id, request.peer, Some(request.incarnation), HANDLER_TIMEOUT)
+            .await?;
+        let voter = |id| self.view.watch().borrow().list.get(&id).is_some_and(|member| member.voter);
+        if request.vote && !voter(node_id) {
+            match self.changer.promote(node_id, HANDLER_TIMEOUT).await {
                 // It may have been promoted meanwhile; the next response will report that.
                 Ok(()) | Err(MembershipError::Busy(_)) => {}
-                Err(MembershipError::Refused(text)) => return Ok(JoinReply::Later(text)),
+                Err(MembershipError::Refused(text)) => return Ok(JoinResponse::RetryLater(text)),
                 Err(error) => return Err(error),
             }
         }
-        let behind = self.changes.behind(node_id)?.unwrap_or(u64::MAX);
-        Ok(JoinReply::Member { node_id, cluster_id, voter: voter(node_id), behind })
+        let lag = self.changer.lag(node_id)?.unwrap_or(u64::MAX);
+        Ok(JoinResponse::Member { node_id, cluster_id, voter: voter(node_id), lag })
     }
 }
 
 /// Returns the node ID stored in `dir`, or requests a new one from the cluster.
-pub(crate) async fn claim(
+pub(crate) async fn claim_node_id(
     dir: &Path,
     me: Peer,
     contacts: &[String],
     secret: Option<String>,
-    within: Duration,
+    timeout: Duration,
 ) -> Result<NodeId, JoinError> {
-    let folder = dir.to_owned();
-    let card = crate::blocking::run(move || Card::draft(&folder)).await;
-    let card = card.map_err(|e| JoinError::Refused(e.to_string()))??;
-    if let Some(id) = card.node_id {
+    let owned_dir = dir.to_owned();
+    let identity = crate::blocking::run(move || NodeIdentity::read_or_create(&owned_dir)).await;
+    let identity = identity.map_err(|e| JoinError::Refused(e.to_string()))??;
+    if let Some(id) = identity.node_id {
         return Ok(id);
     }
-    let stranger = Stranger::new(secret).map_err(|e| JoinError::Refused(e.to_string()))?;
-    let ask = JoinAsk { peer: me, incarnation: card.incarnation, node_id: None, vote: false };
+    let client = JoinClient::new(secret).map_err(|e| JoinError::Refused(e.to_string()))?;
+    let request = JoinRequest { peer: me, incarnation: identity.incarnation, node_id: None, vote: false };
     let mut last = "no member was contacted".to_owned();
-    tracing::info!(?contacts, within_s = within.as_secs(), "requesting a node ID");
-    let asking = async {
+    tracing::info!(?contacts, within_s = timeout.as_secs(), "requesting a node ID");
+    let requesting = async {
         loop {
-            match round(&stranger, contacts, &ask).await {
-                Ok(JoinReply::Member { node_id, cluster_id, .. }) => {
+            match try_contacts(&client, contacts, &request).await {
+                Ok(JoinResponse::Member { node_id, cluster_id, .. }) => {
                     tracing::info!(node_id, cluster_id, "received a node ID");
                     return Ok(node_id);
                 }
-                Ok(JoinReply::Refused(text)) => return Err(JoinError::Refused(text)),
-                Ok(other) => last = told(&other),
+                Ok(JoinResponse::Rejected(text)) => return Err(JoinError::Refused(text)),
+                Ok(other) => last = describe_response(&other),
                 Err(text) => last = text,
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     };
-    let outcome = tokio::time::timeout(within, asking).await;
-    outcome.unwrap_or_else(|_| Err(JoinError::NoAnswer { within_s: within.as_secs(), last: last.clone() }))
+    let outcome = tokio::time::timeout(timeout, requesting).await;
+    outcome.unwrap_or_else(|_| Err(JoinError::NoAnswer { within_s: timeout.as_secs(), last: last.clone() }))
 }
 
 /// Repeats the join request until this replica has its configured role, learner or voter.
-pub(crate) async fn settle(
+pub(crate) async fn join_until_member(
     join: Join,
     me: (NodeId, Peer),
     secret: Option<String>,
-    roster: Roster,
-    fatal: Fatal,
+    view: MembershipView,
+    fatal: FatalReporter,
 ) {
-    let Ok(stranger) = Stranger::new(secret) else { return };
+    let Ok(client) = JoinClient::new(secret) else { return };
     let (node_id, peer) = me;
-    let ask = JoinAsk { peer, incarnation: roster.incarnation(), node_id: Some(node_id), vote: join.vote };
-    let members = roster.watch();
-    let mut said = String::new();
+    let request =
+        JoinRequest { peer, incarnation: view.incarnation(), node_id: Some(node_id), vote: join.vote };
+    let members = view.watch();
+    let mut last_logged = String::new();
     loop {
         let mut contacts = join.contacts.clone();
         {
             let members = members.borrow();
-            let settled = |voter: bool| voter || !join.vote;
-            if members.list.get(&node_id).is_some_and(|member| settled(member.voter)) {
+            let has_role = |voter: bool| voter || !join.vote;
+            if members.list.get(&node_id).is_some_and(|member| has_role(member.voter)) {
                 tracing::info!(node_id, vote = join.vote, "this replica is a member of the cluster");
                 return;
             }
             contacts.extend(members.list.values().map(|member| member.peer.peer_addr.clone()));
         }
-        let text = match round(&stranger, &contacts, &ask).await {
-            Ok(JoinReply::Refused(text)) => {
+        let text = match try_contacts(&client, &contacts, &request).await {
+            Ok(JoinResponse::Rejected(text)) => {
                 fatal.report(format!("replica {node_id} failed to join the cluster: {text}"));
                 return;
             }
-            Ok(reply) => told(&reply),
+            Ok(response) => describe_response(&response),
             Err(text) => text,
         };
-        if text != said {
+        if text != last_logged {
             tracing::info!(node_id, %text, "waiting to join the cluster");
-            said = text;
+            last_logged = text;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
 /// Tries each contact in turn, following a redirect to the leader.
-async fn round(stranger: &Stranger, contacts: &[String], ask: &JoinAsk) -> Result<JoinReply, String> {
+async fn try_contacts(
+    client: &JoinClient,
+    contacts: &[String],
+    request: &JoinRequest,
+) -> Result<JoinResponse, String> {
     let mut last = Err("no member was contacted".to_owned());
     for contact in contacts {
-        let mut reply = stranger.join(contact, ask, WAIT).await;
-        if let Ok(JoinReply::NotLeading { leader: Some(leader) }) = &reply {
-            reply = stranger.join(&leader.peer_addr, ask, WAIT).await;
+        let mut response = client.join(contact, request, REQUEST_TIMEOUT).await;
+        if let Ok(JoinResponse::NotLeading { leader: Some(leader) }) = &response {
+            response = client.join(&leader.peer_addr, request, REQUEST_TIMEOUT).await;
         }
-        match reply {
-            Ok(reply @ (JoinReply::Member { .. } | JoinReply::Refused(_))) => return Ok(reply),
+        match response {
+            Ok(response @ (JoinResponse::Member { .. } | JoinResponse::Rejected(_))) => return Ok(response),
             Ok(other) => last = Ok(other),
             Err(text) => last = last.or(Err(format!("{contact}: {text}"))),
         }
@@ -162,12 +172,12 @@ async fn round(stranger: &Stranger, contacts: &[String], ask: &JoinAsk) -> Resul
     last
 }
 
-fn told(reply: &JoinReply) -> String {
-    match reply {
-        JoinReply::Member { voter: true, .. } => "it is a voter".to_owned(),
-        JoinReply::Member { behind: u64::MAX, .. } => "the leader has not reached it yet".to_owned(),
-        JoinReply::Member { .. } => "it is catching up with the log".to_owned(),
-        JoinReply::NotLeading { .. } => "no leader is known".to_owned(),
-        JoinReply::Later(text) | JoinReply::Refused(text) => text.clone(),
+fn describe_response(response: &JoinResponse) -> String {
+    match response {
+        JoinResponse::Member { voter: true, .. } => "it is a voter".to_owned(),
+        JoinResponse::Member { lag: u64::MAX, .. } => "the leader has not reached it yet".to_owned(),
+        JoinResponse::Member { .. } => "it is catching up with the log".to_owned(),
+        JoinResponse::NotLeading { .. } => "no leader is known".to_owned(),
+        JoinResponse::RetryLater(text) | JoinResponse::Rejected(text) => text.clone(),
     }
 }

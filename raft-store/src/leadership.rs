@@ -16,61 +16,67 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{NodeId, Peer, Timing};
-use crate::fatal::Fatal;
-use crate::health::Health;
+use crate::fatal::FatalReporter;
+use crate::health::DiskHealth;
 use crate::mutants::{self, Mutant};
-use crate::roster::Roster;
-use crate::silence::Silence;
-use crate::standing::Standing;
+use crate::roster::MembershipView;
+use crate::silence::HeartbeatSuppression;
+use crate::standing::CandidacyPolicy;
 use crate::status::{Lead, Leadership};
 use crate::types::{Metrics, Raft};
 
 /// The part of openraft's metrics that leadership depends on.
 #[derive(Clone, Debug)]
-struct Sight {
+struct RaftObservation {
     /// The term in which this replica is the leader, once it has applied an entry of that term.
-    leads: Option<u64>,
+    ready_term: Option<u64>,
     /// Whether openraft considers this replica the leader, regardless of what has been applied.
-    in_office: bool,
+    is_raft_leader: bool,
     /// Send time of the latest message that a quorum acknowledged.
-    acknowledged: Option<Instant>,
+    quorum_acked_at: Option<Instant>,
     leader: Option<(NodeId, Peer)>,
     /// When a leader's message was last accepted.
-    heard: Option<Instant>,
+    leader_contact_at: Option<Instant>,
 }
 
 /// Pure state machine that decides the reported leadership. The time and the metrics are passed in.
-struct Judge {
+struct LeadershipTracker {
     node_id: NodeId,
     timeout: Duration,
     serial: u64,
-    last_look: Instant,
+    last_update_at: Instant,
     /// Quorum contact counts only if it is later than this.
     distrust_until: Option<Instant>,
     current: Leadership,
 }
 
-impl Judge {
-    fn new(node_id: NodeId, timeout: Duration, now: Instant) -> Judge {
+impl LeadershipTracker {
+    fn new(node_id: NodeId, timeout: Duration, now: Instant) -> LeadershipTracker {
         let current = Leadership::Following { leader: None };
-        Judge { node_id, timeout, serial: 0, last_look: now, distrust_until: None, current }
+        LeadershipTracker { node_id, timeout, serial: 0, last_update_at: now, distrust_until: None, current }
     }
 
-    /// Updates and returns the leadership. `refused` means that openraft rejected a proposal under the current
+    /// Updates and returns the leadership. `rejected` means that openraft rejected a proposal under the current
     /// leadership, which ends it.
-    fn judge(&mut self, now: Instant, sight: Sight, refused: bool, handing_over: bool) -> &Leadership {
-        let asleep = now.saturating_duration_since(self.last_look);
-        self.last_look = now;
-        if asleep > self.timeout || refused {
+    fn update(
+        &mut self,
+        now: Instant,
+        observation: RaftObservation,
+        rejected: bool,
+        transferring: bool,
+    ) -> &Leadership {
+        let gap = now.saturating_duration_since(self.last_update_at);
+        self.last_update_at = now;
+        if gap > self.timeout || rejected {
             // Earlier quorum contact may be stale.
             self.distrust_until = Some(now);
         }
         let contact = mutants::on(Mutant::LeadAlone)
-            || sight.acknowledged.is_some_and(|at| {
+            || observation.quorum_acked_at.is_some_and(|at| {
                 now.saturating_duration_since(at) < self.timeout && self.distrust_until.is_none_or(|d| at > d)
             });
-        let next = match sight.leads {
-            Some(term) if contact && !handing_over => {
+        let next = match observation.ready_term {
+            Some(term) if contact && !transferring => {
                 self.distrust_until = None;
                 match &self.current {
                     Leadership::Leading(lead) if lead.term == term => return &self.current,
@@ -82,8 +88,12 @@ impl Judge {
             Some(_) => Leadership::Following { leader: None },
             None => {
                 // Openraft remembers a leader until it learns of another. Do not report one that has gone silent.
-                let lives = sight.heard.is_some_and(|at| now.saturating_duration_since(at) < self.timeout);
-                Leadership::Following { leader: sight.leader.filter(|(id, _)| lives && *id != self.node_id) }
+                let is_alive = observation
+                    .leader_contact_at
+                    .is_some_and(|at| now.saturating_duration_since(at) < self.timeout);
+                Leadership::Following {
+                    leader: observation.leader.filter(|(id, _)| is_alive && *id != self.node_id),
+                }
             }
         };
         self.current = next;
@@ -92,41 +102,41 @@ impl Judge {
 }
 
 /// Leadership state shared by the leadership watcher, the proposer and the peer network.
-pub(crate) struct Gate {
+pub(crate) struct LeadershipGate {
     sender: watch::Sender<Leadership>,
     timeout: Duration,
-    begun: Instant,
-    last_look_ms: AtomicU64,
-    /// When a leader was last heard from, in milliseconds since `begun` plus one; zero for never.
-    heard_ms: AtomicU64,
-    /// When a vote was last denied because this replica's log is more up to date; encoded like `heard_ms`.
-    ahead_ms: AtomicU64,
-    refused: AtomicU64,
-    handing_over: AtomicBool,
+    started_at: Instant,
+    last_update_ms: AtomicU64,
+    /// When a leader was last heard from, in milliseconds since `started_at` plus one; zero for never.
+    leader_contact_ms: AtomicU64,
+    /// When a vote was last denied because this replica's log is more up to date; encoded like `leader_contact_ms`.
+    vote_denied_ms: AtomicU64,
+    rejected: AtomicU64,
+    transferring: AtomicBool,
     /// Latest term in which this replica stepped down.
-    abdicated: AtomicU64,
-    silent: AtomicBool,
-    health: Health,
-    bell: Notify,
+    stepped_down: AtomicU64,
+    suppressed: AtomicBool,
+    health: DiskHealth,
+    wakeup: Notify,
     /// Notified whenever the reported leadership changes.
     changed: Notify,
 }
 
-impl Gate {
-    pub(crate) fn new(timeout: Duration) -> Arc<Gate> {
-        Arc::new(Gate {
+impl LeadershipGate {
+    pub(crate) fn new(timeout: Duration) -> Arc<LeadershipGate> {
+        Arc::new(LeadershipGate {
             sender: watch::Sender::new(Leadership::Following { leader: None }),
             timeout,
-            begun: Instant::now(),
-            last_look_ms: AtomicU64::new(0),
-            heard_ms: AtomicU64::new(0),
-            ahead_ms: AtomicU64::new(0),
-            refused: AtomicU64::new(0),
-            handing_over: AtomicBool::new(false),
-            abdicated: AtomicU64::new(0),
-            silent: AtomicBool::new(false),
-            health: Health::default(),
-            bell: Notify::new(),
+            started_at: Instant::now(),
+            last_update_ms: AtomicU64::new(0),
+            leader_contact_ms: AtomicU64::new(0),
+            vote_denied_ms: AtomicU64::new(0),
+            rejected: AtomicU64::new(0),
+            transferring: AtomicBool::new(false),
+            stepped_down: AtomicU64::new(0),
+            suppressed: AtomicBool::new(false),
+            health: DiskHealth::default(),
+            wakeup: Notify::new(),
             changed: Notify::new(),
         })
     }
@@ -137,9 +147,9 @@ impl Gate {
 
     /// Returns whether `lead` is still current. Also false right after a process pause that the watcher has not yet
     /// detected.
-    pub(crate) fn holds(&self, lead: &Lead) -> bool {
-        let asleep = self.now_ms().saturating_sub(self.last_look_ms.load(Ordering::Acquire));
-        u128::from(asleep) <= self.timeout.as_millis()
+    pub(crate) fn is_current(&self, lead: &Lead) -> bool {
+        let gap = self.now_ms().saturating_sub(self.last_update_ms.load(Ordering::Acquire));
+        u128::from(gap) <= self.timeout.as_millis()
             && matches!(&*self.sender.borrow(), Leadership::Leading(current) if current == lead)
     }
 
@@ -152,7 +162,7 @@ impl Gate {
     }
 
     /// Resolves when `lead` has ended.
-    pub(crate) async fn ended(&self, lead: &Lead) {
+    pub(crate) async fn await_end(&self, lead: &Lead) {
         loop {
             // Register before checking, so that no change is missed. The watch channel is not used because its wake
             // order is not deterministic.
@@ -165,72 +175,72 @@ impl Gate {
     }
 
     /// Ends `lead` because openraft rejected a proposal under it.
-    pub(crate) fn refused(&self, lead: &Lead) {
-        self.refused.fetch_max(lead.serial, Ordering::AcqRel);
-        self.bell.notify_one();
+    pub(crate) fn rejected(&self, lead: &Lead) {
+        self.rejected.fetch_max(lead.serial, Ordering::AcqRel);
+        self.wakeup.notify_one();
     }
 
     /// Marks a leadership transfer as in progress. While set, this replica is not reported as the leader.
-    pub(crate) fn hand_over(&self, on: bool) {
-        self.handing_over.store(on, Ordering::Release);
-        self.bell.notify_one();
+    pub(crate) fn set_transferring(&self, on: bool) {
+        self.transferring.store(on, Ordering::Release);
+        self.wakeup.notify_one();
     }
 
     /// Steps down for the rest of `term` after a failed transfer, which leaves openraft rejecting all commands.
     /// Heartbeats stop, so that the other replicas hold an election.
-    pub(crate) fn abdicate(&self, term: u64) {
-        self.abdicated.fetch_max(term, Ordering::AcqRel);
-        self.bell.notify_one();
+    pub(crate) fn step_down(&self, term: u64) {
+        self.stepped_down.fetch_max(term, Ordering::AcqRel);
+        self.wakeup.notify_one();
     }
 
     /// Returns whether this replica stepped down in `term`.
-    pub(crate) fn abdicated(&self, term: u64) -> bool {
-        self.abdicated.load(Ordering::Acquire) >= term
+    pub(crate) fn stepped_down(&self, term: u64) -> bool {
+        self.stepped_down.load(Ordering::Acquire) >= term
     }
 
     /// Returns whether append requests are suppressed: no quorum responds to this leader, but its heartbeats could
     /// still prevent an election.
-    pub(crate) fn is_silent(&self) -> bool {
-        self.silent.load(Ordering::Acquire)
+    pub(crate) fn is_suppressed(&self) -> bool {
+        self.suppressed.load(Ordering::Acquire)
     }
 
     /// Returns the disk health.
-    pub(crate) fn health(&self) -> &Health {
+    pub(crate) fn health(&self) -> &DiskHealth {
         &self.health
     }
 
     /// Records that a leader's message was accepted.
-    pub(crate) fn heard(&self) {
-        self.heard_ms.store(self.now_ms().saturating_add(1), Ordering::Release);
+    pub(crate) fn record_leader_contact(&self) {
+        self.leader_contact_ms.store(self.now_ms().saturating_add(1), Ordering::Release);
     }
 
     /// Returns the time since the last message from a leader, or since startup if there was none.
-    pub(crate) fn unheard_for(&self) -> Duration {
-        self.last_heard().unwrap_or(self.begun).elapsed()
+    pub(crate) fn leader_contact_age(&self) -> Duration {
+        self.last_leader_contact().unwrap_or(self.started_at).elapsed()
     }
 
     /// Records that a vote was denied because this replica's log is more up to date than the candidate's.
-    pub(crate) fn is_ahead(&self) {
-        self.ahead_ms.store(self.now_ms().saturating_add(1), Ordering::Release);
-        self.bell.notify_one();
+    pub(crate) fn record_vote_denied(&self) {
+        self.vote_denied_ms.store(self.now_ms().saturating_add(1), Ordering::Release);
+        self.wakeup.notify_one();
     }
 
     /// Resolves when the reported leadership changes.
-    pub(crate) async fn changes(&self) {
+    pub(crate) async fn await_change(&self) {
         self.changed.notified().await;
     }
 
-    fn last_heard(&self) -> Option<Instant> {
-        self.noted(&self.heard_ms)
+    fn last_leader_contact(&self) -> Option<Instant> {
+        self.load_instant(&self.leader_contact_ms)
     }
 
-    fn noted(&self, moment: &AtomicU64) -> Option<Instant> {
-        let ms = moment.load(Ordering::Acquire).checked_sub(1)?;
-        Some(self.begun + Duration::from_millis(ms))
+    fn load_instant(&self, stored_ms: &AtomicU64) -> Option<Instant> {
+        let ms = stored_ms.load(Ordering::Acquire).checked_sub(1)?;
+        Some(self.started_at + Duration::from_millis(ms))
     }
 
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
     fn publish(&self, next: &Leadership) {
@@ -248,83 +258,100 @@ impl Gate {
     }
 }
 
-/// Keeps the `Gate` up to date until canceled. Reports a fatal error if openraft stops.
+/// Keeps the `LeadershipGate` up to date until canceled. Reports a fatal error if openraft stops.
 pub(crate) async fn watch_raft(
     node_id: NodeId,
     raft: Raft,
-    gate: Arc<Gate>,
-    roster: Roster,
+    gate: Arc<LeadershipGate>,
+    view: MembershipView,
     timing: Timing,
-    fatal: Fatal,
+    fatal: FatalReporter,
     cancel: CancellationToken,
 ) {
     let mut metrics = raft.metrics();
-    let mut judge = Judge::new(node_id, gate.timeout, Instant::now());
-    let mut silence = Silence::new(gate.timeout);
-    let mut standing = Standing::new(Duration::from_millis(timing.election_max_ms), Instant::now());
-    let look_every = Duration::from_millis(timing.heartbeat_ms.clamp(10, 100));
-    let mut clock = tokio::time::interval(look_every);
-    clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut tracker = LeadershipTracker::new(node_id, gate.timeout, Instant::now());
+    let mut suppression = HeartbeatSuppression::new(gate.timeout);
+    let mut candidacy = CandidacyPolicy::new(Duration::from_millis(timing.election_max_ms), Instant::now());
+    let poll_interval = Duration::from_millis(timing.heartbeat_ms.clamp(10, 100));
+    let mut ticker = tokio::time::interval(poll_interval);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             biased;
             () = cancel.cancelled() => break,
-            _ = clock.tick() => {}
-            () = gate.bell.notified() => {}
+            _ = ticker.tick() => {}
+            () = gate.wakeup.notified() => {}
             changed = metrics.changed() => if changed.is_err() {
                 fatal.report("Raft stopped");
                 break;
             }
         }
         let now = Instant::now();
-        let (sight, end) = {
+        let (observation, error) = {
             let metrics = metrics.borrow_watched();
-            roster.effective(metrics.membership_config.membership());
-            (look(node_id, &metrics, now, gate.last_heard()), metrics.running_state.clone().err())
+            view.record_effective(metrics.membership_config.membership());
+            (observe(node_id, &metrics, now, gate.last_leader_contact()), metrics.running_state.clone().err())
         };
-        if let Some(end) = end {
-            fatal.report(format!("Raft stopped: {end}"));
+        if let Some(error) = error {
+            fatal.report(format!("Raft stopped: {error}"));
             break;
         }
-        let silent = silence.look(now, sight.in_office, sight.acknowledged);
-        if gate.silent.swap(silent, Ordering::AcqRel) != silent && silent {
+        let suppressed = suppression.update(now, observation.is_raft_leader, observation.quorum_acked_at);
+        if gate.suppressed.swap(suppressed, Ordering::AcqRel) != suppressed && suppressed {
             tracing::warn!("no quorum responds to this leader; pausing heartbeats to allow an election");
         }
-        let (heard, ahead) = (gate.last_heard(), gate.noted(&gate.ahead_ms));
-        if let Some(stands) = standing.look(now, gate.health.unfit(), sight.in_office, heard, ahead) {
-            raft.runtime_config().elect(stands);
+        let (leader_contact_at, vote_denied_at) =
+            (gate.last_leader_contact(), gate.load_instant(&gate.vote_denied_ms));
+        if let Some(campaigns) = candidacy.update(
+            now,
+            gate.health.is_unfit(),
+            observation.is_raft_leader,
+            leader_contact_at,
+            vote_denied_at,
+        ) {
+            raft.runtime_config().elect(campaigns);
         }
-        let refused = gate.refused.load(Ordering::Acquire) >= judge.serial && judge.serial > 0;
-        let refused = refused && matches!(judge.current, Leadership::Leading(_));
-        let gone = sight.leads.is_some_and(|term| gate.abdicated(term));
-        let next = judge.judge(now, sight, refused, gone || gate.handing_over.load(Ordering::Acquire));
+        let rejected = gate.rejected.load(Ordering::Acquire) >= tracker.serial && tracker.serial > 0;
+        let rejected = rejected && matches!(tracker.current, Leadership::Leading(_));
+        let stepped_down = observation.ready_term.is_some_and(|term| gate.stepped_down(term));
+        let next = tracker.update(
+            now,
+            observation,
+            rejected,
+            stepped_down || gate.transferring.load(Ordering::Acquire),
+        );
         gate.publish(next);
-        gate.last_look_ms.store(gate.now_ms(), Ordering::Release);
+        gate.last_update_ms.store(gate.now_ms(), Ordering::Release);
     }
-    gate.silent.store(false, Ordering::Release);
+    gate.suppressed.store(false, Ordering::Release);
     gate.publish(&Leadership::Following { leader: None });
 }
 
-fn look(node_id: NodeId, metrics: &Metrics, now: Instant, heard: Option<Instant>) -> Sight {
+fn observe(
+    node_id: NodeId,
+    metrics: &Metrics,
+    now: Instant,
+    leader_contact_at: Option<Instant>,
+) -> RaftObservation {
     let applied_by = metrics.last_applied.map(|id| id.leader_id);
-    let leads = metrics.state == ServerState::Leader && metrics.vote.committed;
+    let is_raft_leader = metrics.state == ServerState::Leader && metrics.vote.committed;
     let complete = applied_by == Some(metrics.vote.leader_id);
     let membership = metrics.membership_config.membership();
     let alone = membership.voter_ids().eq([node_id]);
-    let acknowledged =
-        if alone { Some(now) } else { quorum_contact(metrics).and_then(|age| now.checked_sub(age)) };
+    let quorum_acked_at =
+        if alone { Some(now) } else { quorum_contact_age(metrics).and_then(|age| now.checked_sub(age)) };
     let leader = metrics.current_leader.and_then(|id| Some((id, membership.get_node(&id)?.peer.clone())));
-    Sight {
-        leads: (leads && complete).then_some(metrics.current_term),
-        in_office: leads,
-        acknowledged,
+    RaftObservation {
+        ready_term: (is_raft_leader && complete).then_some(metrics.current_term),
+        is_raft_leader,
+        quorum_acked_at,
         leader,
-        heard,
+        leader_contact_at,
     }
 }
 
 /// On the leader, returns the time since it sent the latest message that a quorum acknowledged.
-pub(crate) fn quorum_contact(metrics: &Metrics) -> Option<Duration> {
+pub(crate) fn quorum_contact_age(metrics: &Metrics) -> Option<Duration> {
     use openraft::Instant as _;
     metrics.last_quorum_acked.map(|at| at.elapsed())
 }
@@ -335,38 +362,43 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_millis(1000);
 
-    struct Play {
-        judge: Judge,
-        begun: Instant,
+    struct Fixture {
+        tracker: LeadershipTracker,
+        started_at: Instant,
     }
 
-    impl Play {
-        fn new() -> Play {
-            let begun = Instant::now();
-            Play { judge: Judge::new(1, TIMEOUT, begun), begun }
+    impl Fixture {
+        fn new() -> Fixture {
+            let started_at = Instant::now();
+            Fixture { tracker: LeadershipTracker::new(1, TIMEOUT, started_at), started_at }
         }
 
         fn at(&self, ms: u64) -> Instant {
-            self.begun + Duration::from_millis(ms)
+            self.started_at + Duration::from_millis(ms)
         }
 
         /// Returns the serial of the leadership reported at `now`, given that openraft leads `term` and a quorum
         /// acknowledged at `acked`.
-        fn look(&mut self, now: u64, term: Option<u64>, acked: Option<u64>) -> Option<u64> {
-            self.look_refused(now, term, acked, false)
+        fn update(&mut self, now: u64, term: Option<u64>, acked: Option<u64>) -> Option<u64> {
+            self.update_with_rejection(now, term, acked, false)
         }
 
-        fn look_refused(
+        fn update_with_rejection(
             &mut self,
             now: u64,
             term: Option<u64>,
             acked: Option<u64>,
-            refused: bool,
+            rejected: bool,
         ) -> Option<u64> {
-            let acknowledged = acked.map(|ms| self.at(ms));
-            let sight =
-                Sight { leads: term, in_office: term.is_some(), acknowledged, leader: None, heard: None };
-            match self.judge.judge(self.at(now), sight, refused, false) {
+            let quorum_acked_at = acked.map(|ms| self.at(ms));
+            let observation = RaftObservation {
+                ready_term: term,
+                is_raft_leader: term.is_some(),
+                quorum_acked_at,
+                leader: None,
+                leader_contact_at: None,
+            };
+            match self.tracker.update(self.at(now), observation, rejected, false) {
                 Leadership::Leading(lead) => Some(lead.serial),
                 Leadership::Following { .. } => None,
             }
@@ -375,9 +407,9 @@ mod tests {
 
     #[test]
     fn a_silent_leader_is_not_reported() {
-        let mut play = Play::new();
+        let mut fixture = Fixture::new();
         let peer = Peer { peer_addr: "p".to_owned(), api_addr: "a".to_owned() };
-        for (now, heard, named) in [
+        for (now, leader_contact_at, is_reported) in [
             (500, None, false),
             (600, Some(590), true),
             (1500, Some(590), true),
@@ -385,58 +417,62 @@ mod tests {
             (1600, Some(1595), true),
         ] {
             let leader = Some((2, peer.clone()));
-            let sight = Sight {
-                leads: None,
-                in_office: false,
-                acknowledged: None,
+            let observation = RaftObservation {
+                ready_term: None,
+                is_raft_leader: false,
+                quorum_acked_at: None,
                 leader,
-                heard: heard.map(|ms| play.at(ms)),
+                leader_contact_at: leader_contact_at.map(|ms| fixture.at(ms)),
             };
-            let seen = play.judge.judge(play.at(now), sight, false, false).clone();
-            let expected = Leadership::Following { leader: named.then(|| (2, peer.clone())) };
-            assert_eq!(seen, expected, "at {now}");
+            let actual = fixture.tracker.update(fixture.at(now), observation, false, false).clone();
+            let expected = Leadership::Following { leader: is_reported.then(|| (2, peer.clone())) };
+            assert_eq!(actual, expected, "at {now}");
         }
     }
 
     #[test]
     fn leadership_starts_once_a_quorum_has_responded() {
-        let mut play = Play::new();
-        assert_eq!(play.look(10, Some(3), None), None);
-        assert_eq!(play.look(20, Some(3), Some(15)), Some(1));
-        assert_eq!(play.look(30, Some(3), Some(25)), Some(1));
+        let mut fixture = Fixture::new();
+        assert_eq!(fixture.update(10, Some(3), None), None);
+        assert_eq!(fixture.update(20, Some(3), Some(15)), Some(1));
+        assert_eq!(fixture.update(30, Some(3), Some(25)), Some(1));
     }
 
     #[test]
     fn losing_the_quorum_ends_the_leadership_and_regaining_it_starts_a_new_one() {
-        let mut play = Play::new();
-        assert_eq!(play.look(500, Some(3), Some(490)), Some(1));
-        assert_eq!(play.look(1400, Some(3), Some(490)), Some(1));
-        assert_eq!(play.look(1490, Some(3), Some(490)), None);
-        assert_eq!(play.look(1500, Some(3), Some(1495)), Some(2));
+        let mut fixture = Fixture::new();
+        assert_eq!(fixture.update(500, Some(3), Some(490)), Some(1));
+        assert_eq!(fixture.update(1400, Some(3), Some(490)), Some(1));
+        assert_eq!(fixture.update(1490, Some(3), Some(490)), None);
+        assert_eq!(fixture.update(1500, Some(3), Some(1495)), Some(2));
     }
 
     #[test]
     fn a_pause_ends_the_leadership_even_if_contact_looks_fresh() {
-        let mut play = Play::new();
-        assert_eq!(play.look(500, Some(3), Some(490)), Some(1));
-        assert_eq!(play.look(1501, Some(3), Some(1500)), None);
-        assert_eq!(play.look(1510, Some(3), Some(1500)), None, "acknowledged before the pause was detected");
-        assert_eq!(play.look(1520, Some(3), Some(1512)), Some(2));
+        let mut fixture = Fixture::new();
+        assert_eq!(fixture.update(500, Some(3), Some(490)), Some(1));
+        assert_eq!(fixture.update(1501, Some(3), Some(1500)), None);
+        assert_eq!(
+            fixture.update(1510, Some(3), Some(1500)),
+            None,
+            "acknowledged before the pause was detected"
+        );
+        assert_eq!(fixture.update(1520, Some(3), Some(1512)), Some(2));
     }
 
     #[test]
     fn a_rejected_proposal_ends_the_leadership() {
-        let mut play = Play::new();
-        assert_eq!(play.look(100, Some(3), Some(90)), Some(1));
-        assert_eq!(play.look_refused(110, Some(3), Some(105), true), None);
-        assert_eq!(play.look(120, Some(3), Some(115)), Some(2));
+        let mut fixture = Fixture::new();
+        assert_eq!(fixture.update(100, Some(3), Some(90)), Some(1));
+        assert_eq!(fixture.update_with_rejection(110, Some(3), Some(105), true), None);
+        assert_eq!(fixture.update(120, Some(3), Some(115)), Some(2));
     }
 
     #[test]
     fn a_new_term_starts_a_new_leadership() {
-        let mut play = Play::new();
-        assert_eq!(play.look(100, Some(3), Some(90)), Some(1));
-        assert_eq!(play.look(110, Some(4), Some(105)), Some(2));
-        assert_eq!(play.look(120, None, None), None);
+        let mut fixture = Fixture::new();
+        assert_eq!(fixture.update(100, Some(3), Some(90)), Some(1));
+        assert_eq!(fixture.update(110, Some(4), Some(105)), Some(2));
+        assert_eq!(fixture.update(120, None, None), None);
     }
 }

@@ -10,14 +10,14 @@ use crate::config::NodeId;
 
 /// Table of feature levels by node ID. Clones share state.
 #[derive(Clone, Debug)]
-pub(crate) struct Levels {
+pub(crate) struct FeatureLevels {
     own: u32,
-    heard: Arc<Mutex<BTreeMap<NodeId, u32>>>,
+    reported: Arc<Mutex<BTreeMap<NodeId, u32>>>,
 }
 
-impl Levels {
-    pub(crate) fn new(node_id: NodeId, own: u32) -> Levels {
-        Levels { own, heard: Arc::new(Mutex::new(BTreeMap::from([(node_id, own)]))) }
+impl FeatureLevels {
+    pub(crate) fn new(node_id: NodeId, own: u32) -> FeatureLevels {
+        FeatureLevels { own, reported: Arc::new(Mutex::new(BTreeMap::from([(node_id, own)]))) }
     }
 
     /// Returns this replica's level.
@@ -26,12 +26,12 @@ impl Levels {
     }
 
     /// Records a peer's level. The earliest builds report none and count as level 0.
-    pub(crate) fn heard(&self, from: NodeId, level: Option<u32>) {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner).insert(from, level.unwrap_or(0));
+    pub(crate) fn reported(&self, from: NodeId, level: Option<u32>) {
+        self.reported.lock().unwrap_or_else(PoisonError::into_inner).insert(from, level.unwrap_or(0));
     }
 
     /// Returns all known levels, including this replica's.
     pub(crate) fn all(&self) -> BTreeMap<NodeId, u32> {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.reported.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }

@@ -57,7 +57,7 @@ pub use error::{
     SnapshotError,
 };
 pub use machine::{Entry, StateMachine};
-pub use recovery::{Founding, Survivor, found, survive};
+pub use recovery::{NewCluster, OfflineReplica, bootstrap_from_state, read_offline};
 pub use roster::{Expelled, Member, Members};
 pub use space::DiskLevel;
 pub use status::{Applied, Lead, Leadership, SnapshotTaken, Status, Storage};

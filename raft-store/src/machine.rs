@@ -36,7 +36,7 @@ pub trait StateMachine: Send + 'static {
     /// Handles a query that another replica sent with [`RaftStore::ask`](crate::RaftStore::ask). Runs between batches
     /// of `apply` and blocks them, so it should be fast. The response is limited to 1 MiB; the default implementation
     /// returns an empty one.
-    fn answer(&self, _question: &[u8]) -> Bytes {
+    fn answer(&self, _query: &[u8]) -> Bytes {
         Bytes::new()
     }
 
@@ -49,14 +49,14 @@ pub trait StateMachine: Send + 'static {
 pub(crate) type Frozen = Box<dyn FnOnce(&mut dyn Write) -> std::io::Result<()> + Send>;
 
 /// [`StateMachine`] without its associated type.
-pub(crate) trait Machine: Send + 'static {
+pub(crate) trait DynStateMachine: Send + 'static {
     fn apply(&mut self, entries: Vec<Entry>) -> Vec<Bytes>;
     fn freeze(&self) -> Frozen;
-    fn answer(&self, question: &[u8]) -> Bytes;
+    fn handle_query(&self, query: &[u8]) -> Bytes;
     fn install(&mut self, input: &mut dyn Read, last_index: u64) -> Result<(), anyhow::Error>;
 }
 
-impl<S: StateMachine> Machine for S {
+impl<S: StateMachine> DynStateMachine for S {
     fn apply(&mut self, entries: Vec<Entry>) -> Vec<Bytes> {
         StateMachine::apply(self, entries)
     }
@@ -66,8 +66,8 @@ impl<S: StateMachine> Machine for S {
         Box::new(move |out| S::write_snapshot(&frozen, out))
     }
 
-    fn answer(&self, question: &[u8]) -> Bytes {
-        StateMachine::answer(self, question)
+    fn handle_query(&self, query: &[u8]) -> Bytes {
+        StateMachine::answer(self, query)
     }
 
     fn install(&mut self, input: &mut dyn Read, last_index: u64) -> Result<(), anyhow::Error> {

@@ -2,7 +2,7 @@
 //!
 //! A new replica gets a never-used node ID, catches up as a learner, and is promoted to voter once its lag is small.
 //! Every change is conditional on the membership that it was planned against. A change is rejected if the reachable
-//! voters would not form a majority afterwards. `keeper.rs` completes changes that an earlier leader left unfinished.
+//! voters would not form a majority afterwards. `reconciler.rs` completes changes that a former leader left unfinished.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,121 +15,131 @@ use openraft::{ChangeMembers, ServerState};
 
 use crate::config::{NodeId, Peer};
 use crate::error::{BootstrapError, MembershipError};
-use crate::roster::Roster;
-use crate::seat::{self, Incarnation, Seat};
+use crate::roster::MembershipView;
+use crate::seat::{self, Incarnation, MemberRecord};
 use crate::types::{LogId, Membership, Metrics, Raft, TypeConfig};
 
 /// More voters slow down every commit without a practical gain.
 const MAX_VOTERS: usize = 9;
 
 /// Validates the initial member list of a cluster.
-pub(crate) fn check_first(me: NodeId, members: &BTreeMap<NodeId, Peer>) -> Result<(), BootstrapError> {
-    let wrong = |text: String| Err(BootstrapError::Members(text));
+pub(crate) fn validate_initial_members(
+    me: NodeId,
+    members: &BTreeMap<NodeId, Peer>,
+) -> Result<(), BootstrapError> {
+    let invalid = |text: String| Err(BootstrapError::Members(text));
     if !members.contains_key(&me) {
-        return wrong(format!("this replica, {me}, is not among them"));
+        return invalid(format!("this replica, {me}, is not among them"));
     }
     if members.len() > MAX_VOTERS {
-        return wrong(format!("{} members exceed the limit of {MAX_VOTERS}", members.len()));
+        return invalid(format!("{} members exceed the limit of {MAX_VOTERS}", members.len()));
     }
-    let mut seen = BTreeSet::new();
+    let mut addresses = BTreeSet::new();
     for (id, peer) in members {
         if peer.peer_addr.is_empty() {
-            return wrong(format!("replica {id} has no address"));
+            return invalid(format!("replica {id} has no address"));
         }
-        if !seen.insert(&peer.peer_addr) {
-            return wrong(format!("{} is listed twice", peer.peer_addr));
+        if !addresses.insert(&peer.peer_addr) {
+            return invalid(format!("{} is listed twice", peer.peer_addr));
         }
     }
     Ok(())
 }
 
 /// Maximum lag, in entries, at which a learner can be promoted.
-const SMALL_LAG: u64 = 256;
+const MAX_PROMOTION_LAG: u64 = 256;
 /// How long a change waits for the one in progress, which usually takes milliseconds.
-const TURN: Duration = Duration::from_secs(2);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Poll interval for a learner's lag, in case the metrics do not change.
-const LOOK: Duration = Duration::from_millis(100);
+const LAG_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The latest membership in the log, and its log ID.
-struct Seen {
+struct LatestMembership {
     membership: Membership,
     log_id: Option<LogId>,
     /// Members that responded recently, including this replica.
-    answering: BTreeSet<NodeId>,
+    reachable: BTreeSet<NodeId>,
 }
 
-impl Seen {
+impl LatestMembership {
     fn voters(&self) -> BTreeSet<NodeId> {
         self.membership.voter_ids().collect()
     }
 
-    fn seats(&self) -> BTreeMap<NodeId, Seat> {
-        self.membership.nodes().map(|(id, seat)| (*id, seat.clone())).collect()
+    fn records(&self) -> BTreeMap<NodeId, MemberRecord> {
+        self.membership.nodes().map(|(id, record)| (*id, record.clone())).collect()
     }
 
     /// Rejects a voter set unless a majority of it is reachable.
     fn check_majority(&self, voters: &BTreeSet<NodeId>) -> Result<(), MembershipError> {
-        let answering = voters.intersection(&self.answering).count();
-        if 2 * answering > voters.len() {
+        let reachable = voters.intersection(&self.reachable).count();
+        if 2 * reachable > voters.len() {
             return Ok(());
         }
-        let silent: Vec<String> = voters.difference(&self.answering).map(ToString::to_string).collect();
-        refused(format!(
-            "no majority would remain: of {} voters only {answering} respond; unreachable: {}",
+        let unreachable: Vec<String> = voters.difference(&self.reachable).map(ToString::to_string).collect();
+        reject(format!(
+            "no majority would remain: of {} voters only {reachable} respond; unreachable: {}",
             voters.len(),
-            silent.join(", ")
+            unreachable.join(", ")
         ))
     }
 }
 
 /// Executes membership changes. Clones share state.
 #[derive(Clone)]
-pub(crate) struct Changes {
+pub(crate) struct MembershipChanger {
     raft: Raft,
-    roster: Roster,
+    view: MembershipView,
     me: NodeId,
     /// How recently a member must have responded to count as reachable.
-    fresh: Duration,
-    one_at_a_time: Arc<tokio::sync::Mutex<()>>,
+    liveness_timeout: Duration,
+    change_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl Changes {
-    pub(crate) fn new(raft: Raft, roster: Roster, me: NodeId, fresh: Duration) -> Changes {
-        Changes { raft, roster, me, fresh, one_at_a_time: Arc::default() }
+impl MembershipChanger {
+    pub(crate) fn new(
+        raft: Raft,
+        view: MembershipView,
+        me: NodeId,
+        liveness_timeout: Duration,
+    ) -> MembershipChanger {
+        MembershipChanger { raft, view, me, liveness_timeout, change_lock: Arc::default() }
     }
 
-    /// Adds a learner and returns its node ID, assigning one if `wanted` is `None`. Idempotent for the same
+    /// Adds a learner and returns its node ID, assigning one if `requested_id` is `None`. Idempotent for the same
     /// incarnation.
-    pub(crate) async fn seat(
+    pub(crate) async fn add_learner(
         &self,
-        wanted: Option<NodeId>,
+        requested_id: Option<NodeId>,
         peer: Peer,
         incarnation: Option<Incarnation>,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<NodeId, MembershipError> {
-        let _turn = self.turn().await?;
-        let seen = self.look()?;
-        let mut seats = seen.seats();
-        let same = |seat: &Seat| incarnation.is_some() && seat.incarnation == incarnation;
-        if let Some((id, _)) = seats.iter().find(|(id, seat)| same(seat) && wanted.is_none_or(|w| w == **id))
+        let _guard = self.lock().await?;
+        let latest = self.latest_membership()?;
+        let mut records = latest.records();
+        let same = |record: &MemberRecord| incarnation.is_some() && record.incarnation == incarnation;
+        if let Some((id, _)) =
+            records.iter().find(|(id, record)| same(record) && requested_id.is_none_or(|w| w == **id))
         {
             return Ok(*id);
         }
-        let newest = seat::newest(&seen.membership);
-        let id = match wanted {
-            None => newest + 1,
-            Some(id) if id > newest => id,
-            Some(id) if seats.contains_key(&id) => {
-                return refused(format!("node ID {id} belongs to another replica"));
+        let max_id = seat::max_node_id(&latest.membership);
+        let id = match requested_id {
+            None => max_id + 1,
+            Some(id) if id > max_id => id,
+            Some(id) if records.contains_key(&id) => {
+                return reject(format!("node ID {id} belongs to another replica"));
             }
             Some(id) => {
-                return refused(format!("node ID {id} cannot be reused; the next free ID is {}", newest + 1));
+                return reject(format!("node ID {id} cannot be reused; the next free ID is {}", max_id + 1));
             }
         };
-        check_address(&seats, None, &peer)?;
-        if seat::all_plain(seats.values()) {
-            let untold: Vec<String> = self.roster.untold(seats.keys()).map(ToString::to_string).collect();
-            return Err(MembershipError::Busy(match untold.as_slice() {
+        validate_address(&records, None, &peer)?;
+        if seat::all_legacy(records.values()) {
+            let unreported: Vec<String> =
+                self.view.unreported(records.keys()).map(ToString::to_string).collect();
+            return Err(MembershipError::Busy(match unreported.as_slice() {
                 [] => "the members are being bound to their data directories".to_owned(),
                 some => {
                     format!(
@@ -139,19 +149,19 @@ impl Changes {
                 }
             }));
         }
-        if seats.len() >= 2 * MAX_VOTERS {
-            return refused(format!("the limit of {} members is reached", seats.len()));
+        if records.len() >= 2 * MAX_VOTERS {
+            return reject(format!("the limit of {} members is reached", records.len()));
         }
-        seats.insert(id, Seat { peer, incarnation, newest: id });
-        for seat in seats.values_mut() {
-            seat.newest = id;
+        records.insert(id, MemberRecord { peer, incarnation, max_node_id: id });
+        for record in records.values_mut() {
+            record.max_node_id = id;
         }
-        self.change(&seen, ChangeMembers::SetNodes(seats), within).await?;
+        self.commit_change(&latest, ChangeMembers::SetNodes(records), timeout).await?;
         Ok(id)
     }
 
     /// Returns a member's lag in entries, or `None` if it has not responded yet.
-    pub(crate) fn behind(&self, id: NodeId) -> Result<Option<u64>, MembershipError> {
+    pub(crate) fn lag(&self, id: NodeId) -> Result<Option<u64>, MembershipError> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let last = metrics.last_log_index.map_or(0, |index| index + 1);
@@ -161,61 +171,63 @@ impl Changes {
     }
 
     /// Promotes a learner to voter once it has caught up.
-    pub(crate) async fn promote(&self, id: NodeId, within: Duration) -> Result<(), MembershipError> {
-        let seen = self.look()?;
-        if seen.voters().contains(&id) {
-            return refused(format!("replica {id} is already a voter"));
+    pub(crate) async fn promote(&self, id: NodeId, timeout: Duration) -> Result<(), MembershipError> {
+        let latest = self.latest_membership()?;
+        if latest.voters().contains(&id) {
+            return reject(format!("replica {id} is already a voter"));
         }
-        if seen.membership.get_node(&id).is_none() {
-            return refused(format!("replica {id} is not a member"));
+        if latest.membership.get_node(&id).is_none() {
+            return reject(format!("replica {id} is not a member"));
         }
         let mut metrics = self.raft.metrics();
         let caught_up = async {
-            while self.behind(id)?.is_none_or(|behind| behind > SMALL_LAG) {
+            while self.lag(id)?.is_none_or(|entries| entries > MAX_PROMOTION_LAG) {
                 // Check again in either case; a stopped store is no longer the leader.
-                drop(tokio::time::timeout(LOOK, metrics.changed()).await);
+                drop(tokio::time::timeout(LAG_POLL_INTERVAL, metrics.changed()).await);
             }
             Ok(())
         };
-        let begun = tokio::time::Instant::now();
-        tokio::time::timeout(within, caught_up).await.unwrap_or_else(|_| {
-            let behind = self.behind(id)?;
-            let lag = behind.map_or("does not respond".to_owned(), |n| format!("is {n} entries behind"));
+        let start = tokio::time::Instant::now();
+        tokio::time::timeout(timeout, caught_up).await.unwrap_or_else(|_| {
+            let entries = self.lag(id)?;
+            let lag = entries.map_or("does not respond".to_owned(), |n| format!("is {n} entries behind"));
             Err(MembershipError::Busy(format!("replica {id} {lag}; it has no vote yet")))
         })?;
-        let _turn = self.turn().await?;
-        let seen = self.look()?;
-        let mut voters = seen.voters();
+        let _guard = self.lock().await?;
+        let latest = self.latest_membership()?;
+        let mut voters = latest.voters();
         voters.insert(id);
         if voters.len() > MAX_VOTERS {
-            return refused(format!("the limit of {MAX_VOTERS} voters is reached"));
+            return reject(format!("the limit of {MAX_VOTERS} voters is reached"));
         }
-        seen.check_majority(&voters)?;
-        let left = within.saturating_sub(begun.elapsed()).max(TURN);
-        self.change(&seen, ChangeMembers::AddVoterIds(BTreeSet::from([id])), left).await
+        latest.check_majority(&voters)?;
+        let remaining = timeout.saturating_sub(start.elapsed()).max(LOCK_TIMEOUT);
+        self.commit_change(&latest, ChangeMembers::AddVoterIds(BTreeSet::from([id])), remaining).await
     }
 
     /// Removes a voter or learner. The leader cannot remove itself and must transfer leadership first.
-    pub(crate) async fn remove(&self, id: NodeId, within: Duration) -> Result<(), MembershipError> {
-        let _turn = self.turn().await?;
-        let seen = self.look()?;
-        if seen.membership.get_node(&id).is_none() {
-            let known = id <= seat::newest(&seen.membership);
+    pub(crate) async fn remove(&self, id: NodeId, timeout: Duration) -> Result<(), MembershipError> {
+        let _guard = self.lock().await?;
+        let latest = self.latest_membership()?;
+        if latest.membership.get_node(&id).is_none() {
+            let known = id <= seat::max_node_id(&latest.membership);
             let past = if known { " any more" } else { "" };
-            return refused(format!("replica {id} is not a member{past}"));
+            return reject(format!("replica {id} is not a member{past}"));
         }
-        let mut voters = seen.voters();
+        let mut voters = latest.voters();
         if !voters.remove(&id) {
-            return self.change(&seen, ChangeMembers::RemoveNodes(BTreeSet::from([id])), within).await;
+            return self
+                .commit_change(&latest, ChangeMembers::RemoveNodes(BTreeSet::from([id])), timeout)
+                .await;
         }
         if voters.is_empty() {
-            return refused(format!("replica {id} is the only voter"));
+            return reject(format!("replica {id} is the only voter"));
         }
         if id == self.me {
-            return refused(format!("replica {id} is the leader; transfer leadership before removing it"));
+            return reject(format!("replica {id} is the leader; transfer leadership before removing it"));
         }
-        seen.check_majority(&voters)?;
-        self.change(&seen, ChangeMembers::RemoveVoters(BTreeSet::from([id])), within).await
+        latest.check_majority(&voters)?;
+        self.commit_change(&latest, ChangeMembers::RemoveVoters(BTreeSet::from([id])), timeout).await
     }
 
     /// Changes the addresses of a member.
@@ -223,50 +235,50 @@ impl Changes {
         &self,
         id: NodeId,
         peer: Peer,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<(), MembershipError> {
-        let _turn = self.turn().await?;
-        let seen = self.look()?;
-        let mut seats = seen.seats();
-        check_address(&seats, Some(id), &peer)?;
-        let Some(mut seat) = seats.remove(&id) else {
-            return refused(format!("replica {id} is not a member"));
+        let _guard = self.lock().await?;
+        let latest = self.latest_membership()?;
+        let mut records = latest.records();
+        validate_address(&records, Some(id), &peer)?;
+        let Some(mut record) = records.remove(&id) else {
+            return reject(format!("replica {id} is not a member"));
         };
-        if seat.peer == peer {
+        if record.peer == peer {
             return Ok(());
         }
-        seat.peer = peer;
-        self.change(&seen, ChangeMembers::SetNodes(BTreeMap::from([(id, seat)])), within).await
+        record.peer = peer;
+        self.commit_change(&latest, ChangeMembers::SetNodes(BTreeMap::from([(id, record)])), timeout).await
     }
 
     /// Completes an unfinished joint consensus change, or binds members to the incarnations that they reported. Does at
     /// most one of these, and nothing while another change is in progress.
-    pub(crate) async fn tidy(&self, within: Duration) -> Result<(), MembershipError> {
-        let Ok(_turn) = self.one_at_a_time.try_lock() else { return Ok(()) };
-        let seen = self.look()?;
-        if seen.membership.get_joint_config().len() > 1 {
-            tracing::info!(membership = %seen.membership, "completing an interrupted membership change");
-            return self.change(&seen, ChangeMembers::AddVoterIds(BTreeSet::new()), within).await;
+    pub(crate) async fn reconcile(&self, timeout: Duration) -> Result<(), MembershipError> {
+        let Ok(_guard) = self.change_lock.try_lock() else { return Ok(()) };
+        let latest = self.latest_membership()?;
+        if latest.membership.get_joint_config().len() > 1 {
+            tracing::info!(membership = %latest.membership, "completing an interrupted membership change");
+            return self.commit_change(&latest, ChangeMembers::AddVoterIds(BTreeSet::new()), timeout).await;
         }
-        let bind = self.roster.to_bind(&seen.membership);
+        let bind = self.view.pending_bindings(&latest.membership);
         if bind.is_empty() {
             return Ok(());
         }
-        let newest = seat::newest(&seen.membership);
-        let mut seats = seen.seats();
-        for (id, seat) in &mut seats {
-            seat.newest = newest;
-            seat.incarnation = seat.incarnation.or(bind.get(id).copied());
+        let max_id = seat::max_node_id(&latest.membership);
+        let mut records = latest.records();
+        for (id, record) in &mut records {
+            record.max_node_id = max_id;
+            record.incarnation = record.incarnation.or(bind.get(id).copied());
         }
-        self.change(&seen, ChangeMembers::SetNodes(seats), within).await
+        self.commit_change(&latest, ChangeMembers::SetNodes(records), timeout).await
     }
 
-    async fn turn(&self) -> Result<tokio::sync::MutexGuard<'_, ()>, MembershipError> {
-        let turn = tokio::time::timeout(TURN, self.one_at_a_time.lock()).await;
-        turn.map_err(|_| MembershipError::Busy("another membership change is in progress".to_owned()))
+    async fn lock(&self) -> Result<tokio::sync::MutexGuard<'_, ()>, MembershipError> {
+        let guard = tokio::time::timeout(LOCK_TIMEOUT, self.change_lock.lock()).await;
+        guard.map_err(|_| MembershipError::Busy("another membership change is in progress".to_owned()))
     }
 
-    fn look(&self) -> Result<Seen, MembershipError> {
+    fn latest_membership(&self) -> Result<LatestMembership, MembershipError> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         if metrics.state != ServerState::Leader {
@@ -276,26 +288,26 @@ impl Changes {
                 leader: leader.and_then(|id| Some((id, peer(&id)?.peer))),
             });
         }
-        Ok(Seen {
+        Ok(LatestMembership {
             membership: metrics.membership_config.membership().clone(),
             log_id: *metrics.membership_config.log_id(),
-            answering: answering(&metrics, self.me, self.fresh),
+            reachable: reachable_members(&metrics, self.me, self.liveness_timeout),
         })
     }
 
-    /// Commits a change if the membership still matches `seen`, and checks that joint consensus has ended.
-    async fn change(
+    /// Commits a change if the membership still matches `latest`, and checks that joint consensus has ended.
+    async fn commit_change(
         &self,
-        seen: &Seen,
-        change: ChangeMembers<NodeId, Seat>,
-        within: Duration,
+        latest: &LatestMembership,
+        change: ChangeMembers<NodeId, MemberRecord>,
+        timeout: Duration,
     ) -> Result<(), MembershipError> {
-        let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: seen.log_id };
+        let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: latest.log_id };
         let changing = self.raft.change_membership_if(change, false, [unchanged]);
-        let changed = tokio::time::timeout(within, changing)
+        let changed = tokio::time::timeout(timeout, changing)
             .await
             .map_err(|_| MembershipError::Unknown("not committed in time".to_owned()))?
-            .map_err(failed)?;
+            .map_err(to_membership_error)?;
         match &changed.membership {
             Some(now) if now.get_joint_config().len() > 1 => Err(MembershipError::Unknown(
                 "the change is still in joint consensus and will be completed automatically".to_owned(),
@@ -307,23 +319,23 @@ impl Changes {
 
 const NOT_LEADING: MembershipError = MembershipError::NotLeading { leader: None };
 
-fn refused<T>(text: String) -> Result<T, MembershipError> {
+fn reject<T>(text: String) -> Result<T, MembershipError> {
     Err(MembershipError::Refused(text))
 }
 
-fn check_address(
-    seats: &BTreeMap<NodeId, Seat>,
-    of: Option<NodeId>,
+fn validate_address(
+    records: &BTreeMap<NodeId, MemberRecord>,
+    except: Option<NodeId>,
     peer: &Peer,
 ) -> Result<(), MembershipError> {
     if peer.peer_addr.is_empty() {
-        return refused("the peer address is empty".to_owned());
+        return reject("the peer address is empty".to_owned());
     }
-    let taken = |(id, seat): (&NodeId, &Seat)| {
-        (Some(*id) != of && seat.peer.peer_addr == peer.peer_addr).then_some(*id)
+    let taken = |(id, record): (&NodeId, &MemberRecord)| {
+        (Some(*id) != except && record.peer.peer_addr == peer.peer_addr).then_some(*id)
     };
-    match seats.iter().find_map(taken) {
-        Some(other) => refused(format!(
+    match records.iter().find_map(taken) {
+        Some(other) => reject(format!(
             "{} is the address of replica {other}; if that replica is permanently lost, remove it first",
             peer.peer_addr
         )),
@@ -331,32 +343,36 @@ fn check_address(
     }
 }
 
-/// Returns the members that responded to the leader within `fresh`, including the leader.
-pub(crate) fn answering(metrics: &Metrics, me: NodeId, fresh: Duration) -> BTreeSet<NodeId> {
+/// Returns the members that responded to the leader within `liveness_timeout`, including the leader.
+pub(crate) fn reachable_members(
+    metrics: &Metrics,
+    me: NodeId,
+    liveness_timeout: Duration,
+) -> BTreeSet<NodeId> {
     use openraft::Instant as _;
     let heartbeats = metrics.heartbeat.iter().flatten();
-    let lately = heartbeats.filter(|(_, at)| at.is_some_and(|at| at.elapsed() < fresh));
-    lately.map(|(id, _)| *id).chain([me]).collect()
+    let recent = heartbeats.filter(|(_, at)| at.is_some_and(|at| at.elapsed() < liveness_timeout));
+    recent.map(|(id, _)| *id).chain([me]).collect()
 }
 
 /// Returns the time since each other member last responded to the leader, omitting those that never did.
-pub(crate) fn heard(metrics: &Metrics, me: NodeId) -> BTreeMap<NodeId, Duration> {
+pub(crate) fn contact_ages(metrics: &Metrics, me: NodeId) -> BTreeMap<NodeId, Duration> {
     use openraft::Instant as _;
     let heartbeats = metrics.heartbeat.iter().flatten().filter(|(id, _)| **id != me);
     heartbeats.filter_map(|(id, at)| Some((*id, at.as_ref()?.elapsed()))).collect()
 }
 
-/// Returns the members that did not respond within `fresh`. Empty unless this replica is the leader.
-pub(crate) fn silent(metrics: &Metrics, me: NodeId, fresh: Duration) -> Vec<NodeId> {
+/// Returns the members that did not respond within `liveness_timeout`. Empty unless this replica is the leader.
+pub(crate) fn unreachable_members(metrics: &Metrics, me: NodeId, liveness_timeout: Duration) -> Vec<NodeId> {
     if metrics.heartbeat.is_none() {
         return Vec::new();
     }
-    let answering = answering(metrics, me, fresh);
+    let reachable = reachable_members(metrics, me, liveness_timeout);
     let members = metrics.membership_config.membership().nodes().map(|(id, _)| *id);
-    members.filter(|id| !answering.contains(id)).collect()
+    members.filter(|id| !reachable.contains(id)).collect()
 }
 
-fn failed(e: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> MembershipError {
+fn to_membership_error(e: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> MembershipError {
     use ChangeMembershipError::{InProgress, UncommittedLeaderLog};
     let e = match e {
         RaftError::Fatal(e) => return MembershipError::Unknown(e.to_string()),
@@ -364,7 +380,7 @@ fn failed(e: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> MembershipE
     };
     match e {
         ClientWriteError::ForwardToLeader(forward) => {
-            let peer = forward.leader_node.map(|seat| seat.peer);
+            let peer = forward.leader_node.map(|record| record.peer);
             MembershipError::NotLeading { leader: forward.leader_id.zip(peer) }
         }
         ClientWriteError::LogEntryDiscarded(_) => MembershipError::Unknown(e.to_string()),
@@ -391,10 +407,13 @@ mod tests {
         let list = |addrs: &[&str]| -> BTreeMap<NodeId, Peer> {
             addrs.iter().zip(1..).map(|(addr, id)| (id, peer(addr))).collect()
         };
-        assert!(check_first(1, &list(&["a:1", "b:1", "c:1"])).is_ok());
-        assert!(check_first(4, &list(&["a:1", "b:1", "c:1"])).is_err(), "this replica is not listed");
-        assert!(check_first(1, &list(&["a:1", "a:1"])).is_err(), "duplicate address");
-        assert!(check_first(1, &list(&["a:1", ""])).is_err(), "no address");
-        assert!(check_first(1, &BTreeMap::new()).is_err(), "empty list");
+        assert!(validate_initial_members(1, &list(&["a:1", "b:1", "c:1"])).is_ok());
+        assert!(
+            validate_initial_members(4, &list(&["a:1", "b:1", "c:1"])).is_err(),
+            "this replica is not listed"
+        );
+        assert!(validate_initial_members(1, &list(&["a:1", "a:1"])).is_err(), "duplicate address");
+        assert!(validate_initial_members(1, &list(&["a:1", ""])).is_err(), "no address");
+        assert!(validate_initial_members(1, &BTreeMap::new()).is_err(), "empty list");
     }
 }

@@ -15,54 +15,54 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::caretaker::Caretaker;
-use crate::cluster::Cluster;
+use crate::caretaker::StorageMonitor;
+use crate::cluster::ClusterIdentity;
 use crate::config::Config;
 use crate::error::OpenError;
-use crate::fatal::Fatal;
-use crate::join::{self, Desk};
-use crate::keeper::Keeper;
-use crate::leadership::{self, Gate};
+use crate::fatal::FatalReporter;
+use crate::join::{self, JoinHandler};
+use crate::keeper::MembershipReconciler;
+use crate::leadership::{self, LeadershipGate};
 use crate::log::LogStore;
-use crate::log::faults::Faults;
-use crate::log::pace::Pace;
-use crate::machine::Machine;
-use crate::membership::Changes;
-use crate::meter::Meter;
-use crate::network::{Asker, Network, Server};
+use crate::log::faults::FaultInjector;
+use crate::log::pace::LatencyTracker;
+use crate::machine::DynStateMachine;
+use crate::membership::MembershipChanger;
+use crate::meter::SnapshotTrigger;
+use crate::network::{Network, PeerServer, QueryClient};
 use crate::priority;
 use crate::propose::Proposer;
-use crate::read::Freshness;
-use crate::roster::Roster;
-use crate::snapshot::{SnapshotFile, Snapshots};
-use crate::space::{DiskLevel, Floor};
-use crate::state::Replica;
+use crate::read::StalenessTracker;
+use crate::roster::MembershipView;
+use crate::snapshot::{SnapshotFile, SnapshotStore};
+use crate::space::{DiskLevel, SpaceFloor};
+use crate::state::StateMachineAdapter;
 use crate::status::Storage;
-use crate::surroundings::{Real, Serve, Surroundings};
+use crate::surroundings::{Environment, RealEnvironment, ServeFn};
 use crate::types::{LogId, Raft};
 
-const THREADS: usize = 2;
+const WORKER_THREADS: usize = 2;
 /// How long shutdown waits for tasks to finish.
-const PATIENCE: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before retrying a snapshot that failed for lack of disk space.
-const AFTER_REFUSAL: Duration = Duration::from_secs(10);
+const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// A running replica. Dropping it stops everything immediately, like a crash.
 pub(crate) struct Node {
     pub(crate) config: Config,
     pub(crate) raft: Raft,
-    pub(crate) cluster: Cluster,
-    pub(crate) roster: Roster,
-    pub(crate) changes: Changes,
-    pub(crate) gate: Arc<Gate>,
+    pub(crate) cluster: ClusterIdentity,
+    pub(crate) view: MembershipView,
+    pub(crate) changer: MembershipChanger,
+    pub(crate) gate: Arc<LeadershipGate>,
     pub(crate) proposer: Proposer,
-    pub(crate) asker: Asker,
-    pub(crate) fatal: Fatal,
+    pub(crate) query_client: QueryClient,
+    pub(crate) fatal: FatalReporter,
     pub(crate) listen: SocketAddr,
     pub(crate) network: Network,
-    pub(crate) freshness: Arc<Freshness>,
+    pub(crate) staleness: Arc<StalenessTracker>,
     log: LogStore,
-    pub(crate) snapshots: Snapshots,
+    pub(crate) snapshots: SnapshotStore,
     cancel: CancellationToken,
     tasks: TaskTracker,
     handle: Handle,
@@ -74,22 +74,25 @@ impl Node {
     #[inline(never)]
     pub(crate) fn open(
         config: Config,
-        machine: Box<dyn Machine>,
+        machine: Box<dyn DynStateMachine>,
     ) -> BoxFuture<'static, Result<Node, OpenError>> {
         Box::pin(Self::open_on_own_runtime(config, machine))
     }
 
-    async fn open_on_own_runtime(config: Config, machine: Box<dyn Machine>) -> Result<Node, OpenError> {
-        config.check()?;
+    async fn open_on_own_runtime(
+        config: Config,
+        machine: Box<dyn DynStateMachine>,
+    ) -> Result<Node, OpenError> {
+        config.validate()?;
         let runtime = Builder::new_multi_thread()
-            .worker_threads(THREADS)
+            .worker_threads(WORKER_THREADS)
             .thread_name(format!("raft-{}", config.node_id))
             .on_thread_start(priority::raise)
             .enable_all()
             .build()
             .map_err(|source| OpenError::Io { what: "raft runtime".to_owned(), source })?;
         let handle = runtime.handle().clone();
-        let opening = handle.spawn(start(config, machine, &Real));
+        let opening = handle.spawn(start(config, machine, &RealEnvironment));
         let opened = opening.await.unwrap_or_else(|e| Err(OpenError::Raft(e.to_string())));
         match opened {
             Ok(mut node) => {
@@ -107,12 +110,12 @@ impl Node {
     /// Opens a replica on the caller's runtime, with an injected disk and network.
     #[cfg(any(test, feature = "simulation"))]
     pub(crate) async fn open_in(
-        surroundings: &dyn Surroundings,
+        env: &dyn Environment,
         config: Config,
-        machine: Box<dyn Machine>,
+        machine: Box<dyn DynStateMachine>,
     ) -> Result<Node, OpenError> {
-        config.check()?;
-        start(config, machine, surroundings).await
+        config.validate()?;
+        start(config, machine, env).await
     }
 
     /// Runs `work` on this replica's runtime. Returns `None` if the replica was closed meanwhile.
@@ -124,18 +127,19 @@ impl Node {
     }
 
     pub(crate) fn storage(&self) -> Storage {
-        let (health, pace) = (self.gate.health(), self.log.pace().map(Pace::shown).unwrap_or_default());
+        let (health, latency) =
+            (self.gate.health(), self.log.latency().map(LatencyTracker::summary).unwrap_or_default());
         let snapshot = self.snapshots.current();
         Storage {
-            syncs: pace.count,
-            sync_p50: pace.p50,
-            sync_p99: pace.p99,
+            syncs: latency.count,
+            sync_p50: latency.p50,
+            sync_p99: latency.p99,
             slow: health.slow(),
             commit_stall: health.stall(),
             log_bytes: self.log.size(),
             snapshot_age: snapshot.as_ref().and_then(SnapshotFile::age),
             snapshot_bytes: snapshot.as_ref().map(SnapshotFile::size),
-            free_bytes: (self.config.disk.low_bytes > 0).then(|| health.free()),
+            free_bytes: (self.config.disk.low_bytes > 0).then(|| health.free_bytes()),
             level: health.level(),
             unfit_members: health.unfit_peers(),
         }
@@ -149,7 +153,7 @@ impl Node {
         // Returns when openraft's core has stopped. An error means that it had already stopped.
         let _ = self.run(async move { drop(raft.shutdown().await) }).await;
         self.tasks.close();
-        if tokio::time::timeout(PATIENCE, self.tasks.wait()).await.is_err() {
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.tasks.wait()).await.is_err() {
             tracing::warn!(tasks = self.tasks.len(), "tasks of the Raft store did not stop in time");
         }
         // Snapshots are written on separate threads, which openraft does not wait for.
@@ -177,13 +181,13 @@ impl Drop for Node {
 /// Starts the replica. Must be called on the runtime that it will run on.
 async fn start(
     config: Config,
-    machine: Box<dyn Machine>,
-    surroundings: &dyn Surroundings,
+    machine: Box<dyn DynStateMachine>,
+    env: &dyn Environment,
 ) -> Result<Node, OpenError> {
-    let fatal = Fatal::new();
-    let (log, incarnation) = surroundings.open_log(&config, fatal.clone()).await?;
-    let roster = Roster::new(config.node_id, incarnation, fatal.clone());
-    let started = start_on(config, machine, log.clone(), roster, fatal, surroundings).await;
+    let fatal = FatalReporter::new();
+    let (log, incarnation) = env.open_log(&config, fatal.clone()).await?;
+    let view = MembershipView::new(config.node_id, incarnation, fatal.clone());
+    let started = start_with_log(config, machine, log.clone(), view, fatal, env).await;
     if started.is_err() {
         // Release the data directory, so that it can be reopened immediately.
         log.close().await;
@@ -191,58 +195,62 @@ async fn start(
     started
 }
 
-async fn start_on(
+async fn start_with_log(
     config: Config,
-    machine: Box<dyn Machine>,
+    machine: Box<dyn DynStateMachine>,
     log: LogStore,
-    roster: Roster,
-    fatal: Fatal,
-    surroundings: &dyn Surroundings,
+    view: MembershipView,
+    fatal: FatalReporter,
+    env: &dyn Environment,
 ) -> Result<Node, OpenError> {
-    let cluster = Cluster::of_level(config.node_id, config.secret.clone(), log.clone(), config.level);
+    let cluster =
+        ClusterIdentity::with_level(config.node_id, config.secret.clone(), log.clone(), config.level);
     let snapshot_dir = config.dir.join("snapshots");
     let dir = snapshot_dir.clone();
-    let floor = Floor::new(&dir, &config.disk, Faults::told_by(config.faults.as_deref()));
-    let snapshots = crate::blocking::run(move || Snapshots::open_above(&dir, floor))
+    let floor =
+        SpaceFloor::new(&dir, &config.disk, FaultInjector::from_control_file(config.faults.as_deref()));
+    let snapshots = crate::blocking::run(move || SnapshotStore::open_with_floor(&dir, floor))
         .await
         .unwrap_or_else(|e| Err(OpenError::Raft(e.to_string())))?;
-    check_together(&snapshot_dir, &log, &snapshots, &cluster)?;
+    check_log_and_snapshot(&snapshot_dir, &log, &snapshots, &cluster)?;
     if let Some(covered) = snapshots.current().and_then(|file| file.header.last) {
         let io_error = |source| OpenError::Io { what: config.dir.display().to_string(), source };
-        log.give_way(covered).await.map_err(io_error)?;
+        log.remove_conflicting_entries(covered).await.map_err(io_error)?;
     }
-    let meter = Arc::new(Meter::new(config.snapshot_every_entries, config.snapshot_every_bytes));
-    let replica = Replica::open(
+    let snapshot_trigger =
+        Arc::new(SnapshotTrigger::new(config.snapshot_every_entries, config.snapshot_every_bytes));
+    let adapter = StateMachineAdapter::open(
         machine,
         snapshots.clone(),
         cluster.clone(),
-        roster.clone(),
-        Arc::clone(&meter),
+        view.clone(),
+        Arc::clone(&snapshot_trigger),
         fatal.clone(),
     )
     .await?;
-    let answerer = replica.answerer();
-    let asker = Asker::new(cluster.clone(), roster.clone()).map_err(|e| OpenError::Raft(e.to_string()))?;
-    let gate = Gate::new(config.contact_timeout());
-    let freshness = Arc::new(Freshness::new());
-    let carrier = surroundings.carrier(&config)?;
-    let network = Network::new(&config, cluster.clone(), roster.clone(), Arc::clone(&gate), carrier);
-    let (listen, serving) = surroundings.listen(&config).await?;
+    let query_handler = adapter.query_handler();
+    let query_client =
+        QueryClient::new(cluster.clone(), view.clone()).map_err(|e| OpenError::Raft(e.to_string()))?;
+    let gate = LeadershipGate::new(config.contact_timeout());
+    let staleness = Arc::new(StalenessTracker::new());
+    let transport = env.transport(&config)?;
+    let network = Network::new(&config, cluster.clone(), view.clone(), Arc::clone(&gate), transport);
+    let (listen, serving) = env.listen(&config).await?;
     let raft =
-        Raft::build(config.node_id, Arc::new(raft_config(&config)?), network.clone(), log.clone(), replica)
+        Raft::build(config.node_id, Arc::new(raft_config(&config)?), network.clone(), log.clone(), adapter)
             .await
             .map_err(|e| OpenError::Raft(e.to_string()))?;
     raft.run();
 
     let lease = Duration::from_millis(config.timing.election_max_ms);
-    let (proposer, feeding) =
+    let (proposer, batching) =
         Proposer::new(config.node_id, raft.clone(), Arc::clone(&gate), lease, config.max_command_bytes);
     let (tasks, cancel, handle) = (TaskTracker::new(), CancellationToken::new(), Handle::current());
     let watching = leadership::watch_raft(
         config.node_id,
         raft.clone(),
         Arc::clone(&gate),
-        roster.clone(),
+        view.clone(),
         config.timing,
         fatal.clone(),
         cancel.clone(),
@@ -252,56 +260,68 @@ async fn start_on(
         let cancel = cancel.clone();
         tasks.spawn_on(async move { cancel.run_until_cancelled(work).await.unwrap_or_default() }, &handle);
     };
-    until_cancelled(Box::pin(feeding));
-    let changes = Changes::new(raft.clone(), roster.clone(), config.node_id, config.fresh());
-    let desk = Desk {
+    until_cancelled(Box::pin(batching));
+    let changer =
+        MembershipChanger::new(raft.clone(), view.clone(), config.node_id, config.liveness_timeout());
+    let join_handler = JoinHandler {
         cluster: cluster.clone(),
-        changes: changes.clone(),
+        changer: changer.clone(),
         gate: Arc::clone(&gate),
-        roster: roster.clone(),
+        view: view.clone(),
     };
-    let server = Server::new(
+    let server = PeerServer::new(
         raft.clone(),
         cluster.clone(),
-        desk,
+        join_handler,
         snapshots.clone(),
         Arc::clone(&gate),
-        Arc::clone(&freshness),
+        Arc::clone(&staleness),
         &config,
-        answerer,
+        query_handler,
     );
     until_cancelled(Box::pin(serve(server, serving, fatal.clone())));
-    let caretaker = Caretaker::new(&config, raft.clone(), Arc::clone(&gate), log.clone(), Arc::clone(&meter));
-    until_cancelled(Box::pin(caretaker.run()));
-    until_cancelled(Box::pin(take_snapshots(raft.clone(), meter, snapshots.refused(), Arc::clone(&gate))));
-    let keeper = Keeper {
+    let monitor = StorageMonitor::new(
+        &config,
+        raft.clone(),
+        Arc::clone(&gate),
+        log.clone(),
+        Arc::clone(&snapshot_trigger),
+    );
+    until_cancelled(Box::pin(monitor.run()));
+    until_cancelled(Box::pin(take_snapshots(
+        raft.clone(),
+        snapshot_trigger,
+        snapshots.skipped(),
+        Arc::clone(&gate),
+    )));
+    let reconciler = MembershipReconciler {
         me: config.node_id,
         raft: raft.clone(),
         gate: Arc::clone(&gate),
-        roster: roster.clone(),
-        changes: changes.clone(),
+        view: view.clone(),
+        changer: changer.clone(),
         network: network.clone(),
     };
-    until_cancelled(Box::pin(keeper.run()));
+    until_cancelled(Box::pin(reconciler.run()));
     if let Some(join) = config.join.clone() {
         let me = (config.node_id, config.me.clone());
-        let settling = join::settle(join, me, config.secret.clone(), roster.clone(), fatal.clone());
-        until_cancelled(Box::pin(settling));
+        let joining = join::join_until_member(join, me, config.secret.clone(), view.clone(), fatal.clone());
+        until_cancelled(Box::pin(joining));
     }
     let runtime = Mutex::new(None);
     Ok(Node {
         config,
         raft,
         cluster,
-        roster,
-        changes,
+        view,
+        changer,
         gate,
         proposer,
-        asker,
+        query_client,
         fatal,
         listen,
         network,
-        freshness,
+        staleness,
         log,
         snapshots,
         cancel,
@@ -312,11 +332,11 @@ async fn start_on(
 }
 
 /// Checks that the log and the latest snapshot belong to the same cluster and leave no gap.
-pub(crate) fn check_together(
+pub(crate) fn check_log_and_snapshot(
     dir: &Path,
     log: &LogStore,
-    snapshots: &Snapshots,
-    cluster: &Cluster,
+    snapshots: &SnapshotStore,
+    cluster: &ClusterIdentity,
 ) -> Result<(), OpenError> {
     let current = snapshots.current();
     if let (Some(file), Some(here)) = (&current, cluster.id())
@@ -339,7 +359,7 @@ pub(crate) fn check_together(
     Ok(())
 }
 
-async fn serve(server: Server, serving: Serve, fatal: Fatal) {
+async fn serve(server: PeerServer, serving: ServeFn, fatal: FatalReporter) {
     if let Err(e) = serving(server.router()).await {
         fatal.report(format!("the peer listener failed: {e}"));
     }
@@ -347,20 +367,20 @@ async fn serve(server: Server, serving: Serve, fatal: Fatal) {
 
 async fn take_snapshots(
     raft: Raft,
-    meter: Arc<Meter>,
-    mut refused: watch::Receiver<(u64, String)>,
-    gate: Arc<Gate>,
+    snapshot_trigger: Arc<SnapshotTrigger>,
+    mut skipped: watch::Receiver<(u64, String)>,
+    gate: Arc<LeadershipGate>,
 ) {
     loop {
-        meter.due().await;
+        snapshot_trigger.due().await;
         if gate.health().level() >= DiskLevel::Full {
             // The snapshot would not fit. It stays due, and each applied entry signals that again.
             continue;
         }
-        if refused.has_changed().unwrap_or(false) {
+        if skipped.has_changed().unwrap_or(false) {
             // Back off: repeatedly filling the disk would harm other writers.
-            refused.mark_unchanged();
-            tokio::time::sleep(AFTER_REFUSAL).await;
+            skipped.mark_unchanged();
+            tokio::time::sleep(SNAPSHOT_RETRY_DELAY).await;
         }
         if raft.trigger().snapshot().await.is_err() {
             return;

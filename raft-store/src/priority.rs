@@ -9,13 +9,13 @@ use rustix::process::setpriority_process;
 use tokio::sync::oneshot;
 
 /// Nice value of the Raft threads. They sleep almost always and must wake on time.
-const RAISED: i32 = -5;
+const RAISED_NICE: i32 = -5;
 /// Nice value of background work, which yields to latency-sensitive threads.
-const LOWERED: i32 = 10;
+const LOWERED_NICE: i32 = 10;
 
 /// Raises the priority of the calling thread. Has no effect if the process lacks the privilege.
 pub(crate) fn raise() {
-    if let Err(error) = setpriority_process(None, RAISED) {
+    if let Err(error) = setpriority_process(None, RAISED_NICE) {
         tracing::debug!(%error, "failed to raise the priority of a Raft thread");
     }
 }
@@ -25,7 +25,7 @@ pub(crate) fn raise() {
 ///
 /// # Errors
 /// Fails if the thread cannot be spawned, or if the work fails or panics.
-pub(crate) async fn in_background<T: Send + 'static>(
+pub(crate) async fn run_in_background<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
@@ -35,7 +35,7 @@ pub(crate) async fn in_background<T: Send + 'static>(
     }
     let (sender, result) = oneshot::channel();
     thread::Builder::new().name(name.to_owned()).spawn(move || {
-        if let Err(error) = setpriority_process(None, LOWERED) {
+        if let Err(error) = setpriority_process(None, LOWERED_NICE) {
             tracing::debug!(%error, "failed to lower the priority of a snapshot thread");
         }
         // The caller may have stopped waiting.
@@ -51,12 +51,12 @@ mod tests {
     #[tokio::test]
     async fn background_work_has_low_priority_and_its_panic_is_an_error() {
         let niceness = || rustix::process::getpriority_process(None);
-        let lowered = in_background("test", move || Ok(niceness()?)).await.unwrap();
-        assert_eq!(lowered, LOWERED);
-        assert_ne!(niceness().unwrap(), LOWERED, "only that thread");
+        let lowered = run_in_background("test", move || Ok(niceness()?)).await.unwrap();
+        assert_eq!(lowered, LOWERED_NICE);
+        assert_ne!(niceness().unwrap(), LOWERED_NICE, "only that thread");
         let hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(|_| {}));
-        let failed = in_background("test", || -> io::Result<()> { panic!("injected panic") }).await;
+        let failed = run_in_background("test", || -> io::Result<()> { panic!("injected panic") }).await;
         std::panic::set_hook(hook);
         assert!(failed.unwrap_err().to_string().contains("panicked"));
     }

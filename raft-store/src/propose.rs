@@ -20,26 +20,26 @@ use tokio::task::JoinSet;
 
 use crate::config::NodeId;
 use crate::error::ProposeError;
-use crate::leadership::{Gate, quorum_contact};
+use crate::leadership::{LeadershipGate, quorum_contact_age};
 use crate::mutants::{self, Mutant};
 use crate::status::{Applied, Lead};
-use crate::types::{Answer, Command, Raft, TypeConfig};
+use crate::types::{ApplyResult, Command, Raft, TypeConfig};
 
 /// Limit on the bytes of pending proposals. Each command counts as its length plus a fixed overhead.
-const IN_FLIGHT_BYTES: usize = 64 << 20;
-const COMMAND_OVERHEAD: usize = 256;
+const MAX_IN_FLIGHT_BYTES: usize = 64 << 20;
+const COMMAND_OVERHEAD_BYTES: usize = 256;
 /// Maximum number of commands in a batch.
-const BATCH: usize = 1024;
+const MAX_BATCH_COMMANDS: usize = 1024;
 /// Size in bytes at which a batch is closed. The last command may exceed it.
-const BATCH_BYTES: usize = 4 << 20;
+const MAX_BATCH_BYTES: usize = 4 << 20;
 /// Poll interval for an expired lease, in case the metrics do not change.
-const LEASE_POLL: Duration = Duration::from_millis(20);
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 type Outcome = Result<Applied, ProposeError>;
 type RaftOutcome = Result<WriteResult<TypeConfig>, Fatal<TypeConfig>>;
 
 /// A queued proposal.
-struct Submitted {
+struct Proposal {
     lead: Lead,
     command: Bytes,
     outcome: oneshot::Sender<Outcome>,
@@ -48,10 +48,10 @@ struct Submitted {
 /// Handle for submitting commands. Clones share one queue.
 #[derive(Clone)]
 pub(crate) struct Proposer {
-    queue: mpsc::UnboundedSender<Submitted>,
-    gate: Arc<Gate>,
+    queue: mpsc::UnboundedSender<Proposal>,
+    gate: Arc<LeadershipGate>,
     in_flight: Arc<Semaphore>,
-    limit: usize,
+    max_command_bytes: usize,
 }
 
 impl Proposer {
@@ -59,15 +59,15 @@ impl Proposer {
     pub(crate) fn new(
         node_id: NodeId,
         raft: Raft,
-        gate: Arc<Gate>,
+        gate: Arc<LeadershipGate>,
         lease: Duration,
-        limit: usize,
+        max_command_bytes: usize,
     ) -> (Proposer, impl Future<Output = ()> + Send) {
         // Bounded by the semaphore: every queued proposal holds permits.
         let (queue, submitted) = mpsc::unbounded_channel();
-        let feeder = Feeder { node_id, raft, gate: Arc::clone(&gate), lease, answering: JoinSet::new() };
-        let in_flight = Arc::new(Semaphore::new(IN_FLIGHT_BYTES));
-        (Proposer { queue, gate, in_flight, limit }, feeder.run(submitted))
+        let batcher = Batcher { node_id, raft, gate: Arc::clone(&gate), lease, forwarders: JoinSet::new() };
+        let in_flight = Arc::new(Semaphore::new(MAX_IN_FLIGHT_BYTES));
+        (Proposer { queue, gate, in_flight, max_command_bytes }, batcher.run(submitted))
     }
 
     /// Submits the command immediately and returns a future for its outcome.
@@ -84,7 +84,7 @@ impl Proposer {
             tokio::select! {
                 biased;
                 outcome = outcome => outcome.unwrap_or_else(|_| unknown("the store stopped")),
-                () = gate.ended(&lead) => unknown("the leadership ended before the outcome was known"),
+                () = gate.await_end(&lead) => unknown("the leadership ended before the outcome was known"),
             }
         }
     }
@@ -94,47 +94,47 @@ impl Proposer {
         lead: Lead,
         command: Bytes,
     ) -> Result<(oneshot::Receiver<Outcome>, OwnedSemaphorePermit), ProposeError> {
-        if command.len() > self.limit {
-            return Err(ProposeError::TooLarge { bytes: command.len(), limit: self.limit });
+        if command.len() > self.max_command_bytes {
+            return Err(ProposeError::TooLarge { bytes: command.len(), limit: self.max_command_bytes });
         }
-        if !self.gate.holds(&lead) {
+        if !self.gate.is_current(&lead) {
             return Err(not_leading(&self.gate));
         }
-        self.gate.health().admit(lead.serial)?;
-        let weight = u32::try_from(command.len() + COMMAND_OVERHEAD).unwrap_or(u32::MAX);
+        self.gate.health().admit_command(lead.serial)?;
+        let weight = u32::try_from(command.len() + COMMAND_OVERHEAD_BYTES).unwrap_or(u32::MAX);
         let Ok(permit) = Arc::clone(&self.in_flight).try_acquire_many_owned(weight) else {
             return Err(ProposeError::Busy);
         };
         let (outcome, receiver) = oneshot::channel();
-        let queued = self.queue.send(Submitted { lead, command, outcome });
+        let queued = self.queue.send(Proposal { lead, command, outcome });
         queued.map_err(|_| ProposeError::NotLeading { leader: None })?;
         Ok((receiver, permit))
     }
 }
 
-fn not_leading(gate: &Gate) -> ProposeError {
+fn not_leading(gate: &LeadershipGate) -> ProposeError {
     ProposeError::NotLeading { leader: gate.other_leader() }
 }
 
 /// Task that passes batches to openraft.
-struct Feeder {
+struct Batcher {
     node_id: NodeId,
     raft: Raft,
-    gate: Arc<Gate>,
+    gate: Arc<LeadershipGate>,
     lease: Duration,
     /// One task for each accepted batch whose outcomes are pending.
-    answering: JoinSet<()>,
+    forwarders: JoinSet<()>,
 }
 
-impl Feeder {
-    async fn run(mut self, mut queue: mpsc::UnboundedReceiver<Submitted>) {
-        let mut received = Vec::with_capacity(BATCH);
-        let mut open = VecDeque::new();
-        while queue.recv_many(&mut received, BATCH).await > 0 {
-            open.extend(received.drain(..));
-            while !open.is_empty() {
-                while self.answering.try_join_next().is_some() {}
-                if self.feed(&mut open).await.is_none() {
+impl Batcher {
+    async fn run(mut self, mut queue: mpsc::UnboundedReceiver<Proposal>) {
+        let mut received = Vec::with_capacity(MAX_BATCH_COMMANDS);
+        let mut pending = VecDeque::new();
+        while queue.recv_many(&mut received, MAX_BATCH_COMMANDS).await > 0 {
+            pending.extend(received.drain(..));
+            while !pending.is_empty() {
+                while self.forwarders.try_join_next().is_some() {}
+                if self.submit_batch(&mut pending).await.is_none() {
                     // Raft has stopped. Dropping the queue notifies the waiters.
                     return;
                 }
@@ -143,83 +143,84 @@ impl Feeder {
     }
 
     /// Passes a batch from the front of the queue to openraft. A batch that must be retried stays in the queue.
-    async fn feed(&mut self, open: &mut VecDeque<Submitted>) -> Option<()> {
-        let lead = open.front()?.lead.clone();
+    async fn submit_batch(&mut self, pending: &mut VecDeque<Proposal>) -> Option<()> {
+        let lead = pending.front()?.lead.clone();
         self.await_lease(&lead).await;
-        if !self.gate.holds(&lead) {
-            let over = open.iter().take_while(|s| s.lead == lead).count();
-            self.refuse(open.drain(..over));
+        if !self.gate.is_current(&lead) {
+            let stale = pending.iter().take_while(|s| s.lead == lead).count();
+            self.reject(pending.drain(..stale));
             return Some(());
         }
         let mut bytes = 0;
-        let fits = |s: &&Submitted| {
-            let room = bytes < BATCH_BYTES;
+        let fits = |s: &&Proposal| {
+            let has_space = bytes < MAX_BATCH_BYTES;
             bytes += s.command.len();
-            room && s.lead == lead
+            has_space && s.lead == lead
         };
-        let count = open.iter().take_while(fits).count();
-        let commands = open.iter().take(count).map(|s| Command { term: lead.term, bytes: s.command.clone() });
+        let count = pending.iter().take_while(fits).count();
+        let commands =
+            pending.iter().take(count).map(|s| Command { term: lead.term, bytes: s.command.clone() });
         let mut outcomes = self.raft.client_write_many(commands.collect::<Vec<_>>()).await.ok()?;
         // Openraft handles messages in order, so after this call the whole batch is either appended or rejected.
         self.raft.with_raft_state(|_| ()).await.ok()?;
         let first = tokio::task::unconstrained(outcomes.next()).now_or_never().flatten();
         if let Some(Ok(Err(ClientWriteError::ForwardToLeader(forward)))) = &first {
             if forward.reason != ForwardReason::LeaseExpired {
-                self.gate.refused(&lead);
-                self.refuse(open.drain(..count));
+                self.gate.rejected(&lead);
+                self.reject(pending.drain(..count));
             }
             return Some(());
         }
-        let waiting: Vec<_> = open.drain(..count).map(|s| s.outcome).collect();
+        let waiters: Vec<_> = pending.drain(..count).map(|s| s.outcome).collect();
         let outcomes = futures::stream::iter(first).chain(outcomes).boxed();
-        self.answering.spawn(answer(outcomes, waiting, lead, Arc::clone(&self.gate)));
+        self.forwarders.spawn(forward_outcomes(outcomes, waiters, lead, Arc::clone(&self.gate)));
         Some(())
     }
 
-    fn refuse(&self, refused: impl Iterator<Item = Submitted>) {
-        for submitted in refused {
+    fn reject(&self, proposals: impl Iterator<Item = Proposal>) {
+        for proposal in proposals {
             // The caller may have stopped waiting.
-            drop(submitted.outcome.send(Err(not_leading(&self.gate))));
+            drop(proposal.outcome.send(Err(not_leading(&self.gate))));
         }
     }
 
     /// Waits until the leader lease is valid or the leadership has ended.
     async fn await_lease(&self, lead: &Lead) {
         let mut metrics = self.raft.metrics();
-        while self.gate.holds(lead) {
+        while self.gate.is_current(lead) {
             let valid = {
                 let metrics = metrics.borrow_watched();
                 let alone = metrics.membership_config.membership().voter_ids().eq([self.node_id]);
                 // Leave a margin, because openraft checks the lease slightly later.
-                alone || quorum_contact(&metrics).is_some_and(|age| age < self.lease * 3 / 4)
+                alone || quorum_contact_age(&metrics).is_some_and(|age| age < self.lease * 3 / 4)
             };
             if valid {
                 return;
             }
             tokio::select! {
                 biased;
-                () = self.gate.ended(lead) => return,
+                () = self.gate.await_end(lead) => return,
                 changed = metrics.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(LEASE_POLL) => {}
+                () = tokio::time::sleep(LEASE_POLL_INTERVAL) => {}
             }
         }
     }
 }
 
 /// Forwards each outcome of a batch to its waiter as soon as it is known.
-async fn answer(
+async fn forward_outcomes(
     mut outcomes: BoxStream<'static, RaftOutcome>,
-    waiting: Vec<oneshot::Sender<Outcome>>,
+    waiters: Vec<oneshot::Sender<Outcome>>,
     lead: Lead,
-    gate: Arc<Gate>,
+    gate: Arc<LeadershipGate>,
 ) {
-    for waiter in waiting {
+    for waiter in waiters {
         // No outcome means that Raft has stopped. Dropping the waiters notifies them.
         let Some(Ok(outcome)) = outcomes.next().await else { return };
         let outcome = match outcome {
             Ok(response) => match response.response {
-                Answer::Applied(answer) => Ok(Applied { index: response.log_id.index, answer }),
-                Answer::Stale => Err(not_leading(&gate)),
+                ApplyResult::Applied(answer) => Ok(Applied { index: response.log_id.index, answer }),
+                ApplyResult::Stale => Err(not_leading(&gate)),
             },
             Err(ClientWriteError::ForwardToLeader(_)) => Err(not_leading(&gate)),
             // Another leader replaced the entry in this log, but it may have been committed elsewhere.
@@ -227,7 +228,7 @@ async fn answer(
             Err(e) => Err(ProposeError::Unknown(e.to_string())),
         };
         if matches!(outcome, Err(ProposeError::NotLeading { .. })) {
-            gate.refused(&lead);
+            gate.rejected(&lead);
         }
         // The caller may have stopped waiting.
         drop(waiter.send(outcome));
@@ -246,9 +247,9 @@ mod tests {
         let replaced: RaftOutcome = Ok(Err(ClientWriteError::LogEntryDiscarded(ForwardToLeader::empty())));
         let (waiter, outcome) = oneshot::channel();
         let lead = Lead { term: 1, node_id: 1, serial: 1 };
-        let gate = Gate::new(Duration::from_secs(1));
-        answer(futures::stream::iter([replaced]).boxed(), vec![waiter], lead, gate).await;
-        let told = outcome.await.unwrap();
-        assert!(matches!(told, Err(ProposeError::Unknown(_))), "{told:?}");
+        let gate = LeadershipGate::new(Duration::from_secs(1));
+        forward_outcomes(futures::stream::iter([replaced]).boxed(), vec![waiter], lead, gate).await;
+        let result = outcome.await.unwrap();
+        assert!(matches!(result, Err(ProposeError::Unknown(_))), "{result:?}");
     }
 }

@@ -14,19 +14,23 @@ use crate::network::Network;
 use crate::types::Raft;
 
 /// Waits until everything that was acknowledged before the call is applied here, and returns the applied index.
-pub(crate) async fn settle(raft: &Raft, network: &Network, within: Duration) -> Result<u64, ReadError> {
+pub(crate) async fn await_read_index(
+    raft: &Raft,
+    network: &Network,
+    timeout: Duration,
+) -> Result<u64, ReadError> {
     let work = async {
         let leader = {
             let metrics = raft.metrics();
             let metrics = metrics.borrow_watched();
-            let leads = metrics.state == ServerState::Leader;
+            let is_leader = metrics.state == ServerState::Leader;
             let membership = metrics.membership_config.membership();
             let other = metrics.current_leader.and_then(|id| Some((id, membership.get_node(&id)?.clone())));
-            if leads { None } else { Some(other.ok_or(ReadError::NoLeader)?) }
+            if is_leader { None } else { Some(other.ok_or(ReadError::NoLeader)?) }
         };
         let index = match leader {
-            None => committed(raft, within).await.ok_or(ReadError::NoLeader)?,
-            Some((id, peer)) => network.read_index(id, &peer, within).await.map_err(ReadError::Leader)?,
+            None => confirm_read_index(raft, timeout).await.ok_or(ReadError::NoLeader)?,
+            Some((id, peer)) => network.read_index(id, &peer, timeout).await.map_err(ReadError::Leader)?,
         };
         let mut metrics = raft.metrics();
         loop {
@@ -37,58 +41,58 @@ pub(crate) async fn settle(raft: &Raft, network: &Network, within: Duration) -> 
             metrics.changed().await.map_err(|_| ReadError::Closed)?;
         }
     };
-    tokio::time::timeout(within, work).await.unwrap_or(Err(ReadError::TooLate { within }))
+    tokio::time::timeout(timeout, work).await.unwrap_or(Err(ReadError::TooLate { within: timeout }))
 }
 
 /// On the leader, returns the read index after confirming leadership with a quorum. Returns `None` if that fails.
-pub(crate) async fn committed(raft: &Raft, within: Duration) -> Option<u64> {
-    let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(within);
+pub(crate) async fn confirm_read_index(raft: &Raft, timeout: Duration) -> Option<u64> {
+    let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(timeout);
     let linearizer = raft.get_read_linearizer(option).await.ok()?;
     Some(linearizer.read_log_id().index())
 }
 
 /// Staleness tracker: when a follower was last known to be up to date.
-pub(crate) struct Freshness {
-    seen: Mutex<Seen>,
+pub(crate) struct StalenessTracker {
+    state: Mutex<StalenessState>,
 }
 
 #[derive(Default)]
-struct Seen {
+struct StalenessState {
     /// The earliest commit index from the leader that is not applied yet, and when it was received.
     awaited: Option<(Instant, u64)>,
     /// When the latest fully applied commit index was received.
-    current: Option<Instant>,
+    up_to_date_at: Option<Instant>,
 }
 
-impl Seen {
-    fn look(&mut self, applied: u64) {
+impl StalenessState {
+    fn advance(&mut self, applied: u64) {
         if let Some((at, _)) = self.awaited.take_if(|(_, committed)| *committed <= applied) {
-            self.current = Some(at);
+            self.up_to_date_at = Some(at);
         }
     }
 }
 
-impl Freshness {
-    pub(crate) fn new() -> Freshness {
-        Freshness { seen: Mutex::default() }
+impl StalenessTracker {
+    pub(crate) fn new() -> StalenessTracker {
+        StalenessTracker { state: Mutex::default() }
     }
 
     /// Records that the leader's commit index was `committed` at `now`, while this replica had applied up to `applied`.
-    pub(crate) fn heard(&self, now: Instant, committed: u64, applied: u64) {
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        seen.look(applied);
+    pub(crate) fn record_commit_index(&self, now: Instant, committed: u64, applied: u64) {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        state.advance(applied);
         if committed <= applied {
-            (seen.current, seen.awaited) = (Some(now), None);
+            (state.up_to_date_at, state.awaited) = (Some(now), None);
         } else {
-            seen.awaited.get_or_insert((now, committed));
+            state.awaited.get_or_insert((now, committed));
         }
     }
 
     /// Returns the time since this replica was last known to be up to date, or `None` if it never was.
     pub(crate) fn age(&self, now: Instant, applied: u64) -> Option<Duration> {
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        seen.look(applied);
-        seen.current.map(|at| now.saturating_duration_since(at))
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        state.advance(applied);
+        state.up_to_date_at.map(|at| now.saturating_duration_since(at))
     }
 }
 
@@ -98,17 +102,17 @@ mod tests {
 
     #[test]
     fn staleness_counts_from_the_last_fully_applied_commit_index() {
-        let (freshness, begun) = (Freshness::new(), Instant::now());
-        let at = |ms| begun + Duration::from_millis(ms);
-        let age = |now, applied| freshness.age(at(now), applied).map(|age| age.as_millis());
+        let (staleness, start) = (StalenessTracker::new(), Instant::now());
+        let at = |ms| start + Duration::from_millis(ms);
+        let age = |now, applied| staleness.age(at(now), applied).map(|age| age.as_millis());
         assert_eq!(age(0, 0), None);
-        freshness.heard(at(10), 5, 3);
+        staleness.record_commit_index(at(10), 5, 3);
         assert_eq!(age(20, 4), None, "not caught up yet");
         assert_eq!(age(30, 5), Some(20), "as of the awaited commit index");
-        freshness.heard(at(40), 5, 5);
+        staleness.record_commit_index(at(40), 5, 5);
         assert_eq!(age(45, 5), Some(5));
-        freshness.heard(at(50), 9, 6);
-        freshness.heard(at(60), 12, 7);
+        staleness.record_commit_index(at(50), 9, 6);
+        staleness.record_commit_index(at(60), 12, 7);
         assert_eq!(age(70, 8), Some(30), "still as of the last fully applied commit index");
         assert_eq!(age(80, 9), Some(30), "as of the earliest commit index that was pending");
         assert_eq!(age(90, 12), Some(40), "no later message confirmed that it is up to date");

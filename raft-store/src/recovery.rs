@@ -13,25 +13,25 @@ use std::path::{Path, PathBuf};
 use openraft::EntryPayload;
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 
-use crate::backup::{Position, members};
-use crate::card::Card;
-use crate::cluster::Cluster;
+use crate::backup::{Position, list_members};
+use crate::card::NodeIdentity;
+use crate::cluster::ClusterIdentity;
 use crate::config::{NodeId, Peer};
 use crate::error::OpenError;
-use crate::fatal::Fatal;
-use crate::log::{self, Identity, LogStore};
+use crate::fatal::FatalReporter;
+use crate::log::{self, LogIdentity, LogStore};
 use crate::machine::{Entry, StateMachine};
-use crate::node::check_together;
-use crate::seat::Seat;
-use crate::snapshot::{Header, Snapshots};
+use crate::node::check_log_and_snapshot;
+use crate::seat::MemberRecord;
+use crate::snapshot::{SnapshotHeader, SnapshotStore};
 use crate::types::{LogId, Membership, RaftEntry, StoredMembership, Vote, log_id};
 
 /// Maximum number of entries in one call of `apply`.
-const APPLY_AT_ONCE: usize = 1024;
+const MAX_APPLY_BATCH: usize = 1024;
 
 /// Summary of a stopped replica's data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Survivor {
+pub struct OfflineReplica {
     /// Node ID of the replica.
     pub node_id: NodeId,
     /// The cluster it belongs to, if any.
@@ -50,7 +50,7 @@ pub struct Survivor {
 
 /// Parameters of a cluster that is bootstrapped from an existing state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Founding {
+pub struct NewCluster {
     /// Cluster ID. Must not have been used before.
     pub cluster_id: String,
     /// Node ID of the first and only voter.
@@ -69,9 +69,9 @@ pub struct Founding {
 /// # Errors
 /// Fails if the directory is in use, holds no replica, or contains a file that is corrupt or has an unknown format
 /// version.
-pub async fn survive<S: StateMachine>(dir: &Path, machine: S) -> Result<(Survivor, S), OpenError> {
-    let folder = dir.to_owned();
-    let log = blocking(move || log::open_existing(&folder, Fatal::new())).await?;
+pub async fn read_offline<S: StateMachine>(dir: &Path, machine: S) -> Result<(OfflineReplica, S), OpenError> {
+    let owned_dir = dir.to_owned();
+    let log = run_blocking(move || log::open_existing(&owned_dir, FatalReporter::new())).await?;
     let read = read_from(dir, &log, machine).await;
     log.close().await;
     read
@@ -81,77 +81,81 @@ async fn read_from<S: StateMachine>(
     dir: &Path,
     log: &LogStore,
     mut machine: S,
-) -> Result<(Survivor, S), OpenError> {
+) -> Result<(OfflineReplica, S), OpenError> {
     let io_error = |source| OpenError::Io { what: dir.display().to_string(), source };
     let identity = log.identity().ok_or_else(|| OpenError::Foreign {
         file: dir.to_owned(),
         reason: "it contains no node ID".to_owned(),
     })?;
     let snapshot_dir = dir.join("snapshots");
-    let folder = snapshot_dir.clone();
-    let snapshots = blocking(move || Snapshots::open(&folder)).await?;
-    let cluster = Cluster::new(identity.node_id, None, log.clone());
-    check_together(&snapshot_dir, log, &snapshots, &cluster)?;
+    let owned_dir = snapshot_dir.clone();
+    let snapshots = run_blocking(move || SnapshotStore::open(&owned_dir)).await?;
+    let cluster = ClusterIdentity::new(identity.node_id, None, log.clone());
+    check_log_and_snapshot(&snapshot_dir, log, &snapshots, &cluster)?;
 
     let mut log = log.clone();
     let mut last: Option<LogId> = None;
     let mut membership = StoredMembership::default();
     let current = snapshots.current();
     if let Some(file) = current.clone() {
-        let refused = |reason: String| OpenError::Install { file: file.path.clone(), reason };
-        let meta = file.meta().map_err(|e| refused(e.to_string()))?;
+        let install_error = |reason: String| OpenError::Install { file: file.path.clone(), reason };
+        let meta = file.meta().map_err(|e| install_error(e.to_string()))?;
         (last, membership) = (meta.last_log_id, meta.last_membership);
-        let at = file.clone();
-        machine = blocking(move || {
-            let mut body =
-                at.body().map_err(|source| OpenError::Io { what: at.path.display().to_string(), source })?;
-            let installed = machine.install(&mut body, at.header.last_index().unwrap_or(0));
-            installed.map_err(|e| OpenError::Install { file: at.path.clone(), reason: format!("{e:#}") })?;
+        let snapshot_file = file.clone();
+        machine = run_blocking(move || {
+            let mut body = snapshot_file
+                .body()
+                .map_err(|source| OpenError::Io { what: snapshot_file.path.display().to_string(), source })?;
+            let installed = machine.install(&mut body, snapshot_file.header.last_index().unwrap_or(0));
+            installed.map_err(|e| OpenError::Install {
+                file: snapshot_file.path.clone(),
+                reason: format!("{e:#}"),
+            })?;
             Ok(machine)
         })
         .await?;
     }
     loop {
         let next = last.map_or(0, |id| id.index + 1);
-        let piece = log.limited_get_log_entries(next, u64::MAX).await.map_err(io_error)?;
-        let Some(newest) = piece.last().map(|entry| entry.log_id) else { break };
+        let chunk = log.limited_get_log_entries(next, u64::MAX).await.map_err(io_error)?;
+        let Some(newest) = chunk.last().map(|entry| entry.log_id) else { break };
         if Some(newest) < last {
             // The snapshot supersedes these entries, but a crash prevented their removal.
             break;
         }
-        for entry in &piece {
+        for entry in &chunk {
             if let EntryPayload::Membership(new) = &entry.payload {
                 membership = StoredMembership::new(Some(entry.log_id), new.clone());
             }
         }
-        apply(&mut machine, piece);
+        apply(&mut machine, chunk);
         last = Some(newest);
     }
     let position = |id: Option<LogId>| id.map(|id| Position::from(crate::codec::LogIdRecord::from(id)));
     let committed = log.read_committed().await.map_err(io_error)?;
     let snapshot = current.and_then(|file| file.header.last).map(LogId::from);
     let vote = log.read_vote().await.map_err(io_error)?;
-    let survivor = Survivor {
+    let replica = OfflineReplica {
         node_id: identity.node_id,
         cluster_id: identity.cluster_id,
         last: position(last),
         committed: position(committed.max(snapshot)),
         snapshot: position(snapshot),
         term: vote.map_or(0, |vote| vote.leader_id.term),
-        members: members(&membership),
+        members: list_members(&membership),
     };
-    Ok((survivor, machine))
+    Ok((replica, machine))
 }
 
 /// Applies the commands among `entries`. Like a running replica, skips commands proposed in another term.
 fn apply<S: StateMachine>(machine: &mut S, entries: Vec<RaftEntry>) {
-    let mut commands = Vec::with_capacity(APPLY_AT_ONCE);
+    let mut commands = Vec::with_capacity(MAX_APPLY_BATCH);
     for entry in entries {
         let EntryPayload::Normal(command) = entry.payload else { continue };
         if command.term == entry.log_id.leader_id.term {
             commands.push(Entry { index: entry.log_id.index, command: command.bytes });
         }
-        if commands.len() == APPLY_AT_ONCE {
+        if commands.len() == MAX_APPLY_BATCH {
             machine.apply(std::mem::take(&mut commands));
         }
     }
@@ -165,44 +169,44 @@ fn apply<S: StateMachine>(machine: &mut S, entries: Vec<RaftEntry>) {
 ///
 /// # Errors
 /// Fails if the directory is not empty or a file cannot be written. No partial directory is left at `dir`.
-pub async fn found(
+pub async fn bootstrap_from_state(
     dir: &Path,
-    founding: Founding,
+    new_cluster: NewCluster,
     write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
 ) -> Result<(), OpenError> {
     let io_error = |source| OpenError::Io { what: dir.display().to_string(), source };
-    let draft = draft_of(dir);
-    refuse_data(dir)?;
-    if draft.exists() {
+    let temp_dir = temp_path_for(dir);
+    ensure_empty(dir)?;
+    if temp_dir.exists() {
         // Left by an interrupted attempt; its contents were never used.
-        fs::remove_dir_all(&draft).map_err(io_error)?;
+        fs::remove_dir_all(&temp_dir).map_err(io_error)?;
     }
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(&draft).map_err(io_error)?;
-    let laid = lay(&draft, founding, write).await;
-    let moved = laid.and_then(|()| {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(&temp_dir).map_err(io_error)?;
+    let written = write_initial_files(&temp_dir, new_cluster, write).await;
+    let moved = written.and_then(|()| {
         if dir.exists() {
             // Checked to be empty above. `remove_dir` fails if it no longer is.
             fs::remove_dir(dir).map_err(io_error)?;
         }
-        fs::rename(&draft, dir).map_err(io_error)?;
+        fs::rename(&temp_dir, dir).map_err(io_error)?;
         let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
         File::open(parent.unwrap_or(Path::new("."))).and_then(|parent| parent.sync_all()).map_err(io_error)
     });
     if moved.is_err() {
         // If this fails, the next attempt removes it.
-        drop(fs::remove_dir_all(&draft));
+        drop(fs::remove_dir_all(&temp_dir));
     }
     moved
 }
 
 /// Returns the temporary path next to `dir`, on the same file system.
-fn draft_of(dir: &Path) -> PathBuf {
+fn temp_path_for(dir: &Path) -> PathBuf {
     let mut name = dir.file_name().unwrap_or_default().to_owned();
     name.push(".new");
     dir.with_file_name(name)
 }
 
-fn refuse_data(dir: &Path) -> Result<(), OpenError> {
+fn ensure_empty(dir: &Path) -> Result<(), OpenError> {
     match fs::read_dir(dir).map(|mut entries| entries.next()) {
         Ok(None) => Ok(()),
         Ok(Some(_)) => {
@@ -215,34 +219,37 @@ fn refuse_data(dir: &Path) -> Result<(), OpenError> {
 }
 
 /// Writes the snapshot, then the log that depends on it.
-async fn lay(
+async fn write_initial_files(
     dir: &Path,
-    founding: Founding,
+    new_cluster: NewCluster,
     write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
 ) -> Result<(), OpenError> {
-    let Founding { cluster_id, node_id, me, after, term } = founding;
+    let NewCluster { cluster_id, node_id, me, after, term } = new_cluster;
     // Exceed every term of the old cluster, so that its entries can never override the new cluster's.
     let term = term.max(after.map_or(0, |after| after.term)).saturating_add(1);
     let first = log_id(term, node_id, after.map_or(0, |after| after.index.saturating_add(1)));
-    let alone = vec![std::collections::BTreeSet::from([node_id])];
-    let seat = Seat { peer: me, incarnation: None, newest: node_id };
-    let membership = Membership::new(alone, BTreeMap::from([(node_id, seat)]))
+    let voters = vec![std::collections::BTreeSet::from([node_id])];
+    let record = MemberRecord { peer: me, incarnation: None, max_node_id: node_id };
+    let membership = Membership::new(voters, BTreeMap::from([(node_id, record)]))
         .map_err(|e| OpenError::Config(e.to_string()))?;
     let membership = StoredMembership::new(Some(first), membership);
-    let header =
-        Header { cluster_id: cluster_id.clone(), last: Some(first.into()), membership: (&membership).into() };
-    let folder = dir.to_owned();
-    let mut log = blocking(move || {
-        let io_error = |source| OpenError::Io { what: folder.display().to_string(), source };
-        let snapshots = Snapshots::open(&folder.join("snapshots"))?;
+    let header = SnapshotHeader {
+        cluster_id: cluster_id.clone(),
+        last: Some(first.into()),
+        membership: (&membership).into(),
+    };
+    let owned_dir = dir.to_owned();
+    let mut log = run_blocking(move || {
+        let io_error = |source| OpenError::Io { what: owned_dir.display().to_string(), source };
+        let snapshots = SnapshotStore::open(&owned_dir.join("snapshots"))?;
         snapshots.write(&header, Box::new(write)).map_err(io_error)?;
         // A replica configured to join reads its node ID from this file. Without it, it would contact the old cluster.
-        Card::complete(&folder, node_id)?;
-        log::open(&folder, node_id, log::faults::Faults::default(), Fatal::new())
+        NodeIdentity::assign_node_id(&owned_dir, node_id)?;
+        log::open(&owned_dir, node_id, log::faults::FaultInjector::default(), FatalReporter::new())
     })
     .await?;
-    let laid = async {
-        let identity = Identity { node_id, cluster_id: Some(cluster_id), created_here: true };
+    let written = async {
+        let identity = LogIdentity { node_id, cluster_id: Some(cluster_id), created_here: true };
         log.save_identity(identity).await?;
         log.purge(first).await?;
         let leader_id = first.leader_id;
@@ -251,10 +258,10 @@ async fn lay(
     }
     .await;
     log.close().await;
-    laid.map_err(|source| OpenError::Io { what: dir.display().to_string(), source })
+    written.map_err(|source| OpenError::Io { what: dir.display().to_string(), source })
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, OpenError> + Send + 'static,
 ) -> Result<T, OpenError> {
     crate::blocking::run(work).await.unwrap_or_else(|e| Err(OpenError::Raft(e.to_string())))
@@ -265,29 +272,29 @@ mod tests {
     use openraft::storage::RaftLogStorageExt;
 
     use super::*;
-    use crate::testing::List;
+    use crate::testing::ListMachine;
     use crate::types::Command;
 
     #[tokio::test]
     async fn an_offline_read_skips_entries_that_the_snapshot_replaced() {
-        let folder = tempfile::tempdir().unwrap();
-        let dir = folder.path();
-        let mut log = log::open(dir, 1, log::faults::Faults::default(), Fatal::new()).unwrap();
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path();
+        let mut log = log::open(dir, 1, log::faults::FaultInjector::default(), FatalReporter::new()).unwrap();
         let entry = |index| {
             let command = Command { term: 1, bytes: "replaced".into() };
             RaftEntry { log_id: log_id(1, 2, index), payload: EntryPayload::Normal(command) }
         };
         log.blocking_append((0..9).map(entry)).await.unwrap();
         log.close().await;
-        let header = Header {
+        let header = SnapshotHeader {
             cluster_id: "c".to_owned(),
             last: Some(log_id(2, 3, 5).into()),
             membership: (&StoredMembership::default()).into(),
         };
-        let snapshots = Snapshots::open(&dir.join("snapshots")).unwrap();
+        let snapshots = SnapshotStore::open(&dir.join("snapshots")).unwrap();
         snapshots.write(&header, Box::new(|_: &mut dyn Write| Ok(()))).unwrap();
-        let (survivor, list) = survive(dir, List::default()).await.unwrap();
-        assert_eq!(survivor.last, Some(Position { term: 2, node_id: 3, index: 5 }));
+        let (replica, list) = read_offline(dir, ListMachine::default()).await.unwrap();
+        assert_eq!(replica.last, Some(Position { term: 2, node_id: 3, index: 5 }));
         assert!(list.shared().lock().unwrap().is_empty());
     }
 }

@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, watch};
 
 use crate::config::{NodeId, Peer};
-use crate::fatal::Fatal;
-use crate::seat::{self, Incarnation, Seat};
+use crate::fatal::FatalReporter;
+use crate::seat::{self, Incarnation, MemberRecord};
 use crate::types::{Membership, StoredMembership};
 
 /// One member of the cluster.
@@ -49,14 +49,14 @@ pub enum Expelled {
 
 /// Membership view of this replica. Clones share state.
 #[derive(Clone)]
-pub(crate) struct Roster {
+pub(crate) struct MembershipView {
     shared: Arc<Shared>,
 }
 
 struct Shared {
     node_id: NodeId,
     incarnation: Incarnation,
-    fatal: Fatal,
+    fatal: FatalReporter,
     members: watch::Sender<Members>,
     state: Mutex<State>,
     /// Notified when a peer reports an incarnation that the log does not record yet.
@@ -66,20 +66,20 @@ struct Shared {
 #[derive(Default)]
 struct State {
     /// Latest membership in the log, committed or not.
-    effective: BTreeMap<NodeId, Seat>,
+    effective: BTreeMap<NodeId, MemberRecord>,
     /// Incarnations that peers have reported, independent of the log.
-    heard: BTreeMap<NodeId, Incarnation>,
+    reported: BTreeMap<NodeId, Incarnation>,
     expelled: Option<Expelled>,
 }
 
 /// Maximum number of reported incarnations kept in addition to those in the log.
-const MAX_HEARD: usize = 64;
+const MAX_REPORTED: usize = 64;
 
-impl Roster {
-    pub(crate) fn new(node_id: NodeId, incarnation: Incarnation, fatal: Fatal) -> Roster {
+impl MembershipView {
+    pub(crate) fn new(node_id: NodeId, incarnation: Incarnation, fatal: FatalReporter) -> MembershipView {
         let members = watch::Sender::new(Members::default());
         let (state, unbound) = (Mutex::default(), Notify::new());
-        Roster { shared: Arc::new(Shared { node_id, incarnation, fatal, members, state, unbound }) }
+        MembershipView { shared: Arc::new(Shared { node_id, incarnation, fatal, members, state, unbound }) }
     }
 
     pub(crate) fn watch(&self) -> watch::Receiver<Members> {
@@ -97,17 +97,17 @@ impl Roster {
     }
 
     /// Records a membership that was applied or installed with a snapshot.
-    pub(crate) fn applied(&self, stored: &StoredMembership) {
+    pub(crate) fn record_applied(&self, stored: &StoredMembership) {
         let membership = stored.membership();
-        let member = |id: NodeId, seat: &Seat| {
+        let member = |id: NodeId, record: &MemberRecord| {
             let voter = membership.voter_ids().any(|voter| voter == id);
-            (id, Member { peer: seat.peer.clone(), voter })
+            (id, Member { peer: record.peer.clone(), voter })
         };
         let next = Members {
             index: stored.log_id().as_ref().map(|id| id.index),
-            list: membership.nodes().map(|(id, seat)| member(*id, seat)).collect(),
-            newest: seat::newest(membership),
-            bound: membership.nodes().all(|(_, seat)| seat.incarnation.is_some()),
+            list: membership.nodes().map(|(id, record)| member(*id, record)).collect(),
+            newest: seat::max_node_id(membership),
+            bound: membership.nodes().all(|(_, record)| record.incarnation.is_some()),
         };
         let me = self.shared.node_id;
         if !next.list.is_empty() && !next.list.contains_key(&me) && me <= next.newest {
@@ -123,34 +123,38 @@ impl Roster {
     }
 
     /// Records the latest membership in the log, committed or not.
-    pub(crate) fn effective(&self, membership: &Membership) {
+    pub(crate) fn record_effective(&self, membership: &Membership) {
         let mut state = self.state();
         if membership.nodes().eq(state.effective.iter()) {
             return;
         }
-        state.effective = membership.nodes().map(|(id, seat)| (*id, seat.clone())).collect();
+        state.effective = membership.nodes().map(|(id, record)| (*id, record.clone())).collect();
     }
 
     /// Returns the current addresses of a member.
     pub(crate) fn address(&self, id: NodeId) -> Option<Peer> {
-        self.state().effective.get(&id).map(|seat| seat.peer.clone())
+        self.state().effective.get(&id).map(|record| record.peer.clone())
     }
 
-    /// Returns the incarnation bound to a node ID: from the log, else `named` (from the caller's member record), else
+    /// Returns the incarnation bound to a node ID: from the log, else `from_record` (from the caller's member record), else
     /// as reported by the peer.
-    pub(crate) fn bound(&self, id: NodeId, named: Option<Incarnation>) -> Option<Incarnation> {
+    pub(crate) fn bound_incarnation(
+        &self,
+        id: NodeId,
+        from_record: Option<Incarnation>,
+    ) -> Option<Incarnation> {
         let state = self.state();
-        let logged = state.effective.get(&id).and_then(|seat| seat.incarnation);
-        logged.or(named).or_else(|| state.heard.get(&id).copied())
+        let logged = state.effective.get(&id).and_then(|record| record.incarnation);
+        logged.or(from_record).or_else(|| state.reported.get(&id).copied())
     }
 
     /// Records the incarnation in a peer's request or response. Returns false if the node ID is bound to another one.
-    pub(crate) fn hear(&self, id: NodeId, incarnation: Incarnation) -> bool {
-        let known = self.bound(id, None);
+    pub(crate) fn record_incarnation(&self, id: NodeId, incarnation: Incarnation) -> bool {
+        let known = self.bound_incarnation(id, None);
         if known.is_none() {
             let mut state = self.state();
-            if state.heard.len() < MAX_HEARD {
-                state.heard.insert(id, incarnation);
+            if state.reported.len() < MAX_REPORTED {
+                state.reported.insert(id, incarnation);
             }
             self.shared.unbound.notify_one();
         }
@@ -160,37 +164,37 @@ impl Roster {
     /// Returns the known incarnations that the log does not record yet. Empty while the membership is in the legacy
     /// format and a member has not reported its incarnation, because that member may run a build that cannot read the
     /// new format.
-    pub(crate) fn to_bind(&self, membership: &Membership) -> BTreeMap<NodeId, Incarnation> {
-        let plain = seat::all_plain(membership.nodes().map(|(_, seat)| seat));
-        if plain && self.untold(membership.nodes().map(|(id, _)| id)).next().is_some() {
+    pub(crate) fn pending_bindings(&self, membership: &Membership) -> BTreeMap<NodeId, Incarnation> {
+        let legacy = seat::all_legacy(membership.nodes().map(|(_, record)| record));
+        if legacy && self.unreported(membership.nodes().map(|(id, _)| id)).next().is_some() {
             return BTreeMap::new();
         }
         let state = self.state();
-        let unbound = membership.nodes().filter(|(_, seat)| seat.incarnation.is_none());
+        let unbound = membership.nodes().filter(|(_, record)| record.incarnation.is_none());
         unbound
             .filter_map(|(id, _)| {
                 let own = (*id == self.shared.node_id).then_some(self.shared.incarnation);
-                Some((*id, own.or_else(|| state.heard.get(id).copied())?))
+                Some((*id, own.or_else(|| state.reported.get(id).copied())?))
             })
             .collect()
     }
 
     /// Returns the given members whose incarnation is neither in the log nor reported. Builds without incarnations
     /// never report one.
-    pub(crate) fn untold<'a>(
+    pub(crate) fn unreported<'a>(
         &self,
         members: impl Iterator<Item = &'a NodeId>,
     ) -> impl Iterator<Item = &'a NodeId> {
-        members.filter(|id| **id != self.shared.node_id && self.bound(**id, None).is_none())
+        members.filter(|id| **id != self.shared.node_id && self.bound_incarnation(**id, None).is_none())
     }
 
     /// Forgets a member's reported incarnation after a response without one: it now runs an older build.
-    pub(crate) fn tells_nothing(&self, id: NodeId) {
-        self.state().heard.remove(&id);
+    pub(crate) fn forget_incarnation(&self, id: NodeId) {
+        self.state().reported.remove(&id);
     }
 
     /// Resolves when a peer reports a previously unknown incarnation.
-    pub(crate) async fn unbound(&self) {
+    pub(crate) async fn await_unbound(&self) {
         self.shared.unbound.notified().await;
     }
 
@@ -200,15 +204,15 @@ impl Roster {
         !members.list.is_empty() && !members.list.contains_key(&id) && id <= members.newest
     }
 
-    /// Records that this replica is no longer a member and reports a fatal error. `told` names the source of that
+    /// Records that this replica is no longer a member and reports a fatal error. `source` names the source of that
     /// information.
-    pub(crate) fn expel(&self, why: Expelled, told: &str) {
-        self.state().expelled = Some(why);
+    pub(crate) fn expel(&self, reason: Expelled, source: &str) {
+        self.state().expelled = Some(reason);
         let id = self.shared.node_id;
-        self.shared.fatal.report(match why {
-            Expelled::Removed => format!("replica {id} was removed from its cluster, {told}"),
+        self.shared.fatal.report(match reason {
+            Expelled::Removed => format!("replica {id} was removed from its cluster, {source}"),
             Expelled::OtherFolder => format!(
-                "replica {id} is bound to another data directory, {told}: its disk was lost, wiped or \
+                "replica {id} is bound to another data directory, {source}: its disk was lost, wiped or \
                  replaced, and a replica that lost its votes and log must not vote again"
             ),
         });
@@ -226,63 +230,70 @@ mod tests {
     use super::*;
     use crate::types::log_id;
 
-    fn list(ids: &[NodeId], newest: NodeId) -> StoredMembership {
-        let seat = |id: NodeId| (id, Seat { newest, ..Seat::default() });
-        let nodes: BTreeMap<_, _> = ids.iter().copied().map(seat).collect();
+    fn list(ids: &[NodeId], max_node_id: NodeId) -> StoredMembership {
+        let record = |id: NodeId| (id, MemberRecord { max_node_id, ..MemberRecord::default() });
+        let nodes: BTreeMap<_, _> = ids.iter().copied().map(record).collect();
         let voters = BTreeSet::from_iter(ids.iter().copied());
         StoredMembership::new(Some(log_id(1, 1, 9)), Membership::new(vec![voters], nodes).unwrap())
     }
 
     #[test]
     fn only_previously_assigned_node_ids_count_as_removed() {
-        let roster = Roster::new(1, Incarnation::draw(), Fatal::new());
-        assert!(!roster.is_removed(2), "nothing is known yet");
-        roster.applied(&list(&[1, 3], 5));
-        let removed: Vec<_> = (1..8).filter(|id| roster.is_removed(*id)).collect();
+        let view = MembershipView::new(1, Incarnation::generate(), FatalReporter::new());
+        assert!(!view.is_removed(2), "nothing is known yet");
+        view.record_applied(&list(&[1, 3], 5));
+        let removed: Vec<_> = (1..8).filter(|id| view.is_removed(*id)).collect();
         assert_eq!(removed, [2, 4, 5], "6 and 7 may be newer than what is known here");
     }
 
     #[test]
     fn a_replica_that_applies_its_own_removal_stops() {
-        let fatal = Fatal::new();
-        let roster = Roster::new(4, Incarnation::draw(), fatal.clone());
-        roster.applied(&list(&[1, 2, 3], 3));
-        assert_eq!((roster.expelled(), fatal.watch().borrow().is_some()), (None, false), "not added yet");
-        roster.applied(&list(&[1, 2, 3, 4], 4));
-        roster.applied(&list(&[1, 2, 3], 4));
-        assert_eq!((roster.expelled(), fatal.watch().borrow().is_some()), (Some(Expelled::Removed), true));
+        let fatal = FatalReporter::new();
+        let view = MembershipView::new(4, Incarnation::generate(), fatal.clone());
+        view.record_applied(&list(&[1, 2, 3], 3));
+        assert_eq!((view.expelled(), fatal.watch().borrow().is_some()), (None, false), "not added yet");
+        view.record_applied(&list(&[1, 2, 3, 4], 4));
+        view.record_applied(&list(&[1, 2, 3], 4));
+        assert_eq!((view.expelled(), fatal.watch().borrow().is_some()), (Some(Expelled::Removed), true));
     }
 
     #[test]
     fn the_incarnation_in_the_log_overrides_the_reported_one() {
-        let roster = Roster::new(1, Incarnation::draw(), Fatal::new());
-        let (first, second) = (Incarnation::draw(), Incarnation::draw());
-        assert!(roster.hear(2, first));
-        assert!(!roster.hear(2, second));
+        let view = MembershipView::new(1, Incarnation::generate(), FatalReporter::new());
+        let (first, second) = (Incarnation::generate(), Incarnation::generate());
+        assert!(view.record_incarnation(2, first));
+        assert!(!view.record_incarnation(2, second));
         let membership = list(&[1, 2], 2);
-        assert_eq!(roster.to_bind(membership.membership()).keys().copied().collect::<Vec<_>>(), [1, 2]);
-        let bound = Seat { incarnation: Some(second), ..Seat::default() };
-        let nodes = BTreeMap::from([(1, Seat::default()), (2, bound)]);
-        roster.effective(&Membership::new(vec![BTreeSet::from([1, 2])], nodes).unwrap());
-        assert!(roster.hear(2, second));
-        assert!(!roster.hear(2, first));
+        assert_eq!(
+            view.pending_bindings(membership.membership()).keys().copied().collect::<Vec<_>>(),
+            [1, 2]
+        );
+        let bound = MemberRecord { incarnation: Some(second), ..MemberRecord::default() };
+        let nodes = BTreeMap::from([(1, MemberRecord::default()), (2, bound)]);
+        view.record_effective(&Membership::new(vec![BTreeSet::from([1, 2])], nodes).unwrap());
+        assert!(view.record_incarnation(2, second));
+        assert!(!view.record_incarnation(2, first));
     }
 
     #[test]
     fn the_legacy_format_is_kept_while_a_member_runs_an_older_build() {
-        let roster = Roster::new(1, Incarnation::draw(), Fatal::new());
+        let view = MembershipView::new(1, Incarnation::generate(), FatalReporter::new());
         let addresses = list(&[1, 2, 3], 0);
-        let bound =
-            |roster: &Roster| -> Vec<NodeId> { roster.to_bind(addresses.membership()).into_keys().collect() };
-        assert!(roster.hear(2, Incarnation::draw()));
-        assert_eq!(bound(&roster), [0; 0], "the build of replica 3 is unknown");
-        assert!(roster.hear(3, Incarnation::draw()));
-        roster.tells_nothing(2);
-        assert_eq!(bound(&roster), [0; 0], "2 went back to an older build");
-        assert!(roster.hear(2, Incarnation::draw()));
-        assert_eq!(bound(&roster), [1, 2, 3]);
+        let bound = |view: &MembershipView| -> Vec<NodeId> {
+            view.pending_bindings(addresses.membership()).into_keys().collect()
+        };
+        assert!(view.record_incarnation(2, Incarnation::generate()));
+        assert_eq!(bound(&view), [0; 0], "the build of replica 3 is unknown");
+        assert!(view.record_incarnation(3, Incarnation::generate()));
+        view.forget_incarnation(2);
+        assert_eq!(bound(&view), [0; 0], "2 went back to an older build");
+        assert!(view.record_incarnation(2, Incarnation::generate()));
+        assert_eq!(bound(&view), [1, 2, 3]);
         // A list that is already in the new format proves that all members can read it.
-        let roster = Roster::new(1, Incarnation::draw(), Fatal::new());
-        assert_eq!(roster.to_bind(list(&[1, 2, 3], 3).membership()).into_keys().collect::<Vec<_>>(), [1]);
+        let view = MembershipView::new(1, Incarnation::generate(), FatalReporter::new());
+        assert_eq!(
+            view.pending_bindings(list(&[1, 2, 3], 3).membership()).into_keys().collect::<Vec<_>>(),
+            [1]
+        );
     }
 }

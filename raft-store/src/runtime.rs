@@ -17,7 +17,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::chance;
 
-type Seeded = DeterministicRng<TokioRuntime>;
+type SeededRuntime = DeterministicRng<TokioRuntime>;
 
 /// The runtime type given to openraft.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ impl AsyncRuntime for Runtime {
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + Send> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
-    type ThreadLocalRng = <Seeded as AsyncRuntime>::ThreadLocalRng;
+    type ThreadLocalRng = <SeededRuntime as AsyncRuntime>::ThreadLocalRng;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
     type Watch = FairWatch;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
@@ -70,8 +70,8 @@ impl AsyncRuntime for Runtime {
     fn thread_rng() -> Self::ThreadLocalRng {
         // Called a few times per second. The generator's type cannot be named here, so openraft builds it from our
         // seed.
-        let seed = chance::number();
-        let seeded = Seeded::scope(seed, async { Seeded::thread_rng() }).now_or_never();
+        let seed = chance::random_u64();
+        let seeded = SeededRuntime::scope(seed, async { SeededRuntime::thread_rng() }).now_or_never();
         seeded.expect("an async block without an await is ready immediately")
     }
 
@@ -95,34 +95,34 @@ impl AsyncRuntime for Runtime {
 /// A watch channel that wakes receivers in the order in which they started waiting.
 pub(crate) struct FairWatch;
 
-/// Sending half. Field order matters: the channel must close before dropping the last `Bell` wakes the receivers.
+/// Sending half. Field order matters: the channel must close before dropping the last `NotifyOnDrop` wakes the receivers.
 pub(crate) struct Sender<T> {
     value: watch::Sender<T>,
-    bell: Arc<Bell>,
+    notifier: Arc<NotifyOnDrop>,
 }
 
 impl<T> Clone for Sender<T> {
     fn clone(&self) -> Self {
-        Sender { value: self.value.clone(), bell: Arc::clone(&self.bell) }
+        Sender { value: self.value.clone(), notifier: Arc::clone(&self.notifier) }
     }
 }
 
 /// Receiving half.
 pub(crate) struct Receiver<T> {
     value: watch::Receiver<T>,
-    ring: Arc<Notify>,
+    notify: Arc<Notify>,
 }
 
 impl<T> Clone for Receiver<T> {
     fn clone(&self) -> Self {
-        Receiver { value: self.value.clone(), ring: Arc::clone(&self.ring) }
+        Receiver { value: self.value.clone(), notify: Arc::clone(&self.notify) }
     }
 }
 
 /// Wakes all receivers when the last sender is dropped.
-struct Bell(Arc<Notify>);
+struct NotifyOnDrop(Arc<Notify>);
 
-impl Drop for Bell {
+impl Drop for NotifyOnDrop {
     fn drop(&mut self) {
         self.0.notify_waiters();
     }
@@ -135,23 +135,23 @@ impl Watch for FairWatch {
 
     fn channel<T: Send + Sync>(init: T) -> (Sender<T>, Receiver<T>) {
         let (sender, receiver) = watch::channel(init);
-        let ring = Arc::new(Notify::new());
-        let bell = Arc::new(Bell(Arc::clone(&ring)));
-        (Sender { value: sender, bell }, Receiver { value: receiver, ring })
+        let notify = Arc::new(Notify::new());
+        let notifier = Arc::new(NotifyOnDrop(Arc::clone(&notify)));
+        (Sender { value: sender, notifier }, Receiver { value: receiver, notify })
     }
 }
 
 impl<T: Send + Sync> WatchSender<FairWatch, T> for Sender<T> {
     fn send(&self, value: T) -> Result<(), SendError<T>> {
         self.value.send(value).map_err(|e| SendError(e.0))?;
-        self.bell.0.notify_waiters();
+        self.notifier.0.notify_waiters();
         Ok(())
     }
 
     fn send_if_modified<F: FnOnce(&mut T) -> bool>(&self, modify: F) -> bool {
         let modified = self.value.send_if_modified(modify);
         if modified {
-            self.bell.0.notify_waiters();
+            self.notifier.0.notify_waiters();
         }
         modified
     }
@@ -161,16 +161,16 @@ impl<T: Send + Sync> WatchSender<FairWatch, T> for Sender<T> {
     }
 
     fn subscribe(&self) -> Receiver<T> {
-        Receiver { value: self.value.subscribe(), ring: Arc::clone(&self.bell.0) }
+        Receiver { value: self.value.subscribe(), notify: Arc::clone(&self.notifier.0) }
     }
 }
 
 impl<T: Send + Sync> WatchReceiver<FairWatch, T> for Receiver<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
-        let notify = Arc::clone(&self.ring);
+        let notify = Arc::clone(&self.notify);
         loop {
             // Register before checking, so that no notification is missed.
-            let ring = notify.notified();
+            let notified = notify.notified();
             let closed = self.value.has_changed().is_err();
             if self.value.borrow().has_changed() {
                 self.value.mark_unchanged();
@@ -179,7 +179,7 @@ impl<T: Send + Sync> WatchReceiver<FairWatch, T> for Receiver<T> {
             if closed {
                 return Err(RecvError(()));
             }
-            ring.await;
+            notified.await;
         }
     }
 
@@ -204,19 +204,19 @@ mod tests {
     #[tokio::test]
     async fn watchers_wake_in_the_order_in_which_they_began_to_wait() {
         let (sender, receiver) = FairWatch::channel(0);
-        let (told, mut heard) = tokio::sync::mpsc::unbounded_channel();
+        let (order_tx, mut order_rx) = tokio::sync::mpsc::unbounded_channel();
         let mut waiting = tokio::task::JoinSet::new();
         for number in 0..20 {
-            let (mut receiver, told) = (receiver.clone(), told.clone());
+            let (mut receiver, order_tx) = (receiver.clone(), order_tx.clone());
             waiting.spawn(async move {
                 receiver.changed().await.unwrap();
-                told.send(number).unwrap();
+                order_tx.send(number).unwrap();
             });
             tokio::task::yield_now().await;
         }
         sender.send(1).unwrap();
         waiting.join_all().await;
-        let order: Vec<i32> = std::iter::from_fn(|| heard.try_recv().ok()).collect();
+        let order: Vec<i32> = std::iter::from_fn(|| order_rx.try_recv().ok()).collect();
         assert_eq!(order, (0..20).collect::<Vec<_>>());
     }
 

@@ -20,8 +20,8 @@ use crate::types::Membership;
 pub(crate) struct Incarnation(u128);
 
 impl Incarnation {
-    pub(crate) fn draw() -> Incarnation {
-        Incarnation(crate::chance::unique())
+    pub(crate) fn generate() -> Incarnation {
+        Incarnation(crate::chance::unique_u128())
     }
 }
 
@@ -47,34 +47,34 @@ impl FromStr for Incarnation {
 
 /// Record of one member in the membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Seat {
+pub(crate) struct MemberRecord {
     pub(crate) peer: Peer,
     /// The only data directory that may use this node ID; `None` until the member has reported it.
     pub(crate) incarnation: Option<Incarnation>,
     /// Highest node ID assigned when this membership was written. The same in all of its records.
-    pub(crate) newest: NodeId,
+    pub(crate) max_node_id: NodeId,
 }
 
-impl Seat {
+impl MemberRecord {
     /// Returns a legacy record, with addresses only.
-    pub(crate) fn plain(peer: Peer) -> Seat {
-        Seat { peer, ..Seat::default() }
+    pub(crate) fn legacy(peer: Peer) -> MemberRecord {
+        MemberRecord { peer, ..MemberRecord::default() }
     }
 
     /// Returns whether the record holds only addresses.
-    pub(crate) fn is_plain(&self) -> bool {
-        self.incarnation.is_none() && self.newest == 0
+    pub(crate) fn is_legacy(&self) -> bool {
+        self.incarnation.is_none() && self.max_node_id == 0
     }
 }
 
 /// Returns whether all records fit the legacy format, which every build can read.
-pub(crate) fn all_plain<'a>(mut seats: impl Iterator<Item = &'a Seat>) -> bool {
-    seats.all(Seat::is_plain)
+pub(crate) fn all_legacy<'a>(mut records: impl Iterator<Item = &'a MemberRecord>) -> bool {
+    records.all(MemberRecord::is_legacy)
 }
 
 /// Returns the highest node ID ever assigned. IDs up to it are never assigned again.
-pub(crate) fn newest(membership: &Membership) -> NodeId {
-    membership.nodes().map(|(id, seat)| seat.newest.max(*id)).max().unwrap_or_default()
+pub(crate) fn max_node_id(membership: &Membership) -> NodeId {
+    membership.nodes().map(|(id, record)| record.max_node_id.max(*id)).max().unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn an_incarnation_round_trips_through_text() {
-        for incarnation in [Incarnation::draw(), Incarnation(0), Incarnation(u128::MAX)] {
+        for incarnation in [Incarnation::generate(), Incarnation(0), Incarnation(u128::MAX)] {
             assert_eq!(incarnation.to_string().parse(), Ok(incarnation));
         }
         assert!("".parse::<Incarnation>().is_err());
@@ -94,13 +94,13 @@ mod tests {
 
     #[test]
     fn the_highest_node_id_is_remembered_after_its_member_left() {
-        let seat = |newest| Seat { newest, ..Seat::default() };
-        let list = |seats: &[(NodeId, NodeId)]| {
-            let nodes: BTreeMap<_, _> = seats.iter().map(|(id, n)| (*id, seat(*n))).collect();
+        let record = |max_id| MemberRecord { max_node_id: max_id, ..MemberRecord::default() };
+        let list = |records: &[(NodeId, NodeId)]| {
+            let nodes: BTreeMap<_, _> = records.iter().map(|(id, n)| (*id, record(*n))).collect();
             Membership::new(vec![BTreeSet::from([1])], nodes).unwrap()
         };
-        assert_eq!(newest(&Membership::default()), 0);
-        assert_eq!(newest(&list(&[(1, 0), (3, 0)])), 3, "a legacy list without `newest`");
-        assert_eq!(newest(&list(&[(1, 7), (3, 7)])), 7);
+        assert_eq!(max_node_id(&Membership::default()), 0);
+        assert_eq!(max_node_id(&list(&[(1, 0), (3, 0)])), 3, "a legacy list without `newest`");
+        assert_eq!(max_node_id(&list(&[(1, 7), (3, 7)])), 7);
     }
 }

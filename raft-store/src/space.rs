@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 use crate::config::DiskLimits;
-use crate::log::faults::Faults;
+use crate::log::faults::FaultInjector;
 
 const RESERVE_FILE: &str = "reserve";
 /// Maximum size of the reserve file in bytes.
-const MAX_RESERVE: u64 = 64 << 20;
+const MAX_RESERVE_BYTES: u64 = 64 << 20;
 
 /// Free disk space level, from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,73 +31,73 @@ pub enum DiskLevel {
 }
 
 /// Tracks the free space level and manages the reserve file.
-pub(crate) struct Space {
+pub(crate) struct SpaceMonitor {
     dir: PathBuf,
     limits: DiskLimits,
-    faults: Faults,
+    faults: FaultInjector,
     level: DiskLevel,
     /// The last attempt to allocate or release the reserve failed.
-    awry: bool,
+    reserve_failed: bool,
 }
 
-impl Space {
-    pub(crate) fn new(dir: &Path, limits: DiskLimits, faults: Faults) -> Space {
-        Space { dir: dir.to_owned(), limits, faults, level: DiskLevel::Enough, awry: false }
+impl SpaceMonitor {
+    pub(crate) fn new(dir: &Path, limits: DiskLimits, faults: FaultInjector) -> SpaceMonitor {
+        SpaceMonitor { dir: dir.to_owned(), limits, faults, level: DiskLevel::Enough, reserve_failed: false }
     }
 
     /// Returns whether disk space monitoring is enabled.
-    pub(crate) fn watched(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         self.limits.low_bytes > 0
     }
 
     /// Measures free space and releases or restores the reserve. Returns the free bytes and the level. Blocks.
-    pub(crate) fn look(&mut self) -> io::Result<(u64, DiskLevel)> {
-        let free = free(&self.dir, &self.faults)?;
-        let held = fs::metadata(self.path()).map_or(0, |meta| meta.len());
-        let missing = reserve(&self.limits).saturating_sub(held);
+    pub(crate) fn measure(&mut self) -> io::Result<(u64, DiskLevel)> {
+        let free = read_free_bytes(&self.dir, &self.faults)?;
+        let held = fs::metadata(self.reserve_path()).map_or(0, |meta| meta.len());
+        let missing = reserve_bytes(&self.limits).saturating_sub(held);
         // Do not count the released reserve as free, or normal writes would consume it. If it could not be allocated,
         // nothing was released.
-        let released = if self.awry { 0 } else { missing };
+        let released = if self.reserve_failed { 0 } else { missing };
         let counted = if self.level >= DiskLevel::Full { free.saturating_sub(released) } else { free };
-        self.level = judge(&self.limits, self.level, counted);
-        let kept = match self.level {
-            DiskLevel::Enough if missing > 0 => self.restore(),
-            DiskLevel::Full | DiskLevel::Exhausted if held > 0 => fs::remove_file(self.path()),
+        self.level = level_for(&self.limits, self.level, counted);
+        let result = match self.level {
+            DiskLevel::Enough if missing > 0 => self.restore_reserve(),
+            DiskLevel::Full | DiskLevel::Exhausted if held > 0 => fs::remove_file(self.reserve_path()),
             _ => return Ok((free, self.level)),
         };
         // Not every file system supports `fallocate`. Report the level anyway, or a leader would reject commands
         // forever, or never.
-        let awry = kept.is_err();
-        if let (Err(error), false) = (kept, std::mem::replace(&mut self.awry, awry)) {
-            tracing::warn!(%error, file = %self.path().display(), "failed to allocate or release the disk space reserve");
+        let failed = result.is_err();
+        if let (Err(error), false) = (result, std::mem::replace(&mut self.reserve_failed, failed)) {
+            tracing::warn!(%error, file = %self.reserve_path().display(), "failed to allocate or release the disk space reserve");
         }
         Ok((free, self.level))
     }
 
-    fn path(&self) -> PathBuf {
+    fn reserve_path(&self) -> PathBuf {
         self.dir.join(RESERVE_FILE)
     }
 
-    fn restore(&self) -> io::Result<()> {
-        let file = File::options().write(true).create(true).truncate(false).open(self.path())?;
-        fallocate(&file, FallocateFlags::empty(), 0, reserve(&self.limits))?;
+    fn restore_reserve(&self) -> io::Result<()> {
+        let file = File::options().write(true).create(true).truncate(false).open(self.reserve_path())?;
+        fallocate(&file, FallocateFlags::empty(), 0, reserve_bytes(&self.limits))?;
         Ok(())
     }
 }
 
 /// Free space that snapshots must leave for the log. Below it, no snapshot is written or received.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Floor {
+pub(crate) struct SpaceFloor {
     dir: PathBuf,
-    least: u64,
-    faults: Faults,
+    min_free_bytes: u64,
+    faults: FaultInjector,
 }
 
-impl Floor {
+impl SpaceFloor {
     /// Returns the limit for files in `dir`. It checks nothing if disk space monitoring is disabled.
-    pub(crate) fn new(dir: &Path, limits: &DiskLimits, faults: Faults) -> Floor {
-        let least = if limits.low_bytes > 0 { limits.full_bytes } else { 0 };
-        Floor { dir: dir.to_owned(), least, faults }
+    pub(crate) fn new(dir: &Path, limits: &DiskLimits, faults: FaultInjector) -> SpaceFloor {
+        let min_free_bytes = if limits.low_bytes > 0 { limits.full_bytes } else { 0 };
+        SpaceFloor { dir: dir.to_owned(), min_free_bytes, faults }
     }
 
     /// Checks that the required space is free. Blocks.
@@ -112,17 +112,19 @@ impl Floor {
     /// start: each attempt would push free space down to the level at which other writes are rejected. Blocks.
     ///
     /// # Errors
-    /// As [`Floor::check`].
+    /// As [`SpaceFloor::check`].
     pub(crate) fn check_for(&self, bytes: u64) -> io::Result<()> {
-        if self.least == 0 {
+        if self.min_free_bytes == 0 {
             return Ok(());
         }
-        let free = free(&self.dir, &self.faults)?;
-        if free >= self.least.saturating_add(bytes) {
+        let free = read_free_bytes(&self.dir, &self.faults)?;
+        if free >= self.min_free_bytes.saturating_add(bytes) {
             return Ok(());
         }
-        let text =
-            format!("{free} bytes are free, {bytes} are needed and {} are reserved for the log", self.least);
+        let text = format!(
+            "{free} bytes are free, {bytes} are needed and {} are reserved for the log",
+            self.min_free_bytes
+        );
         Err(io::Error::new(io::ErrorKind::StorageFull, text))
     }
 }
@@ -132,29 +134,29 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-fn free(dir: &Path, faults: &Faults) -> io::Result<u64> {
-    if let Some(told) = faults.free() {
-        return Ok(told);
+fn read_free_bytes(dir: &Path, faults: &FaultInjector) -> io::Result<u64> {
+    if let Some(injected) = faults.free_bytes() {
+        return Ok(injected);
     }
-    let found = statvfs(dir)?;
-    Ok(found.f_bavail.saturating_mul(found.f_frsize))
+    let stats = statvfs(dir)?;
+    Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
-fn reserve(limits: &DiskLimits) -> u64 {
-    (limits.full_bytes / 4).min(MAX_RESERVE)
+fn reserve_bytes(limits: &DiskLimits) -> u64 {
+    (limits.full_bytes / 4).min(MAX_RESERVE_BYTES)
 }
 
 /// Returns the level for `free` bytes, with hysteresis: leaving the level `before` for a better one takes 25% more than
 /// its threshold.
-fn judge(limits: &DiskLimits, before: DiskLevel, free: u64) -> DiskLevel {
+fn level_for(limits: &DiskLimits, before: DiskLevel, free: u64) -> DiskLevel {
     let levels = [
         (DiskLevel::Exhausted, limits.full_bytes / 4),
         (DiskLevel::Full, limits.full_bytes),
         (DiskLevel::Low, limits.low_bytes),
     ];
-    for (level, below) in levels {
-        let below = if before >= level { below.saturating_add(below / 4) } else { below };
-        if free < below {
+    for (level, threshold) in levels {
+        let threshold = if before >= level { threshold.saturating_add(threshold / 4) } else { threshold };
+        if free < threshold {
             return level;
         }
     }
@@ -183,7 +185,7 @@ mod tests {
             (1250, DiskLevel::Enough),
             (0, DiskLevel::Exhausted),
         ] {
-            level = judge(&LIMITS, level, free);
+            level = level_for(&LIMITS, level, free);
             assert_eq!(level, expected, "{free} free");
         }
     }
@@ -191,34 +193,36 @@ mod tests {
     #[test]
     fn the_reserve_is_released_when_the_disk_is_full_and_restored_later() {
         let dir = tempfile::tempdir().unwrap();
-        let told = dir.path().join("faults");
+        let control_file = dir.path().join("faults");
         let limits = DiskLimits { low_bytes: 1 << 22, full_bytes: 1 << 20, ..DiskLimits::DEFAULT };
-        let mut space = Space::new(dir.path(), limits, Faults::told_by(Some(&told)));
+        let mut space =
+            SpaceMonitor::new(dir.path(), limits, FaultInjector::from_control_file(Some(&control_file)));
         let reserve = dir.path().join(RESERVE_FILE);
-        let mut look = |free: u64| {
-            fs::write(&told, format!("free {free}")).unwrap();
-            space.look().unwrap().1
+        let mut measure = |free: u64| {
+            fs::write(&control_file, format!("free {free}")).unwrap();
+            space.measure().unwrap().1
         };
-        assert_eq!(look(1 << 30), DiskLevel::Enough);
+        assert_eq!(measure(1 << 30), DiskLevel::Enough);
         assert_eq!(fs::metadata(&reserve).unwrap().len(), 1 << 18);
-        assert_eq!(look(1 << 21), DiskLevel::Low);
+        assert_eq!(measure(1 << 21), DiskLevel::Low);
         assert!(reserve.exists());
-        assert_eq!(look((1 << 20) - 1), DiskLevel::Full);
+        assert_eq!(measure((1 << 20) - 1), DiskLevel::Full);
         assert!(!reserve.exists());
         // The released reserve must not count as free space.
-        assert_eq!(look((1 << 20) + (1 << 18)), DiskLevel::Full);
-        assert_eq!(look(1 << 30), DiskLevel::Enough);
+        assert_eq!(measure((1 << 20) + (1 << 18)), DiskLevel::Full);
+        assert_eq!(measure(1 << 30), DiskLevel::Enough);
         assert!(reserve.exists());
     }
 
     #[test]
     fn levels_are_reported_without_a_reserve() {
         let dir = tempfile::tempdir().unwrap();
-        let told = dir.path().join("faults");
+        let control_file = dir.path().join("faults");
         // A directory at this path can be neither written nor removed as a file.
         fs::create_dir(dir.path().join(RESERVE_FILE)).unwrap();
         let limits = DiskLimits { low_bytes: 1 << 22, full_bytes: 1 << 20, ..DiskLimits::DEFAULT };
-        let mut space = Space::new(dir.path(), limits, Faults::told_by(Some(&told)));
+        let mut space =
+            SpaceMonitor::new(dir.path(), limits, FaultInjector::from_control_file(Some(&control_file)));
         for (free, level) in [
             (1 << 30, DiskLevel::Enough),
             ((1 << 20) - 1, DiskLevel::Full),
@@ -227,28 +231,30 @@ mod tests {
             (0, DiskLevel::Exhausted),
             (1 << 30, DiskLevel::Enough),
         ] {
-            fs::write(&told, format!("free {free}")).unwrap();
-            assert_eq!(space.look().unwrap(), (free, level));
+            fs::write(&control_file, format!("free {free}")).unwrap();
+            assert_eq!(space.measure().unwrap(), (free, level));
         }
     }
 
     #[test]
     fn snapshots_leave_space_for_the_log() {
         let dir = tempfile::tempdir().unwrap();
-        let told = dir.path().join("faults");
-        let floor = |limits| Floor::new(dir.path(), &limits, Faults::told_by(Some(&told)));
-        fs::write(&told, "free 400").unwrap();
+        let control_file = dir.path().join("faults");
+        let floor = |limits| {
+            SpaceFloor::new(dir.path(), &limits, FaultInjector::from_control_file(Some(&control_file)))
+        };
+        fs::write(&control_file, "free 400").unwrap();
         assert!(floor(LIMITS).check().is_ok());
-        fs::write(&told, "free 399").unwrap();
-        let refused = floor(LIMITS).check().unwrap_err();
-        assert!(is_full(&refused) && refused.to_string().contains("399 bytes are free"), "{refused}");
+        fs::write(&control_file, "free 399").unwrap();
+        let error = floor(LIMITS).check().unwrap_err();
+        assert!(is_full(&error) && error.to_string().contains("399 bytes are free"), "{error}");
         assert!(floor(DiskLimits { low_bytes: 0, ..LIMITS }).check().is_ok(), "monitoring is disabled");
     }
 
     #[test]
     fn a_real_disk_reports_free_space() {
         let dir = tempfile::tempdir().unwrap();
-        let mut space = Space::new(dir.path(), DiskLimits::DEFAULT, Faults::default());
-        assert!(space.look().unwrap().0 > 0);
+        let mut space = SpaceMonitor::new(dir.path(), DiskLimits::DEFAULT, FaultInjector::default());
+        assert!(space.measure().unwrap().0 > 0);
     }
 }

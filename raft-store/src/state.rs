@@ -13,67 +13,67 @@ use futures::{Stream, StreamExt};
 use openraft::EntryPayload;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 
-use crate::cluster::Cluster;
+use crate::cluster::ClusterIdentity;
 use crate::error::OpenError;
-use crate::fatal::Fatal;
-use crate::machine::{Entry, Frozen, Machine};
-use crate::meter::{Counted, Meter};
+use crate::fatal::FatalReporter;
+use crate::machine::{DynStateMachine, Entry, Frozen};
+use crate::meter::{AppliedCounts, SnapshotTrigger};
 use crate::mutants::{self, Mutant};
-use crate::network::Answerer;
+use crate::network::QueryHandler;
 use crate::priority;
-use crate::roster::Roster;
-use crate::snapshot::{Header, SnapshotFile, Snapshots};
-use crate::types::{Answer, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::roster::MembershipView;
+use crate::snapshot::{SnapshotFile, SnapshotHeader, SnapshotStore};
+use crate::types::{ApplyResult, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 
 /// Maximum number of entries in one call of `apply`, so that responses are sent while a long log is being applied.
-const APPLY_AT_ONCE: usize = 1024;
+const MAX_APPLY_BATCH: usize = 1024;
 
 /// The state machine given to openraft.
-pub(crate) struct Replica {
-    machine: Arc<Mutex<Box<dyn Machine>>>,
+pub(crate) struct StateMachineAdapter {
+    machine: Arc<Mutex<Box<dyn DynStateMachine>>>,
     last_applied: Option<LogId>,
     membership: StoredMembership,
-    snapshots: Snapshots,
-    cluster: Cluster,
-    roster: Roster,
-    meter: Arc<Meter>,
-    fatal: Fatal,
+    snapshots: SnapshotStore,
+    cluster: ClusterIdentity,
+    view: MembershipView,
+    snapshot_trigger: Arc<SnapshotTrigger>,
+    fatal: FatalReporter,
 }
 
-impl Replica {
+impl StateMachineAdapter {
     /// Starts from the newest snapshot, if there is one.
     pub(crate) async fn open(
-        machine: Box<dyn Machine>,
-        snapshots: Snapshots,
-        cluster: Cluster,
-        roster: Roster,
-        meter: Arc<Meter>,
-        fatal: Fatal,
-    ) -> Result<Replica, OpenError> {
-        let mut replica = Replica {
+        machine: Box<dyn DynStateMachine>,
+        snapshots: SnapshotStore,
+        cluster: ClusterIdentity,
+        view: MembershipView,
+        snapshot_trigger: Arc<SnapshotTrigger>,
+        fatal: FatalReporter,
+    ) -> Result<StateMachineAdapter, OpenError> {
+        let mut adapter = StateMachineAdapter {
             machine: Arc::new(Mutex::new(machine)),
             last_applied: None,
             membership: StoredMembership::default(),
             snapshots,
             cluster,
-            roster,
-            meter,
+            view,
+            snapshot_trigger,
             fatal,
         };
-        if let Some(file) = replica.snapshots.current() {
-            let refused = |reason: String| OpenError::Install { file: file.path.clone(), reason };
-            let meta = file.meta().map_err(|e| refused(e.to_string()))?;
-            replica.meter.took(file.size());
-            replica.load(file.clone()).await.map_err(|e| refused(e.to_string()))?;
-            replica.last_applied = meta.last_log_id.filter(|_| !mutants::on(Mutant::ForgetPlace));
-            replica.belong(meta.last_membership);
+        if let Some(file) = adapter.snapshots.current() {
+            let install_error = |reason: String| OpenError::Install { file: file.path.clone(), reason };
+            let meta = file.meta().map_err(|e| install_error(e.to_string()))?;
+            adapter.snapshot_trigger.record_snapshot_size(file.size());
+            adapter.load(file.clone()).await.map_err(|e| install_error(e.to_string()))?;
+            adapter.last_applied = meta.last_log_id.filter(|_| !mutants::on(Mutant::ForgetPlace));
+            adapter.set_membership(meta.last_membership);
         }
-        Ok(replica)
+        Ok(adapter)
     }
 
     /// Returns the handler of peer queries.
-    pub(crate) fn answerer(&self) -> Answerer {
-        Answerer(Arc::clone(&self.machine))
+    pub(crate) fn query_handler(&self) -> QueryHandler {
+        QueryHandler(Arc::clone(&self.machine))
     }
 
     /// Installs a snapshot in the state machine, on a blocking thread.
@@ -94,85 +94,90 @@ impl Replica {
         crate::blocking::run(work).await.unwrap_or_else(|e| Err(io::Error::other(e)))
     }
 
-    fn apply_some(&mut self, batch: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
+    fn apply_batch(&mut self, batch: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
         let mut commands = Vec::with_capacity(batch.len());
-        let mut responders: Vec<(Fate, Option<ApplyResponder<TypeConfig>>)> = Vec::with_capacity(batch.len());
+        let mut responders: Vec<(EntryOutcome, Option<ApplyResponder<TypeConfig>>)> =
+            Vec::with_capacity(batch.len());
         let mut bytes = 0;
         for (entry, responder) in batch {
             self.last_applied = Some(entry.log_id);
-            let fate = match entry.payload {
-                EntryPayload::Blank => Fate::NoCommand,
+            let outcome = match entry.payload {
+                EntryPayload::Blank => EntryOutcome::NoCommand,
                 EntryPayload::Normal(command)
                     if command.term != entry.log_id.leader_id.term && !mutants::on(Mutant::IgnoreTerm) =>
                 {
-                    Fate::Stale
+                    EntryOutcome::Stale
                 }
                 EntryPayload::Normal(command) => {
                     bytes += command.bytes.len();
                     commands.push(Entry { index: entry.log_id.index, command: command.bytes });
-                    Fate::Answered
+                    EntryOutcome::Applied
                 }
                 EntryPayload::Membership(membership) => {
-                    self.belong(StoredMembership::new(Some(entry.log_id), membership));
-                    Fate::NoCommand
+                    self.set_membership(StoredMembership::new(Some(entry.log_id), membership));
+                    EntryOutcome::NoCommand
                 }
             };
-            responders.push((fate, responder));
+            responders.push((outcome, responder));
         }
         let expected = commands.len();
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         if expected > 0 {
             let mut machine = lock(&self.machine);
-            answers = catch_unwind(AssertUnwindSafe(|| machine.apply(commands)))
+            responses = catch_unwind(AssertUnwindSafe(|| machine.apply(commands)))
                 .map_err(|_| io::Error::other("the state machine panicked"))?;
         }
-        if answers.len() != expected {
+        if responses.len() != expected {
             let text =
-                format!("the state machine returned {} responses for {expected} commands", answers.len());
+                format!("the state machine returned {} responses for {expected} commands", responses.len());
             return Err(io::Error::other(text));
         }
-        self.meter.applied(self.last_applied.map_or(0, |id| id.index), responders.len(), bytes);
-        let mut answers = answers.into_iter();
-        for (fate, responder) in responders {
-            let answer = match fate {
-                Fate::Answered => Answer::Applied(answers.next().unwrap_or_default()),
-                Fate::NoCommand => Answer::Applied(Bytes::new()),
-                Fate::Stale => Answer::Stale,
+        self.snapshot_trigger.record_applied(
+            self.last_applied.map_or(0, |id| id.index),
+            responders.len(),
+            bytes,
+        );
+        let mut responses = responses.into_iter();
+        for (outcome, responder) in responders {
+            let response = match outcome {
+                EntryOutcome::Applied => ApplyResult::Applied(responses.next().unwrap_or_default()),
+                EntryOutcome::NoCommand => ApplyResult::Applied(Bytes::new()),
+                EntryOutcome::Stale => ApplyResult::Stale,
             };
             if let Some(responder) = responder {
-                responder.send(answer);
+                responder.send(response);
             }
         }
         Ok(())
     }
 
-    fn belong(&mut self, membership: StoredMembership) {
-        self.roster.applied(&membership);
+    fn set_membership(&mut self, membership: StoredMembership) {
+        self.view.record_applied(&membership);
         self.membership = membership;
     }
 
-    fn fault<T>(&self, what: &str, result: io::Result<T>) -> io::Result<T> {
+    fn report_if_error<T>(&self, context: &str, result: io::Result<T>) -> io::Result<T> {
         if let Err(e) = &result {
-            self.fatal.report(format!("{what}: {e}"));
+            self.fatal.report(format!("{context}: {e}"));
         }
         result
     }
 }
 
 /// How an entry was handled.
-enum Fate {
-    Answered,
+enum EntryOutcome {
+    Applied,
     NoCommand,
     Stale,
 }
 
-fn lock(machine: &Mutex<Box<dyn Machine>>) -> MutexGuard<'_, Box<dyn Machine>> {
+fn lock(machine: &Mutex<Box<dyn DynStateMachine>>) -> MutexGuard<'_, Box<dyn DynStateMachine>> {
     machine.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl RaftStateMachine<TypeConfig> for Replica {
+impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
     type SnapshotData = SnapshotFile;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         Ok((self.last_applied, self.membership.clone()))
@@ -182,32 +187,32 @@ impl RaftStateMachine<TypeConfig> for Replica {
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + Send,
     {
-        let mut batches = entries.ready_chunks(APPLY_AT_ONCE);
+        let mut batches = entries.ready_chunks(MAX_APPLY_BATCH);
         while let Some(batch) = batches.next().await {
             // Yield, so that tasks woken on this thread by the last batch (possibly openraft's core) do not wait for
             // this batch too.
             tokio::task::yield_now().await;
             let batch = batch.into_iter().collect::<Result<Vec<_>, _>>()?;
-            let applied = self.apply_some(batch);
-            self.fault("committed entries could not be applied", applied)?;
+            let applied = self.apply_batch(batch);
+            self.report_if_error("committed entries could not be applied", applied)?;
         }
         Ok(())
     }
 
-    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
         // With nothing applied there is nothing to write. Only a purged log forces a snapshot, and then there is state.
         (force || self.last_applied.is_some()).then_some(())?;
         Some(self.get_snapshot_builder().await)
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder {
-            counted: self.meter.reset(),
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        SnapshotBuilder {
+            counts: self.snapshot_trigger.reset(),
             frozen: Mutex::new(Some(lock(&self.machine).freeze())),
             meta: SnapshotMeta { last_log_id: self.last_applied, last_membership: self.membership.clone() },
             snapshots: self.snapshots.clone(),
             cluster_id: self.cluster.id().unwrap_or_default(),
-            meter: Arc::clone(&self.meter),
+            snapshot_trigger: Arc::clone(&self.snapshot_trigger),
             fatal: self.fatal.clone(),
         }
     }
@@ -219,17 +224,17 @@ impl RaftStateMachine<TypeConfig> for Replica {
     ) -> Result<(), io::Error> {
         let loaded =
             if mutants::on(Mutant::SkipInstall) { Ok(()) } else { self.load(snapshot.clone()).await };
-        self.fault("a received snapshot could not be installed", loaded)?;
-        self.meter.took(snapshot.size());
+        self.report_if_error("a received snapshot could not be installed", loaded)?;
+        self.snapshot_trigger.record_snapshot_size(snapshot.size());
         let snapshots = self.snapshots.clone();
-        let kept = crate::blocking::run(move || snapshots.keep(snapshot)).await;
-        self.fault(
+        let persisted = crate::blocking::run(move || snapshots.persist(snapshot)).await;
+        self.report_if_error(
             "a received snapshot could not be stored",
-            kept.unwrap_or_else(|e| Err(io::Error::other(e))),
+            persisted.unwrap_or_else(|e| Err(io::Error::other(e))),
         )?;
         self.last_applied = meta.last_log_id;
-        self.belong(meta.last_membership.clone());
-        self.meter.reset();
+        self.set_membership(meta.last_membership.clone());
+        self.snapshot_trigger.reset();
         Ok(())
     }
 
@@ -241,24 +246,24 @@ impl RaftStateMachine<TypeConfig> for Replica {
 }
 
 /// Writes one frozen copy to disk.
-pub(crate) struct Builder {
+pub(crate) struct SnapshotBuilder {
     /// Snapshot policy counters to restore if the snapshot does not fit.
-    counted: Counted,
+    counts: AppliedCounts,
     frozen: Mutex<Option<Frozen>>,
     meta: SnapshotMeta,
-    snapshots: Snapshots,
+    snapshots: SnapshotStore,
     cluster_id: String,
-    meter: Arc<Meter>,
-    fatal: Fatal,
+    snapshot_trigger: Arc<SnapshotTrigger>,
+    fatal: FatalReporter,
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for Builder {
+impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let frozen = self.frozen.get_mut().unwrap_or_else(PoisonError::into_inner).take();
         let frozen = frozen.ok_or_else(|| io::Error::other("this snapshot was already written"))?;
-        let header = Header {
+        let header = SnapshotHeader {
             cluster_id: self.cluster_id.clone(),
             last: self.meta.last_log_id.map(Into::into),
             membership: (&self.meta.last_membership).into(),
@@ -268,18 +273,18 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             catch_unwind(AssertUnwindSafe(|| snapshots.write_if_it_fits(&header, frozen)))
                 .unwrap_or_else(|_| Err(io::Error::other("the state machine panicked")))
         };
-        let written = priority::in_background("snapshot", work).await;
+        let written = priority::run_in_background("snapshot", work).await;
         let written =
             written.inspect_err(|e| self.fatal.report(format!("a snapshot could not be written: {e}")))?;
         match written {
             Ok(snapshot) => {
-                self.meter.took(snapshot.size());
+                self.snapshot_trigger.record_snapshot_size(snapshot.size());
                 Ok(Snapshot { meta: self.meta.clone(), snapshot })
             }
             // Openraft treats an error as fatal, whereas an empty snapshot has no effect.
-            Err(none) => {
-                self.meter.did_not_fit(self.counted);
-                Ok(Snapshot { meta: SnapshotMeta::default(), snapshot: none })
+            Err(placeholder) => {
+                self.snapshot_trigger.restore_counts(self.counts);
+                Ok(Snapshot { meta: SnapshotMeta::default(), snapshot: placeholder })
             }
         }
     }
@@ -288,26 +293,31 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::List;
+    use crate::testing::ListMachine;
     use crate::types::{Command, RaftEntry, log_id};
 
     #[tokio::test]
     async fn a_command_of_another_term_has_no_effect_anywhere() {
         let dir = tempfile::tempdir().unwrap();
-        let log =
-            crate::log::open(dir.path(), 1, crate::log::faults::Faults::default(), Fatal::new()).unwrap();
-        let snapshots = Snapshots::open(&dir.path().join("snapshots")).unwrap();
-        let cluster = Cluster::new(1, None, log);
-        let meter = Arc::new(Meter::new(u64::MAX, u64::MAX));
-        let list = List::default();
+        let log = crate::log::open(
+            dir.path(),
+            1,
+            crate::log::faults::FaultInjector::default(),
+            FatalReporter::new(),
+        )
+        .unwrap();
+        let snapshots = SnapshotStore::open(&dir.path().join("snapshots")).unwrap();
+        let cluster = ClusterIdentity::new(1, None, log);
+        let snapshot_trigger = Arc::new(SnapshotTrigger::new(u64::MAX, u64::MAX));
+        let list = ListMachine::default();
         let applied = list.shared();
-        let mut replica = Replica::open(
+        let mut adapter = StateMachineAdapter::open(
             Box::new(list),
             snapshots,
             cluster,
-            Roster::new(1, crate::seat::Incarnation::draw(), Fatal::new()),
-            meter,
-            Fatal::new(),
+            MembershipView::new(1, crate::seat::Incarnation::generate(), FatalReporter::new()),
+            snapshot_trigger,
+            FatalReporter::new(),
         )
         .await
         .unwrap();
@@ -316,8 +326,8 @@ mod tests {
             (RaftEntry { log_id: log_id(5, 1, index), payload: EntryPayload::Normal(command) }, None)
         };
         let entries = [entry(0, 5), entry(1, 4), entry(2, 6), entry(3, 5)];
-        replica.apply(futures::stream::iter(entries.into_iter().map(Ok))).await.unwrap();
+        adapter.apply(futures::stream::iter(entries.into_iter().map(Ok))).await.unwrap();
         assert_eq!(*applied.lock().unwrap(), ["0", "3"]);
-        assert_eq!(replica.applied_state().await.unwrap().0, Some(log_id(5, 1, 3)));
+        assert_eq!(adapter.applied_state().await.unwrap().0, Some(log_id(5, 1, 3)));
     }
 }

@@ -20,22 +20,22 @@ use crate::error::{
     AskError, BootstrapError, HandOverError, JoinError, MembershipError, OpenError, ProposeError, ReadError,
     SnapshotError,
 };
-use crate::leadership::quorum_contact;
+use crate::leadership::quorum_contact_age;
 use crate::machine::StateMachine;
-use crate::membership::Changes;
+use crate::membership::MembershipChanger;
 use crate::mutants::{self, Mutant};
-use crate::network::joining::Stranger;
+use crate::network::joining::JoinClient;
 use crate::node::Node;
 use crate::roster::{Expelled, Members};
-use crate::seat::Seat;
+use crate::seat::MemberRecord;
 use crate::status::{Applied, Lead, Leadership, SnapshotTaken, Status, Storage};
 use crate::types::Metrics;
 use crate::{handover, join, membership, read};
 
 /// Timeout for a triggered snapshot.
-const SNAPSHOT_WITHIN: Duration = Duration::from_secs(120);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for asking a peer whether it already belongs to a cluster.
-const HELLO_WITHIN: Duration = Duration::from_secs(1);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Handle to one replica. Clones are cheap and share the replica. Dropping the last one stops the replica immediately,
 /// like a crash; [`shutdown`](Self::shutdown) stops it gracefully.
@@ -59,11 +59,11 @@ impl RaftStore {
     /// Opens a replica on the caller's runtime, with a simulated disk and network.
     #[cfg(any(test, feature = "simulation"))]
     pub(crate) async fn open_in<S: StateMachine>(
-        surroundings: &dyn crate::surroundings::Surroundings,
+        env: &dyn crate::surroundings::Environment,
         config: Config,
         state_machine: S,
     ) -> Result<RaftStore, OpenError> {
-        let node = Node::open_in(surroundings, config, Box::new(state_machine)).await?;
+        let node = Node::open_in(env, config, Box::new(state_machine)).await?;
         Ok(RaftStore { node: Arc::new(node) })
     }
 
@@ -80,26 +80,26 @@ impl RaftStore {
     /// [`BootstrapError::AlreadyBootstrapped`] if this replica already belongs to a cluster; `members` is ignored in
     /// that case.
     pub async fn bootstrap(&self, members: BTreeMap<NodeId, Peer>) -> Result<String, BootstrapError> {
-        if let Some(cluster_id) = self.node.cluster.joined() {
+        if let Some(cluster_id) = self.node.cluster.joined_id() {
             return Err(BootstrapError::AlreadyBootstrapped { cluster_id });
         }
-        membership::check_first(self.node.config.node_id, &members)?;
+        membership::validate_initial_members(self.node.config.node_id, &members)?;
         let (cluster, raft) = (self.node.cluster.clone(), self.node.raft.clone());
-        let (me, incarnation) = (self.node.config.node_id, self.node.roster.incarnation());
-        let stranger = Stranger::new(self.node.config.secret.clone());
-        let stranger = stranger.map_err(|e| BootstrapError::Failed(e.to_string()))?;
+        let (me, incarnation) = (self.node.config.node_id, self.node.view.incarnation());
+        let client = JoinClient::new(self.node.config.secret.clone());
+        let client = client.map_err(|e| BootstrapError::Failed(e.to_string()))?;
         let work = async move {
             // Hello requests use real sockets, which a simulated replica does not have.
             if !crate::chance::is_simulated() {
-                ask_the_others(&stranger, me, cluster.id(), &members).await?;
+                ensure_no_other_cluster(&client, me, cluster.id(), &members).await?;
             }
-            let cluster_id = cluster.create().await?;
-            let newest = members.keys().copied().max().unwrap_or_default();
-            let seat = |(id, peer)| {
+            let cluster_id = cluster.create_id().await?;
+            let max_node_id = members.keys().copied().max().unwrap_or_default();
+            let record = |(id, peer)| {
                 let incarnation = (id == me).then_some(incarnation);
-                (id, Seat { peer, incarnation, newest })
+                (id, MemberRecord { peer, incarnation, max_node_id })
             };
-            match raft.initialize(members.into_iter().map(seat).collect::<BTreeMap<_, _>>()).await {
+            match raft.initialize(members.into_iter().map(record).collect::<BTreeMap<_, _>>()).await {
                 Ok(()) => Ok(cluster_id),
                 Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {
                     Err(BootstrapError::AlreadyBootstrapped { cluster_id })
@@ -107,7 +107,7 @@ impl RaftStore {
                 Err(e) => Err(BootstrapError::Failed(e.to_string())),
             }
         };
-        self.node.run(work).await.unwrap_or_else(|| Err(BootstrapError::Failed(closed())))
+        self.node.run(work).await.unwrap_or_else(|| Err(BootstrapError::Failed(closed_message())))
     }
 
     /// Returns the ID of the cluster that this replica belongs to, if any.
@@ -132,7 +132,7 @@ impl RaftStore {
     /// Watches the committed membership, as far as it is applied locally. It is empty after startup until a membership
     /// entry is applied or a snapshot is installed.
     pub fn members(&self) -> watch::Receiver<Members> {
-        self.node.roster.watch()
+        self.node.view.watch()
     }
 
     /// Proposes a command and resolves once it has been applied locally. The command is queued when `propose` is
@@ -155,8 +155,12 @@ impl RaftStore {
         let metrics = self.node.raft.metrics();
         let metrics = metrics.borrow_watched();
         let levels = self.node.cluster.levels().all();
-        let silent = membership::silent(&metrics, self.node.config.node_id, self.node.config.fresh());
-        let heard = membership::heard(&metrics, self.node.config.node_id);
+        let silent = membership::unreachable_members(
+            &metrics,
+            self.node.config.node_id,
+            self.node.config.liveness_timeout(),
+        );
+        let heard = membership::contact_ages(&metrics, self.node.config.node_id);
         Status { levels, silent, heard, ..status(&metrics, self.cluster_id()) }
     }
 
@@ -170,8 +174,8 @@ impl RaftStore {
     ///
     /// # Errors
     /// See [`HandOverError`]. After an error this replica may still be the leader.
-    pub async fn hand_over(&self, within: Duration) -> Result<NodeId, HandOverError> {
-        self.hand(None, within).await
+    pub async fn hand_over(&self, timeout: Duration) -> Result<NodeId, HandOverError> {
+        self.transfer_leadership(None, timeout).await
     }
 
     /// Transfers leadership to the voter `to`. If it does not take over within a few election timeouts, the others hold
@@ -179,16 +183,22 @@ impl RaftStore {
     ///
     /// # Errors
     /// See [`HandOverError`]; `Unfit` if `to` cannot take over.
-    pub async fn hand_over_to(&self, to: NodeId, within: Duration) -> Result<NodeId, HandOverError> {
-        self.hand(Some(to), within).await
+    pub async fn hand_over_to(&self, to: NodeId, timeout: Duration) -> Result<NodeId, HandOverError> {
+        self.transfer_leadership(Some(to), timeout).await
     }
 
-    async fn hand(&self, to: Option<NodeId>, within: Duration) -> Result<NodeId, HandOverError> {
+    async fn transfer_leadership(
+        &self,
+        to: Option<NodeId>,
+        timeout: Duration,
+    ) -> Result<NodeId, HandOverError> {
         let node = &self.node;
         let (raft, gate, me) = (node.raft.clone(), Arc::clone(&node.gate), node.config.node_id);
-        let fresh = node.config.fresh();
-        let work = async move { handover::hand_over(&raft, &gate, me, to, fresh, within).await };
-        node.run(work).await.unwrap_or_else(|| Err(HandOverError::Failed(closed())))
+        let liveness_timeout = node.config.liveness_timeout();
+        let work = async move {
+            handover::transfer_leadership(&raft, &gate, me, to, liveness_timeout, timeout).await
+        };
+        node.run(work).await.unwrap_or_else(|| Err(HandOverError::Failed(closed_message())))
     }
 
     /// Takes a snapshot and waits until it is on disk. Returns its last index and its size.
@@ -198,7 +208,7 @@ impl RaftStore {
     pub async fn trigger_snapshot(&self) -> Result<SnapshotTaken, SnapshotError> {
         let (raft, snapshots) = (self.node.raft.clone(), self.node.snapshots.clone());
         let work = async move {
-            let (mut metrics, mut refused) = (raft.metrics(), snapshots.refused());
+            let (mut metrics, mut skipped) = (raft.metrics(), snapshots.skipped());
             let index = |id: Option<crate::types::LogId>| id.map(|id| id.index);
             let target = index(metrics.borrow_watched().last_applied)
                 .ok_or_else(|| SnapshotError("nothing was applied yet".to_owned()))?;
@@ -215,18 +225,18 @@ impl RaftStore {
                 raft.trigger().snapshot().await.map_err(|e| SnapshotError(e.to_string()))?;
                 tokio::select! {
                     biased;
-                    Ok(()) = refused.changed() => return Err(SnapshotError(refused.borrow().1.clone())),
-                    changed = metrics.changed() => changed.map_err(|_| SnapshotError(closed()))?,
+                    Ok(()) = skipped.changed() => return Err(SnapshotError(skipped.borrow().1.clone())),
+                    changed = metrics.changed() => changed.map_err(|_| SnapshotError(closed_message()))?,
                 }
             }
         };
-        let timed = async move { tokio::time::timeout(SNAPSHOT_WITHIN, work).await };
+        let timed = async move { tokio::time::timeout(SNAPSHOT_TIMEOUT, work).await };
         match self.node.run(timed).await {
             Some(Ok(taken)) => taken,
             Some(Err(_)) => {
-                Err(SnapshotError(format!("not finished within {} s", SNAPSHOT_WITHIN.as_secs())))
+                Err(SnapshotError(format!("not finished within {} s", SNAPSHOT_TIMEOUT.as_secs())))
             }
-            None => Err(SnapshotError(closed())),
+            None => Err(SnapshotError(closed_message())),
         }
     }
 
@@ -238,12 +248,12 @@ impl RaftStore {
     pub async fn backup(&self) -> Result<Backup, SnapshotError> {
         self.trigger_snapshot().await?;
         let raft = self.node.raft.clone();
-        let newest = self.node.run(async move { raft.get_snapshot().await }).await;
-        match newest {
-            Some(Ok(Some(newest))) => Backup::of(newest.snapshot).map_err(SnapshotError),
+        let latest = self.node.run(async move { raft.get_snapshot().await }).await;
+        match latest {
+            Some(Ok(Some(latest))) => Backup::from_snapshot(latest.snapshot).map_err(SnapshotError),
             Some(Ok(None)) => Err(SnapshotError("nothing was applied yet".to_owned())),
             Some(Err(e)) => Err(SnapshotError(e.to_string())),
-            None => Err(SnapshotError(closed())),
+            None => Err(SnapshotError(closed_message())),
         }
     }
 
@@ -254,21 +264,21 @@ impl RaftStore {
     /// `NotLeading` if this replica cannot confirm that it is still the leader.
     pub async fn read_barrier(&self, lead: &Lead) -> Result<u64, ProposeError> {
         let not_leading = || ProposeError::NotLeading { leader: self.node.gate.other_leader() };
-        if !self.node.gate.holds(lead) {
+        if !self.node.gate.is_current(lead) {
             return Err(not_leading());
         }
         if mutants::on(Mutant::ReadAlone) {
             return Ok(self.status().applied_index.unwrap_or(0));
         }
-        let (raft, within) = (self.node.raft.clone(), self.node.config.contact_timeout());
+        let (raft, timeout) = (self.node.raft.clone(), self.node.config.contact_timeout());
         let work = async move {
-            let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(within);
+            let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(timeout);
             let linearizer = raft.get_read_linearizer(option).await.ok()?;
-            let ready = linearizer.try_await_ready(&raft, Some(within)).await.ok()?.ok()?;
+            let ready = linearizer.try_await_ready(&raft, Some(timeout)).await.ok()?.ok()?;
             ready.applied().map(|id| (id.leader_id, id.index))
         };
         match self.node.run(work).await.flatten() {
-            Some((leader, index)) if leader.term == lead.term && self.node.gate.holds(lead) => Ok(index),
+            Some((leader, index)) if leader.term == lead.term && self.node.gate.is_current(lead) => Ok(index),
             _ => Err(not_leading()),
         }
     }
@@ -278,11 +288,11 @@ impl RaftStore {
     ///
     /// # Errors
     /// See [`ReadError`]: there is no leader, the leader does not respond, or `leader_contact_timeout` expires.
-    pub async fn settle(&self) -> Result<u64, ReadError> {
+    pub async fn await_read_index(&self) -> Result<u64, ReadError> {
         let node = &self.node;
-        let (raft, network, within) =
+        let (raft, network, timeout) =
             (node.raft.clone(), node.network.clone(), node.config.contact_timeout());
-        let work = async move { read::settle(&raft, &network, within).await };
+        let work = async move { read::await_read_index(&raft, &network, timeout).await };
         node.run(work).await.unwrap_or(Err(ReadError::Closed))
     }
 
@@ -294,10 +304,10 @@ impl RaftStore {
         let metrics = metrics.borrow_watched();
         if metrics.state == ServerState::Leader {
             let alone = metrics.membership_config.membership().voter_ids().eq([self.node.config.node_id]);
-            return if alone { Some(Duration::ZERO) } else { quorum_contact(&metrics) };
+            return if alone { Some(Duration::ZERO) } else { quorum_contact_age(&metrics) };
         }
         let applied = metrics.last_applied.map_or(0, |id| id.index);
-        self.node.freshness.age(Instant::now(), applied)
+        self.node.staleness.age(Instant::now(), applied)
     }
 
     /// Sends an opaque query to another replica's state machine. Query and response are limited to 1 MiB each.
@@ -308,12 +318,12 @@ impl RaftStore {
         &self,
         target: NodeId,
         peer: Peer,
-        question: Bytes,
-        within: Duration,
+        query: Bytes,
+        timeout: Duration,
     ) -> Result<Bytes, AskError> {
         let node = Arc::clone(&self.node);
-        let work = async move { node.asker.ask(target, &peer, question, within).await };
-        self.node.run(work).await.unwrap_or_else(|| Err(AskError(closed())))
+        let work = async move { node.query_client.send(target, &peer, query, timeout).await };
+        self.node.run(work).await.unwrap_or_else(|| Err(AskError(closed_message())))
     }
 
     /// Returns the node ID stored in `dir`, or requests a new one from the cluster, which adds the replica as a
@@ -327,9 +337,9 @@ impl RaftStore {
         me: Peer,
         contacts: &[String],
         secret: Option<String>,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<NodeId, JoinError> {
-        join::claim(dir, me, contacts, secret, within).await
+        join::claim_node_id(dir, me, contacts, secret, timeout).await
     }
 
     /// Adds a voter with the given node ID, which must never have been used. The replica catches up as a learner before
@@ -338,11 +348,11 @@ impl RaftStore {
     /// # Errors
     /// See [`MembershipError`]. After `Unknown` or `Busy`, `status` shows whether the replica is a member, and
     /// [`promote_member`](Self::promote_member) completes the addition.
-    pub async fn add_member(&self, id: NodeId, peer: Peer, within: Duration) -> Result<(), MembershipError> {
-        self.change(async move |changes| {
-            let begun = tokio::time::Instant::now();
-            changes.seat(Some(id), peer, None, within).await?;
-            changes.promote(id, within.saturating_sub(begun.elapsed())).await
+    pub async fn add_member(&self, id: NodeId, peer: Peer, timeout: Duration) -> Result<(), MembershipError> {
+        self.change_membership(async move |changer| {
+            let start = tokio::time::Instant::now();
+            changer.add_learner(Some(id), peer, None, timeout).await?;
+            changer.promote(id, timeout.saturating_sub(start.elapsed())).await
         })
         .await
     }
@@ -351,16 +361,16 @@ impl RaftStore {
     ///
     /// # Errors
     /// See [`MembershipError`]; `Busy` reports the learner's lag.
-    pub async fn promote_member(&self, id: NodeId, within: Duration) -> Result<(), MembershipError> {
-        self.change(async move |changes| changes.promote(id, within).await).await
+    pub async fn promote_member(&self, id: NodeId, timeout: Duration) -> Result<(), MembershipError> {
+        self.change_membership(async move |changer| changer.promote(id, timeout).await).await
     }
 
     /// Removes a member permanently; its node ID is never reused. Leader only, and the leader cannot remove itself.
     ///
     /// # Errors
     /// See [`MembershipError`].
-    pub async fn remove_member(&self, id: NodeId, within: Duration) -> Result<(), MembershipError> {
-        self.change(async move |changes| changes.remove(id, within).await).await
+    pub async fn remove_member(&self, id: NodeId, timeout: Duration) -> Result<(), MembershipError> {
+        self.change_membership(async move |changer| changer.remove(id, timeout).await).await
     }
 
     /// Changes the addresses of a member. Leader only.
@@ -371,23 +381,26 @@ impl RaftStore {
         &self,
         id: NodeId,
         peer: Peer,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<(), MembershipError> {
-        self.change(async move |changes| changes.relocate(id, peer, within).await).await
+        self.change_membership(async move |changer| changer.relocate(id, peer, timeout).await).await
     }
 
-    async fn change<F>(&self, work: impl FnOnce(Changes) -> F) -> Result<(), MembershipError>
+    async fn change_membership<F>(
+        &self,
+        work: impl FnOnce(MembershipChanger) -> F,
+    ) -> Result<(), MembershipError>
     where
         F: Future<Output = Result<(), MembershipError>> + Send + 'static,
     {
-        let work = work(self.node.changes.clone());
-        self.node.run(work).await.unwrap_or_else(|| Err(MembershipError::Unknown(closed())))
+        let work = work(self.node.changer.clone());
+        self.node.run(work).await.unwrap_or_else(|| Err(MembershipError::Unknown(closed_message())))
     }
 
     /// Returns why this replica is no longer a member, once it has learned that. [`fatal`](Self::fatal) then has the
     /// details.
     pub fn expelled(&self) -> Option<Expelled> {
-        self.node.roster.expelled()
+        self.node.view.expelled()
     }
 
     /// Watches for a fatal error, such as a disk failure or a corrupt entry. Once it is `Some`, the process must report
@@ -411,26 +424,28 @@ impl std::fmt::Debug for RaftStore {
 
 /// Fails if another listed member already belongs to a cluster, so that a replica that lost its data directory cannot
 /// bootstrap a second one.
-async fn ask_the_others(
-    stranger: &Stranger,
+async fn ensure_no_other_cluster(
+    client: &JoinClient,
     me: NodeId,
-    own: Option<String>,
+    own_cluster: Option<String>,
     members: &BTreeMap<NodeId, Peer>,
 ) -> Result<(), BootstrapError> {
     let others = members.iter().filter(|(id, _)| **id != me);
-    let asking =
-        others.map(async |(id, peer)| (*id, peer, stranger.hello(&peer.peer_addr, HELLO_WITHIN).await));
-    for (id, peer, answer) in futures::future::join_all(asking).await {
+    let requests =
+        others.map(async |(id, peer)| (*id, peer, client.hello(&peer.peer_addr, HELLO_TIMEOUT).await));
+    for (id, peer, response) in futures::future::join_all(requests).await {
         // A peer that does not respond is assumed to have no cluster yet.
-        let there = answer.ok().and_then(|hello| hello.cluster_id);
-        if let Some(cluster_id) = there.filter(|there| own.as_ref() != Some(there)) {
+        let their_cluster = response.ok().and_then(|hello| hello.cluster_id);
+        if let Some(cluster_id) =
+            their_cluster.filter(|their_cluster| own_cluster.as_ref() != Some(their_cluster))
+        {
             return Err(BootstrapError::OtherCluster { id, addr: peer.peer_addr.clone(), cluster_id });
         }
     }
     Ok(())
 }
 
-fn closed() -> String {
+fn closed_message() -> String {
     "the store is closed".to_owned()
 }
 
@@ -438,8 +453,8 @@ fn closed() -> String {
 /// replica has it. Until that entry is committed, a quorum may be impossible without the current leader, so the change
 /// is not complete.
 fn is_changing(metrics: &Metrics) -> bool {
-    let (newest, committed) = (&metrics.membership_config, &metrics.committed_membership_config);
-    newest.membership().get_joint_config().len() > 1 || newest.log_id() != committed.log_id()
+    let (latest, committed) = (&metrics.membership_config, &metrics.committed_membership_config);
+    latest.membership().get_joint_config().len() > 1 || latest.log_id() != committed.log_id()
 }
 
 fn status(metrics: &Metrics, cluster_id: Option<String>) -> Status {
@@ -463,14 +478,14 @@ fn status(metrics: &Metrics, cluster_id: Option<String>) -> Status {
         leader_peer: metrics
             .current_leader
             .and_then(|id| membership.get_node(&id))
-            .map(|seat| seat.peer.clone()),
+            .map(|record| record.peer.clone()),
         last_log_index: metrics.last_log_index,
         committed_index: metrics.local_committed.map(|id| id.index),
         applied_index: metrics.last_applied.map(|id| id.index),
         snapshot_index: metrics.snapshot.map(|id| id.index),
         members: membership
             .nodes()
-            .map(|(id, seat)| (*id, (seat.peer.clone(), voters.contains(id))))
+            .map(|(id, record)| (*id, (record.peer.clone(), voters.contains(id))))
             .collect(),
         changing: is_changing(metrics),
         silent: Vec::new(),
@@ -482,7 +497,7 @@ fn status(metrics: &Metrics, cluster_id: Option<String>) -> Status {
             .map(|(id, matched)| (*id, matched.map(|id| id.index)))
             .collect(),
         last_quorum_contact_ms: leads
-            .then(|| if voters.len() == 1 { Some(Duration::ZERO) } else { quorum_contact(metrics) })
+            .then(|| if voters.len() == 1 { Some(Duration::ZERO) } else { quorum_contact_age(metrics) })
             .flatten()
             .map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
     }
@@ -493,7 +508,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::testing::List;
+    use crate::testing::ListMachine;
     use crate::types::{Membership, StoredMembership, log_id};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -502,16 +517,16 @@ mod tests {
         let peer = Peer { peer_addr: "127.0.0.1:1".to_owned(), api_addr: String::new() };
         let open = async || {
             let config = Config::new(1, dir.path(), ([127, 0, 0, 1], 0).into(), peer.clone());
-            RaftStore::open(config, List::default()).await.unwrap()
+            RaftStore::open(config, ListMachine::default()).await.unwrap()
         };
         // The cluster ID is on disk, but the member list is not.
         let store = open().await;
-        let drawn = store.node.cluster.create().await.unwrap();
+        let cluster_id = store.node.cluster.create_id().await.unwrap();
         store.shutdown().await;
 
         let store = open().await;
-        assert_eq!(store.cluster_id(), Some(drawn.clone()));
-        assert_eq!(store.bootstrap(BTreeMap::from([(1, peer.clone())])).await.unwrap(), drawn);
+        assert_eq!(store.cluster_id(), Some(cluster_id.clone()));
+        assert_eq!(store.bootstrap(BTreeMap::from([(1, peer.clone())])).await.unwrap(), cluster_id);
         let mut leadership = store.leadership();
         let leads = leadership.wait_for(|now| matches!(now, Leadership::Leading(_)));
         tokio::time::timeout(Duration::from_secs(30), leads).await.expect("it becomes the leader").unwrap();
@@ -525,14 +540,17 @@ mod tests {
         let stored = |index, lists: &[&[NodeId]]| {
             let lists: Vec<BTreeSet<NodeId>> =
                 lists.iter().map(|list| list.iter().copied().collect()).collect();
-            let seats: BTreeMap<NodeId, _> =
-                lists.iter().flatten().map(|id| (*id, crate::seat::Seat::default())).collect();
-            Arc::new(StoredMembership::new(Some(log_id(1, 1, index)), Membership::new(lists, seats).unwrap()))
+            let records: BTreeMap<NodeId, _> =
+                lists.iter().flatten().map(|id| (*id, crate::seat::MemberRecord::default())).collect();
+            Arc::new(StoredMembership::new(
+                Some(log_id(1, 1, index)),
+                Membership::new(lists, records).unwrap(),
+            ))
         };
         let (before, joint, after) =
             (stored(3, &[&[1, 2]]), stored(7, &[&[1, 2], &[1, 2, 3]]), stored(8, &[&[1, 2, 3]]));
         let mut metrics = Metrics::new_initial(1);
-        for (newest, committed, changing) in [
+        for (latest, committed, changing) in [
             (&before, &before, false),
             (&joint, &before, true),
             (&joint, &joint, true),
@@ -541,9 +559,9 @@ mod tests {
             (&after, &joint, true),
             (&after, &after, false),
         ] {
-            metrics.membership_config = Arc::clone(newest);
+            metrics.membership_config = Arc::clone(latest);
             metrics.committed_membership_config = Arc::clone(committed);
-            assert_eq!(status(&metrics, None).changing, changing, "{newest} {committed}");
+            assert_eq!(status(&metrics, None).changing, changing, "{latest} {committed}");
         }
     }
 }

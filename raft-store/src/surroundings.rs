@@ -11,50 +11,50 @@ use futures::future::BoxFuture;
 use tokio::net::TcpListener;
 
 use crate::blocking;
-use crate::card::{self, Card};
+use crate::card::{self, NodeIdentity};
 use crate::config::Config;
 use crate::error::OpenError;
-use crate::fatal::Fatal;
-use crate::log::faults::Faults;
+use crate::fatal::FatalReporter;
+use crate::log::faults::FaultInjector;
 use crate::log::{self, LogStore};
-use crate::network::{Carrier, Http, serve};
+use crate::network::{HttpTransport, Transport, serve};
 use crate::seat::Incarnation;
 
 /// Serves a router to peers until it is dropped or fails.
-pub(crate) type Serve = Box<dyn FnOnce(Router) -> BoxFuture<'static, std::io::Result<()>> + Send>;
+pub(crate) type ServeFn = Box<dyn FnOnce(Router) -> BoxFuture<'static, std::io::Result<()>> + Send>;
 
 /// Provides a replica's log storage and network.
-pub(crate) trait Surroundings: Send + Sync + 'static {
+pub(crate) trait Environment: Send + Sync + 'static {
     /// Opens or creates the log, and returns it with the incarnation of the data directory.
     fn open_log(
         &self,
         config: &Config,
-        fatal: Fatal,
+        fatal: FatalReporter,
     ) -> BoxFuture<'static, Result<(LogStore, Incarnation), OpenError>>;
 
     /// Returns the peer transport.
-    fn carrier(&self, config: &Config) -> Result<Arc<dyn Carrier>, OpenError>;
+    fn transport(&self, config: &Config) -> Result<Arc<dyn Transport>, OpenError>;
 
     /// Binds the peer listener. Requests are handled once the returned server runs.
-    fn listen(&self, config: &Config) -> BoxFuture<'static, Result<(SocketAddr, Serve), OpenError>>;
+    fn listen(&self, config: &Config) -> BoxFuture<'static, Result<(SocketAddr, ServeFn), OpenError>>;
 }
 
 /// Production environment: real files, sockets and threads.
-pub(crate) struct Real;
+pub(crate) struct RealEnvironment;
 
-impl Surroundings for Real {
+impl Environment for RealEnvironment {
     fn open_log(
         &self,
         config: &Config,
-        fatal: Fatal,
+        fatal: FatalReporter,
     ) -> BoxFuture<'static, Result<(LogStore, Incarnation), OpenError>> {
         let (dir, node_id) = (config.dir.clone(), config.node_id);
-        let faults = Faults::told_by(config.faults.as_deref());
+        let faults = FaultInjector::from_control_file(config.faults.as_deref());
         let work = move || {
-            card::make_folder(&dir)?;
-            Card::check(&dir, node_id)?;
+            card::create_data_dir(&dir)?;
+            NodeIdentity::validate_dir(&dir, node_id)?;
             let log = log::open(&dir, node_id, faults, fatal)?;
-            let incarnation = Card::complete(&dir, node_id)?;
+            let incarnation = NodeIdentity::assign_node_id(&dir, node_id)?;
             Ok((log, incarnation))
         };
         Box::pin(
@@ -62,18 +62,18 @@ impl Surroundings for Real {
         )
     }
 
-    fn carrier(&self, config: &Config) -> Result<Arc<dyn Carrier>, OpenError> {
-        let http = Http::new(&config.timing).map_err(|e| OpenError::Raft(e.to_string()))?;
+    fn transport(&self, config: &Config) -> Result<Arc<dyn Transport>, OpenError> {
+        let http = HttpTransport::new(&config.timing).map_err(|e| OpenError::Raft(e.to_string()))?;
         Ok(Arc::new(http))
     }
 
-    fn listen(&self, config: &Config) -> BoxFuture<'static, Result<(SocketAddr, Serve), OpenError>> {
+    fn listen(&self, config: &Config) -> BoxFuture<'static, Result<(SocketAddr, ServeFn), OpenError>> {
         let addr = config.peer_listen;
         Box::pin(async move {
             let failed = |source| OpenError::Listen { addr, source };
             let listener = TcpListener::bind(addr).await.map_err(failed)?;
             let bound = listener.local_addr().map_err(failed)?;
-            let serving: Serve = Box::new(move |router| Box::pin(serve(listener, router)));
+            let serving: ServeFn = Box::new(move |router| Box::pin(serve(listener, router)));
             Ok((bound, serving))
         })
     }

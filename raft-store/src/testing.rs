@@ -8,26 +8,26 @@ use bytes::Bytes;
 use crate::machine::{Entry, StateMachine};
 
 #[derive(Default)]
-pub(crate) struct List(Arc<Mutex<Vec<Bytes>>>);
+pub(crate) struct ListMachine(Arc<Mutex<Vec<Bytes>>>);
 
-impl List {
+impl ListMachine {
     /// Returns a shared handle to the live list.
     pub(crate) fn shared(&self) -> Arc<Mutex<Vec<Bytes>>> {
         Arc::clone(&self.0)
     }
 }
 
-impl StateMachine for List {
+impl StateMachine for ListMachine {
     type Frozen = Vec<Bytes>;
 
     fn apply(&mut self, entries: Vec<Entry>) -> Vec<Bytes> {
         let mut list = self.0.lock().unwrap();
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for entry in entries {
             list.push(entry.command);
-            answers.push(list.len().to_string().into());
+            responses.push(list.len().to_string().into());
         }
-        answers
+        responses
     }
 
     fn freeze(&self) -> Vec<Bytes> {

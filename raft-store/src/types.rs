@@ -9,15 +9,15 @@ use bytes::Bytes;
 use openraft::alias;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::seat::Seat;
+use crate::seat::MemberRecord;
 
 openraft::declare_raft_types!(
     /// Openraft's type configuration for this crate.
     pub(crate) TypeConfig:
         D = Command,
-        R = Answer,
+        R = ApplyResult,
         NodeId = u64,
-        Node = Seat,
+        Node = MemberRecord,
         AsyncRuntime = crate::runtime::Runtime,
 );
 
@@ -26,11 +26,11 @@ pub(crate) type LeaderId = alias::LeaderIdOf<TypeConfig>;
 pub(crate) type Vote = alias::VoteOf<TypeConfig>;
 pub(crate) type RaftEntry = alias::EntryOf<TypeConfig>;
 pub(crate) type Payload = alias::PayloadOf<TypeConfig>;
-pub(crate) type Membership = openraft::Membership<u64, Seat>;
+pub(crate) type Membership = openraft::Membership<u64, MemberRecord>;
 pub(crate) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
 pub(crate) type Snapshot = alias::SnapshotOf<TypeConfig, crate::snapshot::SnapshotFile>;
-pub(crate) type Raft = openraft::Raft<TypeConfig, crate::state::Replica>;
+pub(crate) type Raft = openraft::Raft<TypeConfig, crate::state::StateMachineAdapter>;
 pub(crate) type Metrics = openraft::RaftMetrics<TypeConfig>;
 
 /// Builds a log ID from its term, node ID and index.
@@ -49,7 +49,7 @@ pub(crate) struct Command {
 
 /// Result of applying an entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum Answer {
+pub(crate) enum ApplyResult {
     /// The state machine's response; empty for entries that are not commands.
     Applied(#[serde(serialize_with = "opaque", deserialize_with = "from_opaque")] Bytes),
     /// The command was proposed in another term and had no effect.

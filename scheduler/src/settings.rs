@@ -37,7 +37,7 @@ pub(crate) fn core(config: &Config, masters: String) -> tepui_scheduler_core::Co
         allocator: Options {
             role_sorter: config.offers.role_sorter,
             framework_sorter: config.offers.framework_sorter,
-            // Already validated by `Config::check`.
+            // Already validated by `Config::validate`.
             minimum: Minimums::parse(&config.offers.min_allocatable_resources).unwrap_or_default(),
             excluded_from_shares: config
                 .offers

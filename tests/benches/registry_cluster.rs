@@ -8,7 +8,7 @@ use std::time::Instant;
 use anyhow::Context;
 use tepui::cluster::{LocalCluster, Options};
 use tepui_proto::v1::{self, TaskState};
-use tepui_raft_store::{Founding, Peer, Position};
+use tepui_raft_store::{NewCluster, Peer, Position};
 use tepui_scheduler_core::ids::{AgentId, FrameworkId};
 use tepui_scheduler_core::registry::{
     AdmitAgent, AdmitFramework, Envelope, Launch, LaunchItem, Observation, Observe, Observed, ObservedAccept,
@@ -280,7 +280,7 @@ pub(super) async fn found(
     let api_addr = cluster.masters().first().cloned().context("the cluster has no master")?;
     let peer_addr =
         format!("127.0.0.1:{}", cluster.peer_ports().first().context("the master has no peer port")?);
-    let founding = Founding {
+    let founding = NewCluster {
         cluster_id: uuid::Uuid::new_v4().to_string(),
         node_id: 1,
         me: Peer { peer_addr, api_addr },
@@ -288,7 +288,7 @@ pub(super) async fn found(
         term: 1,
     };
     let dir = cluster.master_dir(0).join("raft");
-    tepui_raft_store::found(&dir, founding, move |out| registry.write_snapshot(out)).await?;
+    tepui_raft_store::bootstrap_from_state(&dir, founding, move |out| registry.write_snapshot(out)).await?;
     cluster.start_master(0)?;
     cluster.wait_for_leader(PATIENCE).await?;
     Ok(cluster)

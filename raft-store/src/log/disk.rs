@@ -8,13 +8,13 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::pace::Pace;
+use super::pace::LatencyTracker;
 use crate::codec::{LogIdRecord, VoteRecord};
 use crate::types::RaftEntry;
 
 /// Node and cluster that a log belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Identity {
+pub(crate) struct LogIdentity {
     pub(crate) node_id: u64,
     pub(crate) cluster_id: Option<String>,
     /// Whether this replica bootstrapped the cluster, rather than being added to it.
@@ -23,7 +23,7 @@ pub(crate) struct Identity {
 
 /// One change to the log. Changes are applied in request order.
 #[derive(Clone, Debug)]
-pub(crate) enum Change {
+pub(crate) enum LogChange {
     Append(Vec<RaftEntry>),
     /// Removes the entry at this index and all later ones.
     TruncateFrom(u64),
@@ -31,12 +31,12 @@ pub(crate) enum Change {
     PurgeThrough(LogIdRecord),
     Vote(VoteRecord),
     Committed(LogIdRecord),
-    Identity(Identity),
+    Identity(LogIdentity),
 }
 
 /// End of the log after a commit. It is written with the commit, so that a lost tail is detected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Tail {
+pub(crate) struct LogTail {
     /// Sequence number of the commit.
     pub(crate) serial: u64,
     /// The last entry, or the last purged one if there is none.
@@ -46,18 +46,18 @@ pub(crate) struct Tail {
 /// Changes that become durable atomically.
 #[derive(Clone, Debug)]
 pub(crate) struct Commit {
-    pub(crate) changes: Vec<Change>,
-    pub(crate) tail: Tail,
+    pub(crate) changes: Vec<LogChange>,
+    pub(crate) tail: LogTail,
 }
 
 /// Verified contents of the log, as read at startup.
 #[derive(Debug, Default)]
-pub(crate) struct Recovered {
-    pub(crate) identity: Option<Identity>,
+pub(crate) struct RecoveredLog {
+    pub(crate) identity: Option<LogIdentity>,
     pub(crate) vote: Option<VoteRecord>,
     pub(crate) committed: Option<LogIdRecord>,
     pub(crate) purged: Option<LogIdRecord>,
-    pub(crate) tail: Tail,
+    pub(crate) tail: LogTail,
     /// The latest entries, up to the requested number of bytes.
     pub(crate) recent: Vec<RaftEntry>,
 }
@@ -65,12 +65,12 @@ pub(crate) struct Recovered {
 /// Corruption found on disk, with a description and its location.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct Damage(pub(crate) String);
+pub(crate) struct Corruption(pub(crate) String);
 
 /// Storage backend of the log.
 pub(crate) trait LogDisk: Send + Sync + 'static {
     /// Reads and verifies the whole log, and returns up to `recent_bytes` of its latest entries.
-    fn recover(&self, recent_bytes: usize) -> Result<Recovered, Damage>;
+    fn recover(&self, recent_bytes: usize) -> Result<RecoveredLog, Corruption>;
 
     /// Makes a commit durable. An error is permanent: the disk contents are unknown afterwards.
     fn commit(&self, commit: &Commit) -> io::Result<()>;
@@ -85,7 +85,7 @@ pub(crate) trait LogDisk: Send + Sync + 'static {
     }
 
     /// Returns the commit latency tracker, if the backend has one.
-    fn pace(&self) -> Option<&Pace> {
+    fn latency(&self) -> Option<&LatencyTracker> {
         None
     }
 

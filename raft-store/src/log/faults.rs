@@ -9,55 +9,55 @@ use std::{io, thread};
 
 /// Fault injector driven by an optional control file.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Faults {
+pub(crate) struct FaultInjector {
     file: Option<PathBuf>,
 }
 
 /// Parsed contents of the control file.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Told {
+struct InjectedFaults {
     delay: Duration,
     fail: bool,
-    free: Option<u64>,
+    free_bytes: Option<u64>,
 }
 
-impl Faults {
-    pub(crate) fn told_by(file: Option<&Path>) -> Faults {
-        Faults { file: file.map(Path::to_owned) }
+impl FaultInjector {
+    pub(crate) fn from_control_file(file: Option<&Path>) -> FaultInjector {
+        FaultInjector { file: file.map(Path::to_owned) }
     }
 
     /// Injects the configured delay or failure. Blocks.
     pub(crate) fn before_sync(&self) -> io::Result<()> {
-        let told = self.told();
-        if !told.delay.is_zero() {
-            thread::sleep(told.delay);
+        let faults = self.read_control_file();
+        if !faults.delay.is_zero() {
+            thread::sleep(faults.delay);
         }
-        if told.fail { Err(io::Error::other("injected fsync failure")) } else { Ok(()) }
+        if faults.fail { Err(io::Error::other("injected fsync failure")) } else { Ok(()) }
     }
 
     /// Returns the injected free disk space in bytes, if any.
-    pub(crate) fn free(&self) -> Option<u64> {
-        self.told().free
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        self.read_control_file().free_bytes
     }
 
-    fn told(&self) -> Told {
+    fn read_control_file(&self) -> InjectedFaults {
         let text = self.file.as_ref().and_then(|file| std::fs::read_to_string(file).ok());
         text.map(|text| parse(&text)).unwrap_or_default()
     }
 }
 
-fn parse(text: &str) -> Told {
-    let mut told = Told::default();
+fn parse(text: &str) -> InjectedFaults {
+    let mut faults = InjectedFaults::default();
     for line in text.lines() {
         let mut words = line.split_whitespace();
         match (words.next(), words.next().and_then(|word| word.parse().ok())) {
-            (Some("delay"), Some(ms)) => told.delay = Duration::from_millis(ms),
-            (Some("fail"), _) => told.fail = true,
-            (Some("free"), Some(bytes)) => told.free = Some(bytes),
+            (Some("delay"), Some(ms)) => faults.delay = Duration::from_millis(ms),
+            (Some("fail"), _) => faults.fail = true,
+            (Some("free"), Some(bytes)) => faults.free_bytes = Some(bytes),
             _ => {}
         }
     }
-    told
+    faults
 }
 
 #[cfg(test)]
@@ -66,9 +66,9 @@ mod tests {
 
     #[test]
     fn known_lines_are_parsed_and_others_ignored() {
-        let told = Told { delay: Duration::from_millis(5), fail: true, free: Some(7) };
-        assert_eq!(parse("delay 5\nfree 7\nnonsense\ndelay x\nfail\n"), told);
-        assert_eq!(parse(""), Told::default());
-        Faults::default().before_sync().unwrap();
+        let faults = InjectedFaults { delay: Duration::from_millis(5), fail: true, free_bytes: Some(7) };
+        assert_eq!(parse("delay 5\nfree 7\nnonsense\ndelay x\nfail\n"), faults);
+        assert_eq!(parse(""), InjectedFaults::default());
+        FaultInjector::default().before_sync().unwrap();
     }
 }

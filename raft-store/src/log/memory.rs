@@ -7,11 +7,11 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use super::disk::{Identity, Recovered};
+use super::disk::{LogIdentity, RecoveredLog};
 use crate::codec::{LogIdRecord, VoteRecord, entry_weight};
 use crate::types::RaftEntry;
 
-struct Cached {
+struct CachedEntry {
     entry: RaftEntry,
     weight: usize,
     /// Serial of the write that contains the entry. The entry can be evicted once that write is durable.
@@ -19,8 +19,8 @@ struct Cached {
 }
 
 /// In-memory state of the log.
-pub(super) struct Memory {
-    pub(super) identity: Option<Identity>,
+pub(super) struct LogMemory {
+    pub(super) identity: Option<LogIdentity>,
     pub(super) vote: Option<VoteRecord>,
     pub(super) committed: Option<LogIdRecord>,
     pub(super) purged: Option<LogIdRecord>,
@@ -28,36 +28,36 @@ pub(super) struct Memory {
     /// Index of the oldest entry, or of the next entry if the log is empty.
     start: u64,
     committed_unwritten: bool,
-    cache: VecDeque<Cached>,
+    cache: VecDeque<CachedEntry>,
     weight: usize,
     limit: usize,
     /// Serials of the latest requested write and the latest durable write.
-    asked: u64,
+    requested: u64,
     durable: u64,
     /// Incremented on every truncation, so that a concurrent reader can detect it.
     pub(super) truncations: u64,
 }
 
-impl Memory {
-    pub(super) fn new(found: Recovered, limit: usize) -> Memory {
-        let cache: VecDeque<Cached> = found
+impl LogMemory {
+    pub(super) fn new(recovered: RecoveredLog, limit: usize) -> LogMemory {
+        let cache: VecDeque<CachedEntry> = recovered
             .recent
             .into_iter()
-            .map(|entry| Cached { weight: entry_weight(&entry), entry, serial: 0 })
+            .map(|entry| CachedEntry { weight: entry_weight(&entry), entry, serial: 0 })
             .collect();
-        Memory {
-            identity: found.identity,
-            vote: found.vote,
+        LogMemory {
+            identity: recovered.identity,
+            vote: recovered.vote,
             // Older builds may have written a commit index that is ahead of the stored entries.
-            committed: found.committed.filter(|id| Some(*id) <= found.tail.last),
-            purged: found.purged,
-            last: found.tail.last,
-            start: found.purged.map_or(0, |id| id.index + 1),
+            committed: recovered.committed.filter(|id| Some(*id) <= recovered.tail.last),
+            purged: recovered.purged,
+            last: recovered.tail.last,
+            start: recovered.purged.map_or(0, |id| id.index + 1),
             committed_unwritten: false,
             weight: cache.iter().map(|c| c.weight).sum(),
             cache,
             limit,
-            asked: 0,
+            requested: 0,
             durable: 0,
             truncations: 0,
         }
@@ -65,12 +65,12 @@ impl Memory {
 
     /// Allocates the serial of the next write.
     pub(super) fn next_serial(&mut self) -> u64 {
-        self.asked += 1;
-        self.asked
+        self.requested += 1;
+        self.requested
     }
 
     /// Records that all writes up to `serial` are durable.
-    pub(super) fn written(&mut self, serial: u64) {
+    pub(super) fn mark_durable(&mut self, serial: u64) {
         self.durable = serial;
         self.shrink();
     }
@@ -85,7 +85,7 @@ impl Memory {
             let weight = entry_weight(entry);
             self.weight += weight;
             self.last = Some(entry.log_id.into());
-            self.cache.push_back(Cached { entry: entry.clone(), weight, serial });
+            self.cache.push_back(CachedEntry { entry: entry.clone(), weight, serial });
         }
         self.shrink();
     }
@@ -148,7 +148,7 @@ impl Memory {
         let first = self.first_cached();
         let skip = usize::try_from(range.start.saturating_sub(first)).unwrap_or(usize::MAX);
         let mut bytes = 0;
-        let fits = |cached: &&Cached| {
+        let fits = |cached: &&CachedEntry| {
             let started = bytes > 0;
             bytes += cached.weight;
             cached.entry.log_id.index < range.end && (!started || bytes <= max_bytes)
@@ -173,7 +173,7 @@ mod tests {
     use openraft::EntryPayload;
 
     use super::*;
-    use crate::log::disk::Tail;
+    use crate::log::disk::LogTail;
     use crate::types::{Command, log_id};
 
     fn entries(range: Range<u64>) -> Vec<RaftEntry> {
@@ -181,27 +181,27 @@ mod tests {
         range.map(|i| RaftEntry { log_id: log_id(1, 1, i), payload: payload() }).collect()
     }
 
-    fn indexes(memory: &Memory, range: Range<u64>, max: usize) -> Vec<u64> {
+    fn indexes(memory: &LogMemory, range: Range<u64>, max: usize) -> Vec<u64> {
         memory.read(range, max).iter().map(|e| e.log_id.index).collect()
     }
 
     #[test]
     fn only_durable_entries_leave_the_cache() {
-        let mut m = Memory::new(Recovered::default(), 3000);
+        let mut m = LogMemory::new(RecoveredLog::default(), 3000);
         let first = m.next_serial();
         m.append(&entries(0..5), first);
         let second = m.next_serial();
         m.append(&entries(5..10), second);
         assert_eq!((m.first_cached(), m.end()), (0, 10));
-        m.written(first);
+        m.mark_durable(first);
         assert_eq!(m.first_cached(), 5, "the first write is durable, the second is not");
-        m.written(second);
+        m.mark_durable(second);
         assert_eq!(m.first_cached(), 7);
     }
 
     #[test]
     fn reads_are_limited_but_never_empty() {
-        let mut m = Memory::new(Recovered::default(), usize::MAX);
+        let mut m = LogMemory::new(RecoveredLog::default(), usize::MAX);
         m.append(&entries(0..10), 1);
         assert_eq!(indexes(&m, 2..9, 1), [2]);
         assert_eq!(indexes(&m, 2..9, 3000), [2, 3, 4]);
@@ -211,7 +211,7 @@ mod tests {
 
     #[test]
     fn purging_beyond_the_end_moves_the_end() {
-        let mut m = Memory::new(Recovered::default(), usize::MAX);
+        let mut m = LogMemory::new(RecoveredLog::default(), usize::MAX);
         m.append(&entries(0..3), 1);
         m.purge(LogIdRecord { term: 2, node: 2, index: 9 });
         assert_eq!((m.start(), m.end(), m.first_cached()), (10, 10, 10));
@@ -219,7 +219,7 @@ mod tests {
 
     #[test]
     fn truncation_removes_the_tail() {
-        let mut m = Memory::new(Recovered::default(), usize::MAX);
+        let mut m = LogMemory::new(RecoveredLog::default(), usize::MAX);
         m.append(&entries(0..5), 1);
         m.truncate_after(Some(LogIdRecord { term: 1, node: 1, index: 1 }));
         assert_eq!((indexes(&m, 0..9, usize::MAX), m.end()), (vec![0, 1], 2));
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn the_commit_index_is_taken_once_and_not_before_its_entry() {
-        let mut m = Memory::new(Recovered::default(), 0);
+        let mut m = LogMemory::new(RecoveredLog::default(), 0);
         let id = |term, index| LogIdRecord { term, node: 1, index };
         m.set_committed(Some(id(2, 4)));
         assert_eq!(m.take_unwritten_committed(None), None, "the log is empty");
@@ -244,9 +244,9 @@ mod tests {
     fn a_recovered_commit_index_ahead_of_the_log_is_ignored() {
         let id = |index| LogIdRecord { term: 1, node: 1, index };
         for (committed, known) in [(5, Some(id(5))), (6, None)] {
-            let tail = Tail { serial: 9, last: Some(id(5)) };
-            let found = Recovered { committed: Some(id(committed)), tail, ..Recovered::default() };
-            assert_eq!(Memory::new(found, 0).committed, known, "{committed}");
+            let tail = LogTail { serial: 9, last: Some(id(5)) };
+            let recovered = RecoveredLog { committed: Some(id(committed)), tail, ..RecoveredLog::default() };
+            assert_eq!(LogMemory::new(recovered, 0).committed, known, "{committed}");
         }
     }
 }

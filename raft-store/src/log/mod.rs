@@ -34,61 +34,66 @@ use futures::{Stream, StreamExt, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use tokio::sync::oneshot;
 
-pub(crate) use self::disk::Identity;
-use self::disk::{Change, LogDisk, Recovered};
-use self::memory::Memory;
+pub(crate) use self::disk::LogIdentity;
+use self::disk::{LogChange, LogDisk, RecoveredLog};
+use self::memory::LogMemory;
 pub(crate) use self::open::{open, open_existing};
-use self::pace::Pace;
-use self::writer::{Done, Job, Request};
+use self::pace::LatencyTracker;
+use self::writer::{Completion, WriteRequest, WriterJob};
 use crate::codec::LogIdRecord;
-use crate::fatal::Fatal;
+use crate::fatal::FatalReporter;
 use crate::mutants::{self, Mutant};
 use crate::types::{LogId, RaftEntry, TypeConfig, Vote};
 
 /// Size of the cache of latest entries, in bytes.
 const CACHE_BYTES: usize = 32 << 20;
 /// Size limit of one read for replication or apply, in bytes.
-const READ_BYTES: usize = 4 << 20;
+const MAX_READ_BYTES: usize = 4 << 20;
 
 /// Handle to the log. Clones share state.
 #[derive(Clone)]
 pub(crate) struct LogStore {
-    memory: Arc<Mutex<Memory>>,
+    memory: Arc<Mutex<LogMemory>>,
     disk: Arc<dyn LogDisk>,
-    jobs: Jobs,
-    fatal: Fatal,
+    jobs: JobSender,
+    fatal: FatalReporter,
 }
 
 /// Sending end of the writer's queue.
 #[derive(Clone)]
-enum Jobs {
-    Thread(Sender<Job>),
+enum JobSender {
+    Thread(Sender<WriterJob>),
     #[cfg(any(test, feature = "simulation"))]
-    Task(tokio::sync::mpsc::UnboundedSender<Job>),
+    Task(tokio::sync::mpsc::UnboundedSender<WriterJob>),
 }
 
-impl Jobs {
+impl JobSender {
     /// Returns false if the writer has stopped.
-    fn send(&self, job: Job) -> bool {
+    fn send(&self, job: WriterJob) -> bool {
         match self {
-            Jobs::Thread(sender) => sender.send(job).is_ok(),
+            JobSender::Thread(sender) => sender.send(job).is_ok(),
             #[cfg(any(test, feature = "simulation"))]
-            Jobs::Task(sender) => sender.send(job).is_ok(),
+            JobSender::Task(sender) => sender.send(job).is_ok(),
         }
     }
 }
 
 impl LogStore {
     /// Starts the writer on a disk that has been recovered.
-    fn start(disk: Arc<dyn LogDisk>, found: Recovered, name: String, fatal: Fatal) -> io::Result<LogStore> {
-        let tail = found.tail;
-        let memory = Arc::new(Mutex::new(Memory::new(found, CACHE_BYTES)));
+    fn start(
+        disk: Arc<dyn LogDisk>,
+        recovered: RecoveredLog,
+        name: String,
+        fatal: FatalReporter,
+    ) -> io::Result<LogStore> {
+        let tail = recovered.tail;
+        let memory = Arc::new(Mutex::new(LogMemory::new(recovered, CACHE_BYTES)));
         let (jobs, queue) = std::sync::mpsc::channel();
         writer::start(name, Arc::clone(&disk), Arc::clone(&memory), tail, queue, fatal.clone())?;
-        Ok(LogStore { memory, disk, jobs: Jobs::Thread(jobs), fatal })
+        Ok(LogStore { memory, disk, jobs: JobSender::Thread(jobs), fatal })
     }
 
-    pub(crate) fn identity(&self) -> Option<Identity> {
+    pub(crate) fn identity(&self) -> Option<LogIdentity> {
         self.memory().identity.clone()
     }
 
@@ -105,7 +110,7 @@ impl LogStore {
 
     /// Removes entries that conflict with the snapshot ending at `covered`: they reach its index but come from earlier
     /// leaders. Such entries exist only after a crash between installing the snapshot and truncating the log.
-    pub(crate) async fn give_way(&self, covered: LogIdRecord) -> io::Result<()> {
+    pub(crate) async fn remove_conflicting_entries(&self, covered: LogIdRecord) -> io::Result<()> {
         let wait = {
             let mut memory = self.memory();
             if memory.last.is_none_or(|last| last >= covered || last.index < covered.index) {
@@ -114,21 +119,21 @@ impl LogStore {
             let purged = memory.purged;
             memory.truncate_after(purged);
             let from = memory.end();
-            self.request(&mut memory, Change::TruncateFrom(from), Done::Nobody);
+            self.enqueue(&mut memory, LogChange::TruncateFrom(from), Completion::Ignore);
             memory.purge(covered);
-            self.request_and_wait(&mut memory, Change::PurgeThrough(covered))
+            self.enqueue_with_waiter(&mut memory, LogChange::PurgeThrough(covered))
         };
-        wait.await.unwrap_or_else(|_| Err(closed()))
+        wait.await.unwrap_or_else(|_| Err(closed_error()))
     }
 
     /// Makes a new identity durable.
-    pub(crate) async fn save_identity(&self, identity: Identity) -> io::Result<()> {
+    pub(crate) async fn save_identity(&self, identity: LogIdentity) -> io::Result<()> {
         let wait = {
             let mut memory = self.memory();
             memory.identity = Some(identity.clone());
-            self.request_and_wait(&mut memory, Change::Identity(identity))
+            self.enqueue_with_waiter(&mut memory, LogChange::Identity(identity))
         };
-        wait.await.unwrap_or_else(|_| Err(closed()))
+        wait.await.unwrap_or_else(|_| Err(closed_error()))
     }
 
     /// Returns the size of the log files in bytes.
@@ -137,39 +142,49 @@ impl LogStore {
     }
 
     /// Returns the commit latency tracker, if the backend has one.
-    pub(crate) fn pace(&self) -> Option<&Pace> {
-        self.disk.pace()
+    pub(crate) fn latency(&self) -> Option<&LatencyTracker> {
+        self.disk.latency()
     }
 
     /// Flushes pending changes and releases the files.
     pub(crate) async fn close(&self) {
-        let (answer, wait) = oneshot::channel();
-        if self.jobs.send(Job::Close(answer)) {
+        let (sender, wait) = oneshot::channel();
+        if self.jobs.send(WriterJob::Close(sender)) {
             // An error means that the writer has already stopped.
             drop(wait.await);
         }
     }
 
-    fn memory(&self) -> MutexGuard<'_, Memory> {
+    fn memory(&self) -> MutexGuard<'_, LogMemory> {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Queues a change. The caller holds the memory lock, so that the queue has the same order as the in-memory
     /// changes.
-    fn request(&self, memory: &mut Memory, change: Change, done: Done) {
+    fn enqueue(&self, memory: &mut LogMemory, change: LogChange, completion: Completion) {
         let serial = memory.next_serial();
-        self.request_as(memory, serial, change, done);
+        self.enqueue_with_serial(memory, serial, change, completion);
     }
 
-    fn request_as(&self, memory: &Memory, serial: u64, change: Change, done: Done) {
-        let request = Request { serial, change, last: memory.last, done };
+    fn enqueue_with_serial(
+        &self,
+        memory: &LogMemory,
+        serial: u64,
+        change: LogChange,
+        completion: Completion,
+    ) {
+        let request = WriteRequest { serial, change, last: memory.last, completion };
         // If the writer has stopped, the request is dropped, and its waiter sees that the log is closed.
-        let _: bool = self.jobs.send(Job::Write(request));
+        let _: bool = self.jobs.send(WriterJob::Write(request));
     }
 
-    fn request_and_wait(&self, memory: &mut Memory, change: Change) -> oneshot::Receiver<io::Result<()>> {
+    fn enqueue_with_waiter(
+        &self,
+        memory: &mut LogMemory,
+        change: LogChange,
+    ) -> oneshot::Receiver<io::Result<()>> {
         let (sender, receiver) = oneshot::channel();
-        self.request(memory, change, Done::Waiter(sender));
+        self.enqueue(memory, change, Completion::Waiter(sender));
         receiver
     }
 
@@ -189,19 +204,19 @@ impl LogStore {
             };
             let wanted = range.start..range.end.min(first_cached);
             let disk = Arc::clone(&self.disk);
-            let asked = wanted.clone();
-            let read = crate::blocking::run(move || disk.read(asked, max_bytes)).await;
-            let found = read.unwrap_or_else(|e| Err(io::Error::other(e.to_string())));
+            let disk_range = wanted.clone();
+            let read = crate::blocking::run(move || disk.read(disk_range, max_bytes)).await;
+            let result = read.unwrap_or_else(|e| Err(io::Error::other(e.to_string())));
             let memory = self.memory();
             if memory.truncations != truncations || memory.start() > range.start {
                 // The log changed during the read, so the result may be inconsistent.
                 continue;
             }
-            let found = found.and_then(|entries| without_gap(entries, wanted.start));
-            if let Err(e) = &found {
+            let result = result.and_then(|entries| ensure_contiguous(entries, wanted.start));
+            if let Err(e) = &result {
                 self.fatal.report(format!("the log could not be read: {e}"));
             }
-            return found;
+            return result;
         }
     }
 
@@ -210,7 +225,7 @@ impl LogStore {
         let mut out = Vec::new();
         let mut next = range.start;
         while next < range.end {
-            let mut more = self.read(next..range.end, READ_BYTES).await?;
+            let mut more = self.read(next..range.end, MAX_READ_BYTES).await?;
             let Some(last) = more.last() else { break };
             next = last.log_id.index + 1;
             out.append(&mut more);
@@ -219,10 +234,10 @@ impl LogStore {
     }
 }
 
-fn without_gap(entries: Vec<RaftEntry>, start: u64) -> io::Result<Vec<RaftEntry>> {
+fn ensure_contiguous(entries: Vec<RaftEntry>, start: u64) -> io::Result<Vec<RaftEntry>> {
     let indexes = entries.iter().map(|entry| entry.log_id.index);
     let gap =
-        (start..).zip(indexes).find(|(expected, found)| expected != found).map(|(expected, _)| expected);
+        (start..).zip(indexes).find(|(expected, actual)| expected != actual).map(|(expected, _)| expected);
     match gap.or(entries.is_empty().then_some(start)) {
         None => Ok(entries),
         Some(missing) => {
@@ -231,7 +246,7 @@ fn without_gap(entries: Vec<RaftEntry>, start: u64) -> io::Result<Vec<RaftEntry>
     }
 }
 
-fn closed() -> io::Error {
+fn closed_error() -> io::Error {
     io::Error::other("the log is closed")
 }
 
@@ -262,7 +277,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<RaftEntry>, io::Error> {
-        self.read(start..end, READ_BYTES).await
+        self.read(start..end, MAX_READ_BYTES).await
     }
 
     async fn entries_stream<RB>(
@@ -273,14 +288,14 @@ impl RaftLogReader<TypeConfig> for LogStore {
         RB: RangeBounds<u64> + Clone + Debug + Send,
     {
         // Read in chunks, so that applying a long log does not hold all of it in memory.
-        let pieces = stream::try_unfold((self.clone(), to_range(&range)), |(log, range)| async move {
-            let piece = log.read(range.clone(), READ_BYTES).await?;
-            let Some(last) = piece.last() else { return Ok::<_, io::Error>(None) };
+        let chunks = stream::try_unfold((self.clone(), to_range(&range)), |(log, range)| async move {
+            let chunk = log.read(range.clone(), MAX_READ_BYTES).await?;
+            let Some(last) = chunk.last() else { return Ok::<_, io::Error>(None) };
             let rest = last.log_id.index + 1..range.end;
-            Ok(Some((piece, (log, rest))))
+            Ok(Some((chunk, (log, rest))))
         });
-        pieces.flat_map(|piece| {
-            stream::iter(match piece {
+        chunks.flat_map(|chunk| {
+            stream::iter(match chunk {
                 Ok(entries) => entries.into_iter().map(Ok).collect::<Vec<_>>(),
                 Err(e) => vec![Err(e)],
             })
@@ -310,9 +325,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             if mutants::on(Mutant::VoteInMemory) {
                 return Ok(());
             }
-            self.request_and_wait(&mut memory, Change::Vote((*vote).into()))
+            self.enqueue_with_waiter(&mut memory, LogChange::Vote((*vote).into()))
         };
-        wait.await.unwrap_or_else(|_| Err(closed()))
+        wait.await.unwrap_or_else(|_| Err(closed_error()))
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
@@ -334,7 +349,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut memory = self.memory();
         let serial = memory.next_serial();
         memory.append(&entries, serial);
-        self.request_as(&memory, serial, Change::Append(entries), Done::Raft(callback));
+        self.enqueue_with_serial(&memory, serial, LogChange::Append(entries), Completion::Raft(callback));
         Ok(())
     }
 
@@ -345,7 +360,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if mutants::on(Mutant::ForgetTruncate) {
             return Ok(());
         }
-        self.request(&mut memory, Change::TruncateFrom(from), Done::Nobody);
+        self.enqueue(&mut memory, LogChange::TruncateFrom(from), Completion::Ignore);
         Ok(())
     }
 
@@ -355,7 +370,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             return Ok(());
         }
         memory.purge(log_id.into());
-        self.request(&mut memory, Change::PurgeThrough(log_id.into()), Done::Nobody);
+        self.enqueue(&mut memory, LogChange::PurgeThrough(log_id.into()), Completion::Ignore);
         Ok(())
     }
 }

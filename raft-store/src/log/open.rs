@@ -7,42 +7,53 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::disk::{Change, Commit, Identity, LogDisk, Recovered, Tail};
-use super::faults::Faults;
-use super::guard::{Guard, GuardError};
+use super::disk::{Commit, LogChange, LogDisk, LogIdentity, LogTail, RecoveredLog};
+use super::faults::FaultInjector;
+use super::guard::{GuardError, GuardFile};
 use super::redb_disk::{RedbDisk, RedbOpenError};
 use super::{CACHE_BYTES, LogStore};
-use crate::codec::FORMAT;
+use crate::codec::FORMAT_VERSION;
 use crate::config::NodeId;
 use crate::error::OpenError;
-use crate::fatal::Fatal;
+use crate::fatal::FatalReporter;
 
 /// File name of the database in the data directory.
 pub(super) const LOG_FILE: &str = "log.redb";
 /// Temporary name of the database while it is created.
-const DRAFT_FILE: &str = "log.redb.new";
+const TEMP_FILE: &str = "log.redb.new";
 /// File name of the guard file.
 pub(super) const GUARD_FILE: &str = "log.guard";
 
 /// Opens or creates the log in `dir`.
-pub(crate) fn open(dir: &Path, node_id: NodeId, faults: Faults, fatal: Fatal) -> Result<LogStore, OpenError> {
-    open_of(dir, Some(node_id), faults, fatal)
+pub(crate) fn open(
+    dir: &Path,
+    node_id: NodeId,
+    faults: FaultInjector,
+    fatal: FatalReporter,
+) -> Result<LogStore, OpenError> {
+    open_for_node(dir, Some(node_id), faults, fatal)
 }
 
 /// Opens the existing log in `dir`, whichever replica it belongs to.
-pub(crate) fn open_existing(dir: &Path, fatal: Fatal) -> Result<LogStore, OpenError> {
-    open_of(dir, None, Faults::default(), fatal)
+pub(crate) fn open_existing(dir: &Path, fatal: FatalReporter) -> Result<LogStore, OpenError> {
+    open_for_node(dir, None, FaultInjector::default(), fatal)
 }
 
-fn open_of(dir: &Path, node_id: Option<NodeId>, faults: Faults, fatal: Fatal) -> Result<LogStore, OpenError> {
+fn open_for_node(
+    dir: &Path,
+    node_id: Option<NodeId>,
+    faults: FaultInjector,
+    fatal: FatalReporter,
+) -> Result<LogStore, OpenError> {
     let file = dir.join(LOG_FILE);
     let guard_file = dir.join(GUARD_FILE);
-    let guard = Guard::read(&guard_file).map_err(|e| match e {
-        GuardError::Newer(version) => {
-            let reason = format!("it has format version {version}, but this build reads up to {FORMAT}");
+    let guard = GuardFile::read(&guard_file).map_err(|e| match e {
+        GuardError::NewerFormat(version) => {
+            let reason =
+                format!("it has format version {version}, but this build reads up to {FORMAT_VERSION}");
             OpenError::Foreign { file: guard_file.clone(), reason }
         }
-        GuardError::Damaged(damage) => damaged(&guard_file, damage.0),
+        GuardError::Corrupt(corruption) => corrupt_error(&guard_file, corruption.0),
         GuardError::Io(e) => io_error(&guard_file, e),
     })?;
     let present = std::fs::metadata(&file).is_ok_and(|meta| meta.len() > 0);
@@ -52,21 +63,21 @@ fn open_of(dir: &Path, node_id: Option<NodeId>, faults: Faults, fatal: Fatal) ->
             Some(guard) => format!("although {} commits were acknowledged", guard.serial),
             None => "although its guard file exists".to_owned(),
         };
-        return Err(damaged(&file, format!("it is missing or empty, {text}")));
+        return Err(corrupt_error(&file, format!("it is missing or empty, {text}")));
     }
     if !present && node_id.is_none() {
         return Err(OpenError::Foreign { file, reason: "there is no log".to_owned() });
     }
     if let (false, Some(node_id)) = (present, node_id) {
-        make(dir, &file, node_id)?;
+        create_log_file(dir, &file, node_id)?;
     }
     let disk = open_disk(dir, &file)?;
-    let mut found = disk.recover(CACHE_BYTES).map_err(|damage| damaged(&file, damage.0))?;
-    check_guard(&found, guard).map_err(|text| {
+    let mut recovered = disk.recover(CACHE_BYTES).map_err(|corruption| corrupt_error(&file, corruption.0))?;
+    check_guard(&recovered, guard).map_err(|text| {
         let culprit = if guard.is_some() { &file } else { &guard_file };
-        damaged(culprit, text)
+        corrupt_error(culprit, text)
     })?;
-    let owner = found.identity.as_ref().map(|identity| identity.node_id);
+    let owner = recovered.identity.as_ref().map(|identity| identity.node_id);
     match (owner, node_id) {
         (Some(owner), Some(node_id)) if owner != node_id => {
             let reason = format!("it belongs to replica {owner}, not to {node_id}");
@@ -78,72 +89,72 @@ fn open_of(dir: &Path, node_id: Option<NodeId>, faults: Faults, fatal: Fatal) ->
             return Err(OpenError::Foreign { file, reason });
         }
         (None, Some(node_id)) => {
-            found = create(&disk, node_id).map_err(|e| io_error(&file, e))?;
+            recovered = write_first_commit(&disk, node_id).map_err(|e| io_error(&file, e))?;
             File::open(dir).and_then(|d| d.sync_all()).map_err(|e| io_error(dir, e))?;
         }
     }
-    let guard = Guard::open(&guard_file, found.tail).map_err(|e| io_error(&guard_file, e))?;
+    let guard = GuardFile::open(&guard_file, recovered.tail).map_err(|e| io_error(&guard_file, e))?;
     let disk = Arc::new(disk.with_guard(guard).with_faults(faults));
     let name = format!("log-{}", node_id.or(owner).unwrap_or_default());
-    LogStore::start(disk, found, name, fatal).map_err(|e| io_error(&file, e))
+    LogStore::start(disk, recovered, name, fatal).map_err(|e| io_error(&file, e))
 }
 
 fn open_disk(dir: &Path, file: &Path) -> Result<RedbDisk, OpenError> {
     RedbDisk::open(file).map_err(|e| match e {
         RedbOpenError::InUse => OpenError::InUse { dir: dir.to_owned() },
-        RedbOpenError::Damaged(damage) => damaged(file, damage.0),
+        RedbOpenError::Corrupt(corruption) => corrupt_error(file, corruption.0),
         RedbOpenError::Io(e) => io_error(file, e),
     })
 }
 
 /// Creates a log under a temporary name and renames it when complete. A file left half-initialized by a crash would
 /// otherwise be rejected on every start.
-fn make(dir: &Path, file: &Path, node_id: NodeId) -> Result<(), OpenError> {
-    let draft = dir.join(DRAFT_FILE);
-    if let Err(RedbOpenError::InUse) = RedbDisk::open(&draft) {
+fn create_log_file(dir: &Path, file: &Path, node_id: NodeId) -> Result<(), OpenError> {
+    let temp_path = dir.join(TEMP_FILE);
+    if let Err(RedbOpenError::InUse) = RedbDisk::open(&temp_path) {
         return Err(OpenError::InUse { dir: dir.to_owned() });
     }
-    let error = |e| io_error(&draft, e);
-    std::fs::remove_file(&draft).map_err(error)?;
-    let disk = open_disk(dir, &draft)?;
-    create(&disk, node_id).map_err(error)?;
+    let error = |e| io_error(&temp_path, e);
+    std::fs::remove_file(&temp_path).map_err(error)?;
+    let disk = open_disk(dir, &temp_path)?;
+    write_first_commit(&disk, node_id).map_err(error)?;
     disk.close();
-    std::fs::rename(&draft, file).map_err(error)?;
+    std::fs::rename(&temp_path, file).map_err(error)?;
     File::open(dir).and_then(|d| d.sync_all()).map_err(|e| io_error(dir, e))
 }
 
 /// Writes the first commit, which records the node ID.
-fn create(disk: &RedbDisk, node_id: NodeId) -> io::Result<Recovered> {
-    let identity = Identity { node_id, cluster_id: None, created_here: false };
-    let tail = Tail { serial: 1, last: None };
-    disk.commit(&Commit { changes: vec![Change::Identity(identity.clone())], tail })?;
-    Ok(Recovered { identity: Some(identity), tail, ..Recovered::default() })
+fn write_first_commit(disk: &RedbDisk, node_id: NodeId) -> io::Result<RecoveredLog> {
+    let identity = LogIdentity { node_id, cluster_id: None, created_here: false };
+    let tail = LogTail { serial: 1, last: None };
+    disk.commit(&Commit { changes: vec![LogChange::Identity(identity.clone())], tail })?;
+    Ok(RecoveredLog { identity: Some(identity), tail, ..RecoveredLog::default() })
 }
 
-pub(super) fn check_guard(found: &Recovered, guard: Option<Tail>) -> Result<(), String> {
+pub(super) fn check_guard(recovered: &RecoveredLog, guard: Option<LogTail>) -> Result<(), String> {
     let Some(guard) = guard else {
         // The guard is created right after the first commit.
-        if found.tail.serial > 1 {
+        if recovered.tail.serial > 1 {
             return Err(format!(
                 "it is missing or empty, although the log has {} commits",
-                found.tail.serial
+                recovered.tail.serial
             ));
         }
         return Ok(());
     };
-    if found.tail.serial < guard.serial {
+    if recovered.tail.serial < guard.serial {
         return Err(format!(
             "it ends with commit {}, but commit {} was acknowledged: entries are missing",
-            found.tail.serial, guard.serial
+            recovered.tail.serial, guard.serial
         ));
     }
-    if found.tail.serial == guard.serial && found.tail.last != guard.last {
+    if recovered.tail.serial == guard.serial && recovered.tail.last != guard.last {
         return Err(format!("commit {} is not the one that was acknowledged", guard.serial));
     }
     Ok(())
 }
 
-fn damaged(file: &Path, reason: String) -> OpenError {
+fn corrupt_error(file: &Path, reason: String) -> OpenError {
     OpenError::Damaged { file: file.to_owned(), reason }
 }
 

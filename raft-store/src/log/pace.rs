@@ -9,42 +9,42 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Number of seconds of history.
-const SECONDS: u64 = 60;
+const HISTORY_SECONDS: u64 = 60;
 /// Window of the reported percentiles, in seconds.
-const SHOWN: u64 = 10;
+const SUMMARY_WINDOW_SECONDS: u64 = 10;
 /// Samples kept per second. Further samples overwrite older ones.
-const SAMPLES: usize = 1024;
+const MAX_SAMPLES_PER_SECOND: usize = 1024;
 
 /// Commit latency tracker.
 #[derive(Debug)]
-pub(crate) struct Pace {
-    begun: Instant,
-    times: Mutex<Times>,
+pub(crate) struct LatencyTracker {
+    created_at: Instant,
+    history: Mutex<LatencyHistory>,
 }
 
 #[derive(Debug, Default)]
-struct Times {
-    seconds: VecDeque<Second>,
+struct LatencyHistory {
+    seconds: VecDeque<SecondBucket>,
     count: u64,
-    running: Option<Instant>,
+    running_since: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct Second {
+struct SecondBucket {
     number: u64,
     count: usize,
     micros: Vec<u32>,
 }
 
 /// Timer of a commit in progress. Records the latency when dropped.
-pub(crate) struct Running<'p> {
-    pace: &'p Pace,
-    began: Instant,
+pub(crate) struct CommitTimer<'p> {
+    tracker: &'p LatencyTracker,
+    started_at: Instant,
 }
 
 /// Latency summary for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Shown {
+pub(crate) struct LatencySummary {
     /// Commits so far.
     pub(crate) count: u64,
     /// Median over the last ten seconds; `None` if there was no commit.
@@ -52,113 +52,114 @@ pub(crate) struct Shown {
     pub(crate) p99: Option<Duration>,
 }
 
-impl Pace {
-    pub(crate) fn new() -> Pace {
-        Pace { begun: Instant::now(), times: Mutex::default() }
+impl LatencyTracker {
+    pub(crate) fn new() -> LatencyTracker {
+        LatencyTracker { created_at: Instant::now(), history: Mutex::default() }
     }
 
-    pub(crate) fn begin(&self) -> Running<'_> {
-        let began = Instant::now();
-        self.times().running = Some(began);
-        Running { pace: self, began }
+    pub(crate) fn start_timer(&self) -> CommitTimer<'_> {
+        let started_at = Instant::now();
+        self.history().running_since = Some(started_at);
+        CommitTimer { tracker: self, started_at }
     }
 
-    pub(crate) fn shown(&self) -> Shown {
+    pub(crate) fn summary(&self) -> LatencySummary {
         let now = self.second(Instant::now());
-        let times = self.times();
-        let mut micros: Vec<u32> = times
+        let history = self.history();
+        let mut micros: Vec<u32> = history
             .seconds
             .iter()
-            .filter(|second| second.number + SHOWN > now)
+            .filter(|second| second.number + SUMMARY_WINDOW_SECONDS > now)
             .flat_map(|second| second.micros.iter().copied())
             .collect();
         micros.sort_unstable();
-        let at = |part| percentile(&micros, part).map(|micros| Duration::from_micros(micros.into()));
-        Shown { count: times.count, p50: at(50), p99: at(99) }
+        let at = |percent| percentile(&micros, percent).map(|micros| Duration::from_micros(micros.into()));
+        LatencySummary { count: history.count, p50: at(50), p99: at(99) }
     }
 
     /// Returns whether the last `seconds` whole seconds were slow: at least half of them had a commit, and all of those
     /// were slow.
-    pub(crate) fn slow(&self, limit: Duration, seconds: u64) -> bool {
-        self.slow_at(Instant::now(), limit, seconds)
+    pub(crate) fn is_slow(&self, limit: Duration, seconds: u64) -> bool {
+        self.is_slow_at(Instant::now(), limit, seconds)
     }
 
-    fn slow_at(&self, now: Instant, limit: Duration, seconds: u64) -> bool {
-        let seconds = seconds.clamp(1, SECONDS - 1);
+    fn is_slow_at(&self, now: Instant, limit: Duration, seconds: u64) -> bool {
+        let seconds = seconds.clamp(1, HISTORY_SECONDS - 1);
         let end = self.second(now);
-        let times = self.times();
-        let running = times.running.filter(|began| now.saturating_duration_since(*began) > limit);
-        let waited_since = running.map(|began| self.second(began));
-        let mut seen = 0;
+        let history = self.history();
+        let running =
+            history.running_since.filter(|started_at| now.saturating_duration_since(*started_at) > limit);
+        let waited_since = running.map(|started_at| self.second(started_at));
+        let mut slow_seconds = 0;
         for number in end.saturating_sub(seconds)..end {
-            let told = times.seconds.iter().find(|second| second.number == number);
-            let worst = told.and_then(|second| {
+            let bucket = history.seconds.iter().find(|second| second.number == number);
+            let p99 = bucket.and_then(|second| {
                 let mut micros = second.micros.clone();
                 micros.sort_unstable();
                 percentile(&micros, 99)
             });
             let waits = waited_since.is_some_and(|since| since <= number);
-            match worst {
-                Some(worst) if !waits && Duration::from_micros(worst.into()) <= limit => return false,
-                Some(_) => seen += 1,
-                None if waits => seen += 1,
+            match p99 {
+                Some(p99) if !waits && Duration::from_micros(p99.into()) <= limit => return false,
+                Some(_) => slow_seconds += 1,
+                None if waits => slow_seconds += 1,
                 None => {}
             }
         }
-        seen * 2 >= seconds
+        slow_seconds * 2 >= seconds
     }
 
-    fn ended(&self, began: Instant, now: Instant) {
-        let micros = u32::try_from(now.saturating_duration_since(began).as_micros()).unwrap_or(u32::MAX);
-        let (first, last) = (self.second(began), self.second(now));
-        let mut times = self.times();
-        times.running = None;
-        times.count += 1;
+    fn record_commit(&self, started_at: Instant, now: Instant) {
+        let micros = u32::try_from(now.saturating_duration_since(started_at).as_micros()).unwrap_or(u32::MAX);
+        let (first, last) = (self.second(started_at), self.second(now));
+        let mut history = self.history();
+        history.running_since = None;
+        history.count += 1;
         // A commit that spans several seconds counts in each of them.
-        for number in first.max(last.saturating_sub(SECONDS))..=last {
-            times.note(number, micros);
+        for number in first.max(last.saturating_sub(HISTORY_SECONDS))..=last {
+            history.add_sample(number, micros);
         }
     }
 
     fn second(&self, at: Instant) -> u64 {
-        at.saturating_duration_since(self.begun).as_secs()
+        at.saturating_duration_since(self.created_at).as_secs()
     }
 
-    fn times(&self) -> MutexGuard<'_, Times> {
-        self.times.lock().unwrap_or_else(PoisonError::into_inner)
+    fn history(&self) -> MutexGuard<'_, LatencyHistory> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Times {
-    fn note(&mut self, number: u64, micros: u32) {
+impl LatencyHistory {
+    fn add_sample(&mut self, number: u64, micros: u32) {
         if !self.seconds.iter().any(|second| second.number == number) {
-            self.seconds.push_back(Second { number, count: 0, micros: Vec::new() });
+            self.seconds.push_back(SecondBucket { number, count: 0, micros: Vec::new() });
         }
-        while self.seconds.len() as u64 > SECONDS {
+        while self.seconds.len() as u64 > HISTORY_SECONDS {
             self.seconds.pop_front();
         }
         let Some(second) = self.seconds.iter_mut().rev().find(|second| second.number == number) else {
             return;
         };
-        if second.micros.len() < SAMPLES {
+        if second.micros.len() < MAX_SAMPLES_PER_SECOND {
             second.micros.push(micros);
         } else {
-            second.micros[second.count % SAMPLES] = micros;
+            second.micros[second.count % MAX_SAMPLES_PER_SECOND] = micros;
         }
         second.count += 1;
     }
 }
 
-impl Drop for Running<'_> {
+impl Drop for CommitTimer<'_> {
     fn drop(&mut self) {
-        self.pace.ended(self.began, Instant::now());
+        self.tracker.record_commit(self.started_at, Instant::now());
     }
 }
 
-/// Returns the `part`th percentile of sorted samples.
-fn percentile(sorted: &[u32], part: usize) -> Option<u32> {
-    let place = (sorted.len() * part).div_ceil(100).max(1);
-    sorted.get(place - 1).copied()
+/// Returns the `percent`th percentile of sorted samples.
+fn percentile(sorted: &[u32], percent: usize) -> Option<u32> {
+    let rank = (sorted.len() * percent).div_ceil(100).max(1);
+    sorted.get(rank - 1).copied()
 }
 
 #[cfg(test)]
@@ -169,16 +170,16 @@ mod tests {
 
     /// Each commit is a pair of start time and duration, in milliseconds.
     fn slow(commits: &[(u64, u64)], now: u64) -> bool {
-        let pace = Pace::new();
-        let at = |ms| pace.begun + Duration::from_millis(ms);
-        for (began, took) in commits {
-            pace.ended(at(*began), at(began + took));
+        let tracker = LatencyTracker::new();
+        let at = |ms| tracker.created_at + Duration::from_millis(ms);
+        for (started_at, duration) in commits {
+            tracker.record_commit(at(*started_at), at(started_at + duration));
         }
-        pace.slow_at(at(now), LIMIT, 10)
+        tracker.is_slow_at(at(now), LIMIT, 10)
     }
 
-    fn each_second(took: u64) -> Vec<(u64, u64)> {
-        (0..10).map(|second| (second * 1000, took)).collect()
+    fn each_second(duration: u64) -> Vec<(u64, u64)> {
+        (0..10).map(|second| (second * 1000, duration)).collect()
     }
 
     #[test]
@@ -200,37 +201,43 @@ mod tests {
     #[test]
     fn a_commit_that_takes_seconds_counts_for_each_of_them() {
         assert!(slow(&[(1000, 8000)], 10_000));
-        let pace = Pace::new();
-        pace.times().running = Some(pace.begun);
-        assert!(pace.slow_at(pace.begun + Duration::from_secs(10), LIMIT, 10), "also while in progress");
-        assert!(!pace.slow_at(pace.begun + Duration::from_secs(4), LIMIT, 10), "but not yet after four");
+        let tracker = LatencyTracker::new();
+        tracker.history().running_since = Some(tracker.created_at);
+        assert!(
+            tracker.is_slow_at(tracker.created_at + Duration::from_secs(10), LIMIT, 10),
+            "also while in progress"
+        );
+        assert!(
+            !tracker.is_slow_at(tracker.created_at + Duration::from_secs(4), LIMIT, 10),
+            "but not yet after four"
+        );
     }
 
     #[test]
     fn percentiles_cover_the_last_seconds() {
-        let pace = Pace::new();
-        assert_eq!(pace.shown(), Shown::default());
-        for took in 1..=100 {
-            pace.ended(pace.begun, pace.begun + Duration::from_micros(took));
+        let tracker = LatencyTracker::new();
+        assert_eq!(tracker.summary(), LatencySummary::default());
+        for duration in 1..=100 {
+            tracker.record_commit(tracker.created_at, tracker.created_at + Duration::from_micros(duration));
         }
-        let shown = pace.shown();
+        let summary = tracker.summary();
         let expected = (100, Some(Duration::from_micros(50)), Some(Duration::from_micros(99)));
-        assert_eq!((shown.count, shown.p50, shown.p99), expected);
+        assert_eq!((summary.count, summary.p50, summary.p99), expected);
     }
 
     #[test]
     fn the_history_is_bounded() {
-        let pace = Pace::new();
+        let tracker = LatencyTracker::new();
         for second in 0..200 {
             for _ in 0..20 {
-                let began = pace.begun + Duration::from_secs(second);
-                pace.ended(began, began);
+                let started_at = tracker.created_at + Duration::from_secs(second);
+                tracker.record_commit(started_at, started_at);
             }
         }
         for _ in 0..3000 {
-            pace.ended(pace.begun, pace.begun);
+            tracker.record_commit(tracker.created_at, tracker.created_at);
         }
-        assert!(pace.times().seconds.len() as u64 <= SECONDS);
-        assert!(pace.times().seconds.iter().all(|second| second.micros.len() <= SAMPLES));
+        assert!(tracker.history().seconds.len() as u64 <= HISTORY_SECONDS);
+        assert!(tracker.history().seconds.iter().all(|second| second.micros.len() <= MAX_SAMPLES_PER_SECOND));
     }
 }

@@ -17,10 +17,10 @@ use redb::{
     TableDefinition, TableError,
 };
 
-use super::disk::{Change, Commit, Damage, LogDisk, Recovered, Tail};
-use super::faults::Faults;
-use super::guard::Guard;
-use super::pace::Pace;
+use super::disk::{Commit, Corruption, LogChange, LogDisk, LogTail, RecoveredLog};
+use super::faults::FaultInjector;
+use super::guard::GuardFile;
+use super::pace::LatencyTracker;
 use crate::codec::{self, LogIdRecord};
 use crate::types::RaftEntry;
 
@@ -42,17 +42,17 @@ const PAGE_CACHE_BYTES: usize = 16 << 20;
 /// Log backend on a redb database.
 pub(crate) struct RedbDisk {
     database: RwLock<Option<Database>>,
-    guard: Option<Guard>,
+    guard: Option<GuardFile>,
     path: Option<PathBuf>,
-    pace: Pace,
-    faults: Faults,
+    latency: LatencyTracker,
+    faults: FaultInjector,
 }
 
 /// Error from opening the database.
 #[derive(Debug)]
 pub(crate) enum RedbOpenError {
     InUse,
-    Damaged(Damage),
+    Corrupt(Corruption),
     Io(io::Error),
 }
 
@@ -79,27 +79,33 @@ impl RedbDisk {
         let database = match opened {
             Ok(Ok(database)) => database,
             Ok(Err(DatabaseError::DatabaseAlreadyOpen)) => return Err(RedbOpenError::InUse),
-            Ok(Err(DatabaseError::Storage(redb::StorageError::Io(e)))) if !says_damage(&e) => {
+            Ok(Err(DatabaseError::Storage(redb::StorageError::Io(e)))) if !is_corruption(&e) => {
                 return Err(RedbOpenError::Io(e));
             }
-            Ok(Err(e)) => return Err(RedbOpenError::Damaged(Damage(e.to_string()))),
+            Ok(Err(e)) => return Err(RedbOpenError::Corrupt(Corruption(e.to_string()))),
             Err(panic) => {
                 let text = format!("the database panicked while opening: {}", panic_text(&*panic));
-                return Err(RedbOpenError::Damaged(Damage(text)));
+                return Err(RedbOpenError::Corrupt(Corruption(text)));
             }
         };
         let database = RwLock::new(Some(database));
-        Ok(RedbDisk { database, guard: None, path: None, pace: Pace::new(), faults: Faults::default() })
+        Ok(RedbDisk {
+            database,
+            guard: None,
+            path: None,
+            latency: LatencyTracker::new(),
+            faults: FaultInjector::default(),
+        })
     }
 
     /// Records every later commit in the guard file as well.
-    pub(crate) fn with_guard(mut self, guard: Guard) -> RedbDisk {
+    pub(crate) fn with_guard(mut self, guard: GuardFile) -> RedbDisk {
         self.guard = Some(guard);
         self
     }
 
     /// Enables fault injection, for tests.
-    pub(crate) fn with_faults(mut self, faults: Faults) -> RedbDisk {
+    pub(crate) fn with_faults(mut self, faults: FaultInjector) -> RedbDisk {
         self.faults = faults;
         self
     }
@@ -136,14 +142,14 @@ impl RedbDisk {
             let Some(table) = if_exists(txn.open_table(ENTRIES))? else { return Ok(scan) };
             for item in table.iter()? {
                 let (key, value) = item?;
-                if let Err(text) = scan.take(key.value(), value.value(), recent_bytes) {
-                    scan.damage = Some(text);
+                if let Err(text) = scan.add_entry(key.value(), value.value(), recent_bytes) {
+                    scan.corruption = Some(text);
                     return Ok(scan);
                 }
             }
             let (counted, stored) = (scan.count, table.len()?);
             if counted != stored {
-                scan.damage = Some(format!("{counted} entries are readable but {stored} are stored"));
+                scan.corruption = Some(format!("{counted} entries are readable but {stored} are stored"));
             }
             Ok(scan)
         })
@@ -156,11 +162,11 @@ struct Scan {
     count: u64,
     recent: std::collections::VecDeque<RaftEntry>,
     weight: usize,
-    damage: Option<String>,
+    corruption: Option<String>,
 }
 
 impl Scan {
-    fn take(&mut self, index: u64, bytes: &[u8], recent_bytes: usize) -> Result<(), String> {
+    fn add_entry(&mut self, index: u64, bytes: &[u8], recent_bytes: usize) -> Result<(), String> {
         let entry = codec::decode_entry(index, bytes).map_err(|e| format!("entry {index}: {e}"))?;
         let id = LogIdRecord::from(entry.log_id);
         if let Some(last) = self.last {
@@ -187,40 +193,40 @@ impl Scan {
 }
 
 impl LogDisk for RedbDisk {
-    fn recover(&self, recent_bytes: usize) -> Result<Recovered, Damage> {
-        let unreadable = |e: io::Error| Damage(format!("unreadable: {e}"));
-        let mut found = Recovered::default();
+    fn recover(&self, recent_bytes: usize) -> Result<RecoveredLog, Corruption> {
+        let unreadable = |e: io::Error| Corruption(format!("unreadable: {e}"));
+        let mut recovered = RecoveredLog::default();
         for (key, bytes) in self.read_meta().map_err(unreadable)? {
-            let body = codec::unseal(key, &bytes).map_err(|e| Damage(format!("record {key}: {e}")))?;
+            let body = codec::unseal(key, &bytes).map_err(|e| Corruption(format!("record {key}: {e}")))?;
             let parsed = match key {
-                key::TAIL => codec::from_bytes(body).map(|v| found.tail = v),
-                key::IDENTITY => codec::from_bytes(body).map(|v| found.identity = Some(v)),
-                key::VOTE => codec::from_bytes(body).map(|v| found.vote = Some(v)),
-                key::COMMITTED => codec::from_bytes(body).map(|v| found.committed = Some(v)),
-                key::PURGED => codec::from_bytes(body).map(|v| found.purged = Some(v)),
-                other => return Err(Damage(format!("unknown record {other}"))),
+                key::TAIL => codec::from_bytes(body).map(|v| recovered.tail = v),
+                key::IDENTITY => codec::from_bytes(body).map(|v| recovered.identity = Some(v)),
+                key::VOTE => codec::from_bytes(body).map(|v| recovered.vote = Some(v)),
+                key::COMMITTED => codec::from_bytes(body).map(|v| recovered.committed = Some(v)),
+                key::PURGED => codec::from_bytes(body).map(|v| recovered.purged = Some(v)),
+                other => return Err(Corruption(format!("unknown record {other}"))),
             };
-            parsed.map_err(|e| Damage(format!("record {key}: {e}")))?;
+            parsed.map_err(|e| Corruption(format!("record {key}: {e}")))?;
         }
-        let scan = self.scan(found.purged, recent_bytes).map_err(unreadable)?;
-        if let Some(text) = scan.damage {
-            return Err(Damage(text));
+        let scan = self.scan(recovered.purged, recent_bytes).map_err(unreadable)?;
+        if let Some(text) = scan.corruption {
+            return Err(Corruption(text));
         }
-        if scan.last != found.tail.last {
+        if scan.last != recovered.tail.last {
             let name =
                 |id: Option<LogIdRecord>| id.map_or("nothing".to_owned(), |id| format!("entry {}", id.index));
-            return Err(Damage(format!(
+            return Err(Corruption(format!(
                 "it ends with {} but should end with {}",
                 name(scan.last),
-                name(found.tail.last)
+                name(recovered.tail.last)
             )));
         }
-        found.recent = scan.recent.into();
-        Ok(found)
+        recovered.recent = scan.recent.into();
+        Ok(recovered)
     }
 
     fn commit(&self, commit: &Commit) -> io::Result<()> {
-        let _running = self.pace.begin();
+        let _timer = self.latency.start_timer();
         self.faults.before_sync()?;
         self.run(|db| {
             let txn = db.begin_write()?;
@@ -233,23 +239,23 @@ impl LogDisk for RedbDisk {
                 };
                 for change in &commit.changes {
                     match change {
-                        Change::Append(list) => {
+                        LogChange::Append(list) => {
                             for entry in list {
                                 let bytes = codec::encode_entry(entry);
                                 entries.insert(entry.log_id.index, bytes.as_slice())?;
                             }
                         }
-                        Change::TruncateFrom(index) => entries.retain_in(*index.., |_, _| false)?,
-                        Change::PurgeThrough(id) => {
+                        LogChange::TruncateFrom(index) => entries.retain_in(*index.., |_, _| false)?,
+                        LogChange::PurgeThrough(id) => {
                             entries.retain_in(..=id.index, |_, _| false)?;
                             put(key::PURGED, codec::to_bytes(id))?;
                         }
-                        Change::Vote(vote) => put(key::VOTE, codec::to_bytes(vote))?,
-                        Change::Committed(id) => put(key::COMMITTED, codec::to_bytes(id))?,
-                        Change::Identity(identity) => put(key::IDENTITY, codec::to_bytes(identity))?,
+                        LogChange::Vote(vote) => put(key::VOTE, codec::to_bytes(vote))?,
+                        LogChange::Committed(id) => put(key::COMMITTED, codec::to_bytes(id))?,
+                        LogChange::Identity(identity) => put(key::IDENTITY, codec::to_bytes(identity))?,
                     }
                 }
-                put(key::TAIL, codec::to_bytes::<Tail>(&commit.tail))?;
+                put(key::TAIL, codec::to_bytes::<LogTail>(&commit.tail))?;
             }
             txn.commit()?;
             Ok(())
@@ -286,8 +292,8 @@ impl LogDisk for RedbDisk {
         self.path.as_ref().and_then(|path| std::fs::metadata(path).ok()).map_or(0, |meta| meta.len())
     }
 
-    fn pace(&self) -> Option<&Pace> {
-        Some(&self.pace)
+    fn latency(&self) -> Option<&LatencyTracker> {
+        Some(&self.latency)
     }
 
     fn close(&self) {
@@ -305,7 +311,7 @@ fn if_exists<T>(opened: Result<T, TableError>) -> Result<Option<T>, redb::Error>
     }
 }
 
-fn says_damage(e: &io::Error) -> bool {
+fn is_corruption(e: &io::Error) -> bool {
     matches!(
         e.kind(),
         io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidInput

@@ -9,85 +9,85 @@ use std::time::Duration;
 
 use tokio::sync::mpsc::UnboundedReceiver;
 
-pub(crate) use super::disk::{Change, Commit, Damage, Identity, LogDisk, Recovered, Tail};
-use super::memory::Memory;
-use super::writer::{Job, Writer};
-use super::{Jobs, LogStore};
-use crate::fatal::Fatal;
+pub(crate) use super::disk::{Commit, Corruption, LogChange, LogDisk, LogIdentity, LogTail, RecoveredLog};
+use super::memory::LogMemory;
+use super::writer::{LogWriter, WriterJob};
+use super::{JobSender, LogStore};
+use crate::fatal::FatalReporter;
 use crate::mutants::{self, Mutant};
 
 /// Same as in `writer.rs`.
-const IDLE: Duration = Duration::from_secs(1);
+const IDLE_FLUSH_DELAY: Duration = Duration::from_secs(1);
 const MAX_CHANGES: usize = 4096;
 
 /// A log backend with simulated sync latency.
 pub(crate) trait SimulatedDisk: LogDisk {
     /// Returns the latency of the next sync.
-    fn delay(&self) -> Duration;
+    fn sync_delay(&self) -> Duration;
 
     /// Makes all commits so far durable.
-    fn settle(&self);
+    fn sync(&self);
 }
 
 /// Writes the first commit of a new log.
-pub(crate) fn create(disk: &dyn SimulatedDisk, node_id: u64) -> io::Result<Recovered> {
-    let identity = Identity { node_id, cluster_id: None, created_here: false };
-    let tail = Tail { serial: 1, last: None };
-    disk.commit(&Commit { changes: vec![Change::Identity(identity.clone())], tail })?;
-    disk.settle();
-    Ok(Recovered { identity: Some(identity), tail, ..Recovered::default() })
+pub(crate) fn write_first_commit(disk: &dyn SimulatedDisk, node_id: u64) -> io::Result<RecoveredLog> {
+    let identity = LogIdentity { node_id, cluster_id: None, created_here: false };
+    let tail = LogTail { serial: 1, last: None };
+    disk.commit(&Commit { changes: vec![LogChange::Identity(identity.clone())], tail })?;
+    disk.sync();
+    Ok(RecoveredLog { identity: Some(identity), tail, ..RecoveredLog::default() })
 }
 
 /// Starts the writer for a recovered disk on the caller's runtime.
 pub(crate) fn start(
     disk: Arc<dyn SimulatedDisk>,
-    found: Recovered,
+    recovered: RecoveredLog,
     cache_bytes: usize,
-    fatal: Fatal,
+    fatal: FatalReporter,
 ) -> LogStore {
-    let tail = found.tail;
-    let memory = Arc::new(Mutex::new(Memory::new(found, cache_bytes)));
+    let tail = recovered.tail;
+    let memory = Arc::new(Mutex::new(LogMemory::new(recovered, cache_bytes)));
     let (jobs, queue) = tokio::sync::mpsc::unbounded_channel();
-    let plain: Arc<dyn LogDisk> = Arc::<dyn SimulatedDisk>::clone(&disk);
-    let writer = Writer::new(Arc::clone(&plain), Arc::clone(&memory), tail, fatal.clone());
+    let log_disk: Arc<dyn LogDisk> = Arc::<dyn SimulatedDisk>::clone(&disk);
+    let writer = LogWriter::new(Arc::clone(&log_disk), Arc::clone(&memory), tail, fatal.clone());
     let running = tokio::runtime::Handle::current().spawn(run(writer, disk, queue));
     // The task stops with the store or the runtime.
     drop(running);
-    LogStore { memory, disk: plain, jobs: Jobs::Task(jobs), fatal }
+    LogStore { memory, disk: log_disk, jobs: JobSender::Task(jobs), fatal }
 }
 
-async fn run(mut writer: Writer, disk: Arc<dyn SimulatedDisk>, mut jobs: UnboundedReceiver<Job>) {
+async fn run(mut writer: LogWriter, disk: Arc<dyn SimulatedDisk>, mut jobs: UnboundedReceiver<WriterJob>) {
     loop {
         let mut batch = Vec::new();
         let mut close = None;
-        match tokio::time::timeout(IDLE, jobs.recv()).await {
-            Ok(Some(Job::Write(request))) => batch.push(request),
-            Ok(Some(Job::Close(answer))) => close = Some(answer),
+        match tokio::time::timeout(IDLE_FLUSH_DELAY, jobs.recv()).await {
+            Ok(Some(WriterJob::Write(request))) => batch.push(request),
+            Ok(Some(WriterJob::Close(reply))) => close = Some(reply),
             Ok(None) => return,
             Err(_) => {}
         }
         while close.is_none() && !batch.is_empty() && batch.len() < MAX_CHANGES {
             match jobs.try_recv() {
-                Ok(Job::Write(request)) => batch.push(request),
-                Ok(Job::Close(answer)) => close = Some(answer),
+                Ok(WriterJob::Write(request)) => batch.push(request),
+                Ok(WriterJob::Close(reply)) => close = Some(reply),
                 Err(_) => break,
             }
         }
-        if let Some(done) = writer.begin(batch) {
+        if let Some(committed) = writer.commit_batch(batch) {
             if mutants::on(Mutant::TellBeforeSync) {
-                writer.tell(done);
-                tokio::time::sleep(disk.delay()).await;
-                disk.settle();
+                writer.acknowledge(committed);
+                tokio::time::sleep(disk.sync_delay()).await;
+                disk.sync();
             } else {
-                tokio::time::sleep(disk.delay()).await;
-                disk.settle();
-                writer.tell(done);
+                tokio::time::sleep(disk.sync_delay()).await;
+                disk.sync();
+                writer.acknowledge(committed);
             }
         }
-        if let Some(answer) = close {
+        if let Some(reply) = close {
             disk.close();
             // The caller may have stopped waiting.
-            let _ = answer.send(());
+            let _ = reply.send(());
             return;
         }
     }

@@ -9,19 +9,19 @@ use openraft::storage::RaftLogStorageExt;
 use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
 
-use super::faults::Faults;
+use super::faults::FaultInjector;
 use super::open::{GUARD_FILE, LOG_FILE};
 use super::*;
-use crate::cluster::Cluster;
+use crate::cluster::ClusterIdentity;
 use crate::error::OpenError;
-use crate::meter::Meter;
-use crate::snapshot::Snapshots;
-use crate::state::Replica;
-use crate::testing::List;
+use crate::meter::SnapshotTrigger;
+use crate::snapshot::SnapshotStore;
+use crate::state::StateMachineAdapter;
+use crate::testing::ListMachine;
 use crate::types::{Command, LeaderId, log_id};
 
 fn open_at(dir: &Path) -> Result<LogStore, OpenError> {
-    open(dir, 1, Faults::default(), Fatal::new())
+    open(dir, 1, FaultInjector::default(), FatalReporter::new())
 }
 
 fn entry(term: u64, index: u64) -> RaftEntry {
@@ -36,30 +36,30 @@ fn vote(term: u64) -> Vote {
     Vote { leader_id: LeaderId { term, node_id: 1 }, committed: false }
 }
 
-async fn all(log: &mut LogStore) -> Vec<RaftEntry> {
+async fn read_all(log: &mut LogStore) -> Vec<RaftEntry> {
     log.try_get_log_entries(..).await.unwrap()
 }
 
 struct OnDisk;
 
-impl StoreBuilder<TypeConfig, LogStore, Replica, TempDir> for OnDisk {
-    async fn build(&self) -> Result<(TempDir, LogStore, Replica), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, LogStore, StateMachineAdapter, TempDir> for OnDisk {
+    async fn build(&self) -> Result<(TempDir, LogStore, StateMachineAdapter), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let log = open_at(dir.path()).unwrap();
-        let snapshots = Snapshots::open(&dir.path().join("snapshots")).unwrap();
-        let cluster = Cluster::new(1, None, log.clone());
-        let meter = Arc::new(Meter::new(u64::MAX, u64::MAX));
-        let replica = Replica::open(
-            Box::new(List::default()),
+        let snapshots = SnapshotStore::open(&dir.path().join("snapshots")).unwrap();
+        let cluster = ClusterIdentity::new(1, None, log.clone());
+        let snapshot_trigger = Arc::new(SnapshotTrigger::new(u64::MAX, u64::MAX));
+        let adapter = StateMachineAdapter::open(
+            Box::new(ListMachine::default()),
             snapshots,
             cluster,
-            crate::roster::Roster::new(1, crate::seat::Incarnation::draw(), Fatal::new()),
-            meter,
-            Fatal::new(),
+            crate::roster::MembershipView::new(1, crate::seat::Incarnation::generate(), FatalReporter::new()),
+            snapshot_trigger,
+            FatalReporter::new(),
         )
         .await
         .unwrap();
-        Ok((dir, log, replica))
+        Ok((dir, log, adapter))
     }
 }
 
@@ -78,15 +78,15 @@ async fn the_log_state_survives_a_restart() {
     log.blocking_append((30..40).map(|i| entry(2, i))).await.unwrap();
     log.purge(log_id(1, 1, 9)).await.unwrap();
     log.save_committed(Some(log_id(2, 1, 35))).await.unwrap();
-    let before = all(&mut log).await;
+    let before = read_all(&mut log).await;
     log.close().await;
 
-    let mut again = open_at(dir.path()).unwrap();
-    assert_eq!(all(&mut again).await, before);
+    let mut reopened = open_at(dir.path()).unwrap();
+    assert_eq!(read_all(&mut reopened).await, before);
     assert_eq!(before.len(), 30);
-    assert_eq!(again.read_vote().await.unwrap(), Some(vote(3)));
-    assert_eq!(again.read_committed().await.unwrap(), Some(log_id(2, 1, 35)));
-    let state = again.get_log_state().await.unwrap();
+    assert_eq!(reopened.read_vote().await.unwrap(), Some(vote(3)));
+    assert_eq!(reopened.read_committed().await.unwrap(), Some(log_id(2, 1, 35)));
+    let state = reopened.get_log_state().await.unwrap();
     assert_eq!(state.last_purged_log_id, Some(log_id(1, 1, 9)));
     assert_eq!(state.last_log_id, Some(log_id(2, 1, 39)));
 }
@@ -99,14 +99,14 @@ async fn entries_that_conflict_with_the_snapshot_are_removed() {
     log.blocking_append((0..50).map(|i| entry(1, i))).await.unwrap();
     let id = |term, index| LogIdRecord { term, node: 1, index };
     for other in [id(1, 20), id(1, 49), id(2, 50)] {
-        log.give_way(other).await.unwrap();
-        assert_eq!(all(&mut log).await.len(), 50, "{other:?} replaced nothing");
+        log.remove_conflicting_entries(other).await.unwrap();
+        assert_eq!(read_all(&mut log).await.len(), 50, "{other:?} replaced nothing");
     }
-    log.give_way(id(2, 30)).await.unwrap();
+    log.remove_conflicting_entries(id(2, 30)).await.unwrap();
     log.close().await;
-    let mut again = open_at(dir.path()).unwrap();
-    assert!(all(&mut again).await.is_empty());
-    let state = again.get_log_state().await.unwrap();
+    let mut reopened = open_at(dir.path()).unwrap();
+    assert!(read_all(&mut reopened).await.is_empty());
+    let state = reopened.get_log_state().await.unwrap();
     assert_eq!(state.last_purged_log_id, Some(log_id(2, 1, 30)));
     assert_eq!(state.last_log_id, Some(log_id(2, 1, 30)));
 }
@@ -124,7 +124,7 @@ async fn entries_beyond_the_cache_are_read_from_disk() {
         log.blocking_append([big(index)]).await.unwrap();
     }
     assert!(log.memory().first_cached() > 0, "the test must reach beyond the cache");
-    let read = all(&mut log).await;
+    let read = read_all(&mut log).await;
     assert_eq!(read.len() as u64, count);
     assert_eq!(read[1], big(1));
     let limited = log.limited_get_log_entries(0, count).await.unwrap();
@@ -139,7 +139,10 @@ async fn a_second_process_and_another_replica_are_rejected() {
     let log = open_at(dir.path()).unwrap();
     assert!(matches!(open_at(dir.path()), Err(OpenError::InUse { .. })));
     log.close().await;
-    assert!(matches!(open(dir.path(), 2, Faults::default(), Fatal::new()), Err(OpenError::Foreign { .. })));
+    assert!(matches!(
+        open(dir.path(), 2, FaultInjector::default(), FatalReporter::new()),
+        Err(OpenError::Foreign { .. })
+    ));
     open_at(dir.path()).unwrap();
 }
 
@@ -159,7 +162,7 @@ async fn a_partially_created_log_is_recreated() {
 }
 
 /// Returns a data directory as a kill leaves it, by copying it while the log is open.
-async fn killed(entries: u64) -> TempDir {
+async fn killed_dir(entries: u64) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open_at(dir.path()).unwrap();
     log.save_vote(&vote(1)).await.unwrap();
@@ -174,7 +177,7 @@ async fn killed(entries: u64) -> TempDir {
     copy
 }
 
-fn refused(dir: &Path, expected_file: &str) -> String {
+fn assert_rejected(dir: &Path, expected_file: &str) -> String {
     match open_at(dir) {
         Err(OpenError::Damaged { file, reason }) => {
             assert_eq!(file, dir.join(expected_file));
@@ -200,43 +203,43 @@ async fn a_log_that_lost_acknowledged_commits_is_rejected() {
     let (new_log, new_guard) = (std::fs::read(&file).unwrap(), std::fs::read(&guard).unwrap());
 
     std::fs::write(&file, &old_log).unwrap();
-    let reason = refused(dir.path(), LOG_FILE);
+    let reason = assert_rejected(dir.path(), LOG_FILE);
     assert!(reason.contains("entries are missing"), "{reason}");
     std::fs::write(&file, "").unwrap();
-    refused(dir.path(), LOG_FILE);
+    assert_rejected(dir.path(), LOG_FILE);
     std::fs::remove_file(&file).unwrap();
-    refused(dir.path(), LOG_FILE);
+    assert_rejected(dir.path(), LOG_FILE);
     // Both files empty, as after a copy to a full disk. Recreating the log would make the replica forget its vote.
     for lost in [&file, &guard] {
         std::fs::write(lost, []).unwrap();
     }
-    refused(dir.path(), LOG_FILE);
+    assert_rejected(dir.path(), LOG_FILE);
 
     std::fs::write(&file, &new_log).unwrap();
     std::fs::write(&guard, &new_guard[..10]).unwrap();
-    refused(dir.path(), GUARD_FILE);
+    assert_rejected(dir.path(), GUARD_FILE);
     std::fs::write(&guard, []).unwrap();
-    refused(dir.path(), GUARD_FILE);
+    assert_rejected(dir.path(), GUARD_FILE);
     std::fs::remove_file(&guard).unwrap();
-    refused(dir.path(), GUARD_FILE);
+    assert_rejected(dir.path(), GUARD_FILE);
     // The guard may be older than the log, since it is written after the commit.
     std::fs::write(&guard, &old_guard).unwrap();
-    assert_eq!(all(&mut open_at(dir.path()).unwrap()).await.len(), 2);
+    assert_eq!(read_all(&mut open_at(dir.path()).unwrap()).await.len(), 2);
 }
 
 #[tokio::test]
 async fn a_truncated_log_is_rejected() {
-    let dir = killed(20).await;
+    let dir = killed_dir(20).await;
     let file = dir.path().join(LOG_FILE);
-    let whole = std::fs::read(&file).unwrap();
-    for part in [1, 100, 4096, 9000, whole.len() / 2] {
-        std::fs::write(&file, &whole[..part]).unwrap();
-        refused(dir.path(), LOG_FILE);
+    let intact = std::fs::read(&file).unwrap();
+    for part in [1, 100, 4096, 9000, intact.len() / 2] {
+        std::fs::write(&file, &intact[..part]).unwrap();
+        assert_rejected(dir.path(), LOG_FILE);
     }
 }
 
 /// Opens a corrupt directory. Either all entries are present (true), or it is rejected with a reason (false).
-async fn all_or_refused(dir: &Path, entries: u64, what: &str) -> bool {
+async fn is_intact_or_rejected(dir: &Path, entries: u64, what: &str) -> bool {
     match open_at(dir) {
         Err(OpenError::Damaged { reason, .. }) => {
             assert!(!reason.is_empty(), "{what}");
@@ -244,7 +247,7 @@ async fn all_or_refused(dir: &Path, entries: u64, what: &str) -> bool {
         }
         Err(other) => panic!("{what}: {other}"),
         Ok(mut log) => {
-            let found = all(&mut log).await;
+            let found = read_all(&mut log).await;
             let expected: Vec<_> = (0..entries).map(|i| entry(1, i)).collect();
             assert!(found == expected, "{what}: opened with {} of {entries} entries", found.len());
             assert_eq!(log.read_vote().await.unwrap(), Some(vote(1)), "{what}");
@@ -257,20 +260,20 @@ async fn all_or_refused(dir: &Path, entries: u64, what: &str) -> bool {
 #[tokio::test]
 async fn one_flipped_bit_anywhere_never_loses_an_entry() {
     const ENTRIES: u64 = 12;
-    let dir = killed(ENTRIES).await;
+    let dir = killed_dir(ENTRIES).await;
     let file = dir.path().join(LOG_FILE);
-    let whole = std::fs::read(&file).unwrap();
+    let intact = std::fs::read(&file).unwrap();
     // The end of the file may be free space, in which case nothing is lost.
-    for part in [whole.len() - 4096, whole.len() - 1] {
-        std::fs::write(&file, &whole[..part]).unwrap();
-        all_or_refused(dir.path(), ENTRIES, &format!("truncated at {part}")).await;
-        std::fs::write(&file, &whole).unwrap();
+    for part in [intact.len() - 4096, intact.len() - 1] {
+        std::fs::write(&file, &intact[..part]).unwrap();
+        is_intact_or_rejected(dir.path(), ENTRIES, &format!("truncated at {part}")).await;
+        std::fs::write(&file, &intact).unwrap();
     }
     // One bit of each header byte, then bytes throughout the file.
     let header = (0..192).map(|byte| (byte, (byte % 8) as u32));
-    let rest = (192..whole.len()).step_by(1009).map(|byte| (byte, (byte % 8) as u32));
+    let rest = (192..intact.len()).step_by(1009).map(|byte| (byte, (byte % 8) as u32));
     let mut opened = 0;
-    let mut refused = 0;
+    let mut rejected = 0;
     // Panics inside redb are expected here and must surface as errors. Suppress their messages.
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
@@ -279,20 +282,20 @@ async fn one_flipped_bit_anywhere_never_loses_an_entry() {
         }
     }));
     for (byte, bit) in header.chain(rest) {
-        let mut bad = whole.clone();
+        let mut bad = intact.clone();
         bad[byte] ^= 1 << bit;
         std::fs::write(&file, &bad).unwrap();
         let copy = tempfile::tempdir().unwrap();
         for name in [LOG_FILE, GUARD_FILE] {
             std::fs::copy(dir.path().join(name), copy.path().join(name)).unwrap();
         }
-        if all_or_refused(copy.path(), ENTRIES, &format!("byte {byte} bit {bit}")).await {
+        if is_intact_or_rejected(copy.path(), ENTRIES, &format!("byte {byte} bit {bit}")).await {
             opened += 1;
         } else {
-            refused += 1;
+            rejected += 1;
         }
     }
-    assert!(opened > 0 && refused > 0, "too little coverage: {opened} opened, {refused} rejected");
+    assert!(opened > 0 && rejected > 0, "too little coverage: {opened} opened, {rejected} rejected");
 }
 
 #[tokio::test]
@@ -304,14 +307,14 @@ async fn one_flipped_bit_after_a_clean_close_never_loses_an_entry() {
     log.blocking_append((0..ENTRIES).map(|i| entry(1, i))).await.unwrap();
     log.close().await;
     let file = dir.path().join(LOG_FILE);
-    let whole = std::fs::read(&file).unwrap();
-    for byte in (0..whole.len()).step_by(499) {
-        let mut bad = whole.clone();
+    let intact = std::fs::read(&file).unwrap();
+    for byte in (0..intact.len()).step_by(499) {
+        let mut bad = intact.clone();
         bad[byte] ^= 1 << (byte % 8);
         let copy = tempfile::tempdir().unwrap();
         std::fs::write(copy.path().join(LOG_FILE), &bad).unwrap();
         std::fs::copy(dir.path().join(GUARD_FILE), copy.path().join(GUARD_FILE)).unwrap();
-        all_or_refused(copy.path(), ENTRIES, &format!("byte {byte}")).await;
+        is_intact_or_rejected(copy.path(), ENTRIES, &format!("byte {byte}")).await;
     }
 }
 
@@ -319,16 +322,16 @@ async fn one_flipped_bit_after_a_clean_close_never_loses_an_entry() {
 async fn the_cluster_id_survives_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let log = open_at(dir.path()).unwrap();
-    let cluster = Cluster::new(1, None, log.clone());
-    let id = cluster.create().await.unwrap();
-    assert_eq!(cluster.create().await.unwrap(), id, "the log is empty, so the bootstrap can resume");
+    let cluster = ClusterIdentity::new(1, None, log.clone());
+    let id = cluster.create_id().await.unwrap();
+    assert_eq!(cluster.create_id().await.unwrap(), id, "the log is empty, so the bootstrap can resume");
     log.clone().save_vote(&vote(1)).await.unwrap();
-    assert!(cluster.create().await.is_err());
+    assert!(cluster.create_id().await.is_err());
     log.close().await;
-    let again = Cluster::new(1, None, open_at(dir.path()).unwrap());
-    assert_eq!(again.id(), Some(id));
+    let reopened = ClusterIdentity::new(1, None, open_at(dir.path()).unwrap());
+    assert_eq!(reopened.id(), Some(id));
     let peers: BTreeMap<u64, crate::Peer> = BTreeMap::new();
-    assert!(crate::membership::check_first(1, &peers).is_err());
+    assert!(crate::membership::validate_initial_members(1, &peers).is_err());
 }
 
 #[tokio::test]
@@ -341,8 +344,8 @@ async fn a_guard_from_a_newer_build_is_rejected_and_left_unchanged() {
     let newer = [&[7], &good[1..], b"more"].concat();
     std::fs::write(&guard, &newer).unwrap();
     let error = open_at(dir.path()).err().unwrap().to_string();
-    let words = "cannot be used: it has format version 7, but this build reads up to 1";
-    assert_eq!(error, format!("{} {words}", guard.display()));
+    let expected = "cannot be used: it has format version 7, but this build reads up to 1";
+    assert_eq!(error, format!("{} {expected}", guard.display()));
     assert_eq!(std::fs::read(&guard).unwrap(), newer);
     std::fs::write(&guard, good).unwrap();
     open_at(dir.path()).unwrap().close().await;

@@ -11,10 +11,10 @@ use std::{io, thread};
 use openraft::storage::IOFlushed;
 use tokio::sync::oneshot;
 
-use super::disk::{Change, Commit, LogDisk, Tail};
-use super::memory::Memory;
+use super::disk::{Commit, LogChange, LogDisk, LogTail};
+use super::memory::LogMemory;
 use crate::codec::{LogIdRecord, entry_weight};
-use crate::fatal::Fatal;
+use crate::fatal::FatalReporter;
 use crate::priority;
 use crate::types::TypeConfig;
 
@@ -23,52 +23,52 @@ const MAX_CHANGES: usize = 4096;
 /// Size in bytes at which a commit takes no further changes.
 const MAX_BYTES: usize = 8 << 20;
 /// Idle time after which an advanced commit index is written on its own.
-const IDLE: Duration = Duration::from_secs(1);
+const IDLE_FLUSH_DELAY: Duration = Duration::from_secs(1);
 
 /// Completion notification of a write.
-pub(super) enum Done {
-    Nobody,
+pub(super) enum Completion {
+    Ignore,
     Raft(IOFlushed<TypeConfig>),
     Waiter(oneshot::Sender<io::Result<()>>),
 }
 
-impl Done {
-    fn tell(self, result: io::Result<()>) {
+impl Completion {
+    fn complete(self, result: io::Result<()>) {
         match self {
-            Done::Nobody => {}
-            Done::Raft(callback) => callback.io_completed(result),
+            Completion::Ignore => {}
+            Completion::Raft(callback) => callback.io_completed(result),
             // The waiter may have been dropped.
-            Done::Waiter(sender) => drop(sender.send(result)),
+            Completion::Waiter(sender) => drop(sender.send(result)),
         }
     }
 }
 
 /// A queued change.
-pub(super) struct Request {
+pub(super) struct WriteRequest {
     /// Sequence number of the request.
     pub(super) serial: u64,
-    pub(super) change: Change,
+    pub(super) change: LogChange,
     /// End of the log after this change.
     pub(super) last: Option<LogIdRecord>,
-    pub(super) done: Done,
+    pub(super) completion: Completion,
 }
 
-pub(super) enum Job {
-    Write(Request),
+pub(super) enum WriterJob {
+    Write(WriteRequest),
     /// Flushes pending changes, releases the files, replies and stops.
     Close(oneshot::Sender<()>),
 }
 
-/// Starts the writer thread. It exits on `Job::Close` or when the log store is dropped.
+/// Starts the writer thread. It exits on `WriterJob::Close` or when the log store is dropped.
 pub(super) fn start(
     name: String,
     disk: Arc<dyn LogDisk>,
-    memory: Arc<Mutex<Memory>>,
-    tail: Tail,
-    jobs: Receiver<Job>,
-    fatal: Fatal,
+    memory: Arc<Mutex<LogMemory>>,
+    tail: LogTail,
+    jobs: Receiver<WriterJob>,
+    fatal: FatalReporter,
 ) -> io::Result<()> {
-    let mut writer = Writer::new(disk, memory, tail, fatal);
+    let mut writer = LogWriter::new(disk, memory, tail, fatal);
     // The thread is not joined: a close is confirmed over a channel, and process exit needs no cleanup.
     thread::Builder::new()
         .name(name)
@@ -80,48 +80,48 @@ pub(super) fn start(
 }
 
 /// Result of a commit, with the waiters to notify.
-pub(super) struct Committed {
+pub(super) struct CommitOutcome {
     serial: Option<u64>,
-    waiting: Vec<Done>,
+    completions: Vec<Completion>,
     result: Result<(), String>,
 }
 
-pub(super) struct Writer {
+pub(super) struct LogWriter {
     disk: Arc<dyn LogDisk>,
-    memory: Arc<Mutex<Memory>>,
-    tail: Tail,
-    fatal: Fatal,
-    broken: Option<String>,
+    memory: Arc<Mutex<LogMemory>>,
+    tail: LogTail,
+    fatal: FatalReporter,
+    failure: Option<String>,
 }
 
-impl Writer {
+impl LogWriter {
     pub(super) fn new(
         disk: Arc<dyn LogDisk>,
-        memory: Arc<Mutex<Memory>>,
-        tail: Tail,
-        fatal: Fatal,
-    ) -> Writer {
-        Writer { disk, memory, tail, fatal, broken: None }
+        memory: Arc<Mutex<LogMemory>>,
+        tail: LogTail,
+        fatal: FatalReporter,
+    ) -> LogWriter {
+        LogWriter { disk, memory, tail, fatal, failure: None }
     }
 
-    fn run(&mut self, jobs: &Receiver<Job>) {
+    fn run(&mut self, jobs: &Receiver<WriterJob>) {
         let mut close = None;
         while close.is_none() {
             let mut batch = Vec::new();
-            match jobs.recv_timeout(IDLE) {
-                Ok(Job::Write(request)) => batch.push(request),
-                Ok(Job::Close(answer)) => close = Some(answer),
+            match jobs.recv_timeout(IDLE_FLUSH_DELAY) {
+                Ok(WriterJob::Write(request)) => batch.push(request),
+                Ok(WriterJob::Close(reply)) => close = Some(reply),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => break,
             }
             let mut bytes = batch.iter().map(weight).sum::<usize>();
             while close.is_none() && !batch.is_empty() && batch.len() < MAX_CHANGES && bytes < MAX_BYTES {
                 match jobs.try_recv() {
-                    Ok(Job::Write(request)) => {
+                    Ok(WriterJob::Write(request)) => {
                         bytes += weight(&request);
                         batch.push(request);
                     }
-                    Ok(Job::Close(answer)) => close = Some(answer),
+                    Ok(WriterJob::Close(reply)) => close = Some(reply),
                     Err(TryRecvError::Empty | TryRecvError::Disconnected) => break,
                 }
             }
@@ -129,20 +129,20 @@ impl Writer {
         }
         self.write(Vec::new());
         self.disk.close();
-        if let Some(answer) = close {
+        if let Some(reply) = close {
             // The caller may have stopped waiting.
-            let _ = answer.send(());
+            let _ = reply.send(());
         }
     }
 
-    fn write(&mut self, batch: Vec<Request>) {
-        if let Some(open) = self.begin(batch) {
-            self.tell(open);
+    fn write(&mut self, batch: Vec<WriteRequest>) {
+        if let Some(outcome) = self.commit_batch(batch) {
+            self.acknowledge(outcome);
         }
     }
 
     /// Commits a batch and returns the result with its waiters, or `None` if there is nothing to write.
-    pub(super) fn begin(&mut self, batch: Vec<Request>) -> Option<Committed> {
+    pub(super) fn commit_batch(&mut self, batch: Vec<WriteRequest>) -> Option<CommitOutcome> {
         let last = batch.last().map_or(self.tail.last, |r| r.last);
         let committed = lock(&self.memory).take_unwritten_committed(last);
         if batch.is_empty() && committed.is_none() {
@@ -150,23 +150,23 @@ impl Writer {
         }
         let serial = batch.last().map(|r| r.serial);
         let mut changes = Vec::with_capacity(batch.len() + 1);
-        let mut waiting = Vec::with_capacity(batch.len());
+        let mut completions = Vec::with_capacity(batch.len());
         for request in batch {
             changes.push(request.change);
-            waiting.push(request.done);
+            completions.push(request.completion);
         }
-        changes.extend(committed.map(Change::Committed));
-        let result = self.commit(Commit { changes, tail: Tail { serial: self.tail.serial + 1, last } });
-        Some(Committed { serial, waiting, result })
+        changes.extend(committed.map(LogChange::Committed));
+        let result = self.commit(Commit { changes, tail: LogTail { serial: self.tail.serial + 1, last } });
+        Some(CommitOutcome { serial, completions, result })
     }
 
-    pub(super) fn tell(&self, done: Committed) {
-        let Committed { serial, waiting, result } = done;
+    pub(super) fn acknowledge(&self, done: CommitOutcome) {
+        let CommitOutcome { serial, completions, result } = done;
         if let (Ok(()), Some(serial)) = (&result, serial) {
-            lock(&self.memory).written(serial);
+            lock(&self.memory).mark_durable(serial);
         }
-        for done in waiting {
-            done.tell(match &result {
+        for done in completions {
+            done.complete(match &result {
                 Ok(()) => Ok(()),
                 Err(text) => Err(io::Error::other(text.clone())),
             });
@@ -174,7 +174,7 @@ impl Writer {
     }
 
     fn commit(&mut self, commit: Commit) -> Result<(), String> {
-        if let Some(text) = &self.broken {
+        if let Some(text) = &self.failure {
             return Err(text.clone());
         }
         match self.disk.commit(&commit) {
@@ -186,20 +186,20 @@ impl Writer {
                 // Never retry: after a failed fsync the disk contents are unknown.
                 let text = format!("the log could not be written: {e}");
                 self.fatal.report(text.clone());
-                self.broken = Some(text.clone());
+                self.failure = Some(text.clone());
                 Err(text)
             }
         }
     }
 }
 
-fn weight(request: &Request) -> usize {
+fn weight(request: &WriteRequest) -> usize {
     match &request.change {
-        Change::Append(entries) => entries.iter().map(entry_weight).sum(),
+        LogChange::Append(entries) => entries.iter().map(entry_weight).sum(),
         _ => 64,
     }
 }
 
-fn lock(memory: &Mutex<Memory>) -> std::sync::MutexGuard<'_, Memory> {
+fn lock(memory: &Mutex<LogMemory>) -> std::sync::MutexGuard<'_, LogMemory> {
     memory.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

@@ -7,28 +7,28 @@ use std::time::{Duration, Instant};
 use openraft::EntryPayload;
 use tokio::sync::oneshot;
 
-use super::disk::{Commit, Damage, LogDisk, Recovered, Tail};
-use super::writer::Writer;
+use super::disk::{Commit, Corruption, LogDisk, LogTail, RecoveredLog};
+use super::writer::LogWriter;
 use super::*;
 use crate::types::{Command, LeaderId, log_id};
 
 /// An in-memory disk whose commits wait for a permit and can be made to fail.
 #[derive(Default)]
-struct Slow {
-    state: Mutex<SlowState>,
+struct BlockingDisk {
+    state: Mutex<BlockingDiskState>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct SlowState {
+struct BlockingDiskState {
     permits: usize,
     fail: bool,
-    commits: Vec<Tail>,
+    commits: Vec<LogTail>,
     /// The commit indexes written so far.
-    marks: Vec<LogIdRecord>,
+    commit_indexes: Vec<LogIdRecord>,
 }
 
-impl Slow {
+impl BlockingDisk {
     fn permit(&self, count: usize) {
         self.state.lock().unwrap().permits += count;
         self.changed.notify_all();
@@ -44,9 +44,9 @@ impl Slow {
     }
 }
 
-impl LogDisk for Slow {
-    fn recover(&self, _: usize) -> Result<Recovered, Damage> {
-        Ok(Recovered::default())
+impl LogDisk for BlockingDisk {
+    fn recover(&self, _: usize) -> Result<RecoveredLog, Corruption> {
+        Ok(RecoveredLog::default())
     }
 
     fn commit(&self, commit: &Commit) -> io::Result<()> {
@@ -57,11 +57,11 @@ impl LogDisk for Slow {
         }
         state.permits -= 1;
         state.commits.push(commit.tail);
-        let marks = commit.changes.iter().filter_map(|change| match change {
-            Change::Committed(id) => Some(*id),
+        let commit_indexes = commit.changes.iter().filter_map(|change| match change {
+            LogChange::Committed(id) => Some(*id),
             _ => None,
         });
-        state.marks.extend(marks);
+        state.commit_indexes.extend(commit_indexes);
         Ok(())
     }
 
@@ -72,12 +72,12 @@ impl LogDisk for Slow {
     fn close(&self) {}
 }
 
-fn start() -> (Arc<Slow>, LogStore, Fatal) {
-    let disk = Arc::new(Slow::default());
-    let fatal = Fatal::new();
+fn start() -> (Arc<BlockingDisk>, LogStore, FatalReporter) {
+    let disk = Arc::new(BlockingDisk::default());
+    let fatal = FatalReporter::new();
     let log = LogStore::start(
         Arc::clone(&disk) as Arc<dyn LogDisk>,
-        Recovered::default(),
+        RecoveredLog::default(),
         "log".into(),
         fatal.clone(),
     );
@@ -92,9 +92,9 @@ fn entry(index: u64) -> RaftEntry {
 }
 
 async fn append(log: &mut LogStore, index: u64) -> oneshot::Receiver<io::Result<()>> {
-    let (callback, told) = TypeConfig::flushed();
+    let (callback, ack) = TypeConfig::flushed();
     log.append([entry(index)], callback).await.unwrap();
-    told
+    ack
 }
 
 impl TypeConfig {
@@ -106,8 +106,8 @@ impl TypeConfig {
     }
 }
 
-async fn within<T>(what: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(20), what).await.expect("timed out")
+async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(Duration::from_secs(20), future).await.expect("timed out")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -119,20 +119,20 @@ async fn entries_are_readable_at_once_and_acknowledged_only_when_durable() {
     assert!(first.try_recv().is_err(), "nothing is durable yet");
     assert_eq!(disk.commits(), 0);
     disk.permit(2);
-    within(first).await.unwrap().unwrap();
-    within(second).await.unwrap().unwrap();
+    with_timeout(first).await.unwrap().unwrap();
+    with_timeout(second).await.unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn queued_changes_are_committed_together() {
     let (disk, mut log, _) = start();
-    let mut told = Vec::new();
+    let mut ack = Vec::new();
     for index in 0..100 {
-        told.push(append(&mut log, index).await);
+        ack.push(append(&mut log, index).await);
     }
     disk.permit(100);
-    for told in told {
-        within(told).await.unwrap().unwrap();
+    for ack in ack {
+        with_timeout(ack).await.unwrap().unwrap();
     }
     // The first entry may have been committed alone while the rest queued up.
     assert!(disk.commits() <= 2, "{} commits", disk.commits());
@@ -142,17 +142,17 @@ async fn queued_changes_are_committed_together() {
 async fn a_failed_write_is_final() {
     let (disk, mut log, fatal) = start();
     let mut fault = fatal.watch();
-    let told = append(&mut log, 0).await;
+    let ack = append(&mut log, 0).await;
     disk.fail();
-    assert!(within(told).await.unwrap().is_err());
-    let text = within(fault.wait_for(Option::is_some)).await.unwrap().clone().unwrap();
+    assert!(with_timeout(ack).await.unwrap().is_err());
+    let text = with_timeout(fault.wait_for(Option::is_some)).await.unwrap().clone().unwrap();
     assert!(text.contains("input/output error"), "{text}");
     // Nothing more is written even if the disk recovers.
     disk.state.lock().unwrap().fail = false;
     disk.permit(10);
     let vote = Vote { leader_id: LeaderId { term: 1, node_id: 1 }, committed: false };
-    assert!(within(log.save_vote(&vote)).await.is_err());
-    assert!(within(append(&mut log, 1).await).await.unwrap().is_err());
+    assert!(with_timeout(log.save_vote(&vote)).await.is_err());
+    assert!(with_timeout(append(&mut log, 1).await).await.unwrap().is_err());
     assert_eq!(disk.commits(), 0);
 }
 
@@ -162,10 +162,10 @@ async fn an_unreadable_entry_is_fatal() {
     disk.permit(1000);
     let big = vec![0; CACHE_BYTES / 2];
     for index in 0..4 {
-        let (callback, told) = TypeConfig::flushed();
+        let (callback, ack) = TypeConfig::flushed();
         let payload = EntryPayload::Normal(Command { term: 1, bytes: big.clone().into() });
         log.append([RaftEntry { log_id: log_id(1, 1, index), payload }], callback).await.unwrap();
-        within(told).await.unwrap().unwrap();
+        with_timeout(ack).await.unwrap().unwrap();
     }
     assert!(log.try_get_log_entries(0..1).await.is_err());
     assert!(fatal.watch().borrow().as_ref().unwrap().contains("unreadable sector"));
@@ -175,10 +175,10 @@ async fn an_unreadable_entry_is_fatal() {
 async fn the_commit_index_is_written_even_if_nothing_else_is() {
     let (disk, mut log, _) = start();
     disk.permit(10);
-    within(append(&mut log, 0).await).await.unwrap().unwrap();
+    with_timeout(append(&mut log, 0).await).await.unwrap().unwrap();
     log.save_committed(Some(log_id(1, 1, 0))).await.unwrap();
     let deadline = Instant::now() + Duration::from_secs(20);
-    while disk.state.lock().unwrap().marks.is_empty() {
+    while disk.state.lock().unwrap().commit_indexes.is_empty() {
         assert!(Instant::now() < deadline, "never written");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -188,23 +188,23 @@ async fn the_commit_index_is_written_even_if_nothing_else_is() {
 /// between would leave a replica that fails to start or applies replaced entries.
 #[test]
 fn the_commit_index_is_never_on_the_disk_before_its_entry() {
-    let disk = Arc::new(Slow::default());
+    let disk = Arc::new(BlockingDisk::default());
     disk.permit(10);
-    let memory = Arc::new(Mutex::new(Memory::new(Recovered::default(), CACHE_BYTES)));
-    let plain = Arc::clone(&disk) as Arc<dyn LogDisk>;
-    let mut writer = Writer::new(plain, Arc::clone(&memory), Tail::default(), Fatal::new());
+    let memory = Arc::new(Mutex::new(LogMemory::new(RecoveredLog::default(), CACHE_BYTES)));
+    let log_disk = Arc::clone(&disk) as Arc<dyn LogDisk>;
+    let mut writer = LogWriter::new(log_disk, Arc::clone(&memory), LogTail::default(), FatalReporter::new());
     let id = |index| LogIdRecord { term: 1, node: 1, index };
-    let request = |index| Request {
+    let request = |index| WriteRequest {
         serial: index + 1,
-        change: Change::Append(vec![entry(index)]),
+        change: LogChange::Append(vec![entry(index)]),
         last: Some(id(index)),
-        done: Done::Nobody,
+        completion: Completion::Ignore,
     };
     memory.lock().unwrap().set_committed(Some(id(1)));
-    let marks = || disk.state.lock().unwrap().marks.clone();
-    drop(writer.begin(vec![request(0)]));
-    assert!(writer.begin(Vec::new()).is_none(), "there is nothing to write yet");
-    assert_eq!((disk.commits(), marks()), (1, Vec::new()));
-    drop(writer.begin(vec![request(1)]));
-    assert_eq!((disk.commits(), marks()), (2, vec![id(1)]));
+    let commit_indexes = || disk.state.lock().unwrap().commit_indexes.clone();
+    drop(writer.commit_batch(vec![request(0)]));
+    assert!(writer.commit_batch(Vec::new()).is_none(), "there is nothing to write yet");
+    assert_eq!((disk.commits(), commit_indexes()), (1, Vec::new()));
+    drop(writer.commit_batch(vec![request(1)]));
+    assert_eq!((disk.commits(), commit_indexes()), (2, vec![id(1)]));
 }

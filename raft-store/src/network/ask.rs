@@ -8,83 +8,88 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{header, path};
-use crate::cluster::Cluster;
+use crate::cluster::ClusterIdentity;
 use crate::config::{NodeId, Peer};
 use crate::error::AskError;
-use crate::machine::Machine;
-use crate::roster::Roster;
+use crate::machine::DynStateMachine;
+use crate::roster::MembershipView;
 
 /// Maximum size of a query and of its response, in bytes.
-pub(crate) const MAX_QUESTION: usize = 1 << 20;
+pub(crate) const MAX_QUERY_BYTES: usize = 1 << 20;
 
 /// Client for peer queries.
-pub(crate) struct Asker {
+pub(crate) struct QueryClient {
     client: reqwest::Client,
-    cluster: Cluster,
-    roster: Roster,
+    cluster: ClusterIdentity,
+    view: MembershipView,
 }
 
-impl Asker {
-    pub(crate) fn new(cluster: Cluster, roster: Roster) -> Result<Asker, reqwest::Error> {
+impl QueryClient {
+    pub(crate) fn new(cluster: ClusterIdentity, view: MembershipView) -> Result<QueryClient, reqwest::Error> {
         // Fails if the process has already installed a provider; any provider will do.
         drop(rustls::crypto::ring::default_provider().install_default());
         let client =
             reqwest::Client::builder().no_proxy().http2_prior_knowledge().tls_certs_only([]).build()?;
-        Ok(Asker { client, cluster, roster })
+        Ok(QueryClient { client, cluster, view })
     }
 
-    pub(crate) async fn ask(
+    pub(crate) async fn send(
         &self,
         target: NodeId,
         peer: &Peer,
-        question: Bytes,
-        within: Duration,
+        query: Bytes,
+        timeout: Duration,
     ) -> Result<Bytes, AskError> {
         let failed = |e: reqwest::Error| AskError(e.to_string());
-        let greeting = self.cluster.greet(target, self.roster.incarnation(), self.roster.bound(target, None));
-        let greeting =
-            greeting.ok_or_else(|| AskError("this replica has not joined a cluster yet".to_owned()))?;
+        let headers = self.cluster.build_headers(
+            target,
+            self.view.incarnation(),
+            self.view.bound_incarnation(target, None),
+        );
+        let headers =
+            headers.ok_or_else(|| AskError("this replica has not joined a cluster yet".to_owned()))?;
         let mut request = self
             .client
-            .post(format!("http://{}{}", peer.peer_addr, path::ASK))
-            .header(header::CLUSTER, greeting.cluster_id)
-            .header(header::FROM, greeting.from)
-            .header(header::TO, greeting.to)
-            .timeout(within);
-        for (name, folder) in
-            [(header::INCARNATION, greeting.incarnation), (header::EXPECTS, greeting.expects)]
-        {
-            if let Some(folder) = folder {
-                request = request.header(name, folder.to_string());
+            .post(format!("http://{}{}", peer.peer_addr, path::QUERY))
+            .header(header::CLUSTER, headers.cluster_id)
+            .header(header::FROM, headers.from)
+            .header(header::TO, headers.to)
+            .timeout(timeout);
+        for (name, incarnation) in [
+            (header::INCARNATION, headers.incarnation),
+            (header::EXPECTED_INCARNATION, headers.expected_incarnation),
+        ] {
+            if let Some(incarnation) = incarnation {
+                request = request.header(name, incarnation.to_string());
             }
         }
-        if let Some(secret) = greeting.secret {
+        if let Some(secret) = headers.secret {
             request = request.header(header::SECRET, secret);
         }
-        let answer = request.body(question).send().await.map_err(failed)?;
-        let status = answer.status();
+        let response = request.body(query).send().await.map_err(failed)?;
+        let status = response.status();
         if status != reqwest::StatusCode::OK {
             return Err(AskError(format!("replica {target} responded with {status}")));
         }
-        match answer.content_length() {
-            Some(bytes) if bytes > MAX_QUESTION as u64 => {
+        match response.content_length() {
+            Some(bytes) if bytes > MAX_QUERY_BYTES as u64 => {
                 Err(AskError(format!("the response of {bytes} bytes is too large")))
             }
             None => Err(AskError("the response has no Content-Length".to_owned())),
-            Some(_) => answer.bytes().await.map_err(failed),
+            Some(_) => response.bytes().await.map_err(failed),
         }
     }
 }
 
 /// Handler of peer queries.
 #[derive(Clone)]
-pub(crate) struct Answerer(pub(crate) Arc<Mutex<Box<dyn Machine>>>);
+pub(crate) struct QueryHandler(pub(crate) Arc<Mutex<Box<dyn DynStateMachine>>>);
 
-impl Answerer {
+impl QueryHandler {
     /// Queries the state machine on a blocking thread, since `apply` may hold its lock.
-    pub(crate) async fn answer(&self, question: Bytes) -> Option<Bytes> {
+    pub(crate) async fn handle(&self, query: Bytes) -> Option<Bytes> {
         let machine = Arc::clone(&self.0);
-        let work = move || machine.lock().unwrap_or_else(PoisonError::into_inner).answer(&question);
+        let work = move || machine.lock().unwrap_or_else(PoisonError::into_inner).handle_query(&query);
         crate::blocking::run(work).await.ok()
     }
 }

@@ -14,7 +14,7 @@ use futures::stream::BoxStream;
 use super::client::client_builder;
 use crate::config::Timing;
 
-const WINDOW: u32 = 4 << 20;
+const HTTP2_WINDOW_BYTES: u32 = 4 << 20;
 
 /// Traffic class of a request. Requests in different lanes never block each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,25 +25,25 @@ pub(crate) enum Lane {
 }
 
 /// An outgoing peer request.
-pub(crate) struct Letter {
+pub(crate) struct PeerRequest {
     pub(crate) lane: Lane,
     /// `host:port` of the peer's listener.
     pub(crate) to: String,
     pub(crate) path: &'static str,
     pub(crate) headers: HeaderMap,
-    pub(crate) content: Content,
+    pub(crate) body: RequestBody,
     /// Timeout for the whole response; `None` waits forever.
-    pub(crate) deadline: Option<Duration>,
+    pub(crate) timeout: Option<Duration>,
 }
 
-pub(crate) enum Content {
-    Whole(Vec<u8>),
-    Pieces(BoxStream<'static, io::Result<Bytes>>),
+pub(crate) enum RequestBody {
+    Buffered(Vec<u8>),
+    Streamed(BoxStream<'static, io::Result<Bytes>>),
 }
 
 /// Transport error: no response was received.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Undelivered {
+pub(crate) enum TransportError {
     /// The request was definitely not delivered.
     #[error("not reachable: {0}")]
     Unreachable(String),
@@ -51,75 +51,77 @@ pub(crate) enum Undelivered {
     TimedOut,
     /// The request may have been delivered.
     #[error("connection lost: {0}")]
-    Broken(String),
+    ConnectionLost(String),
 }
 
 /// Transport that sends requests to peers.
-pub(crate) trait Carrier: Send + Sync + 'static {
-    fn carry(&self, letter: Letter) -> BoxFuture<'static, Result<Response<Bytes>, Undelivered>>;
+pub(crate) trait Transport: Send + Sync + 'static {
+    fn send(&self, peer_request: PeerRequest) -> BoxFuture<'static, Result<Response<Bytes>, TransportError>>;
 }
 
 /// HTTP/2 over TCP, one connection for each lane and peer.
-pub(crate) struct Http {
+pub(crate) struct HttpTransport {
     entries: reqwest::Client,
     control: reqwest::Client,
     snapshots: reqwest::Client,
 }
 
-impl Http {
-    pub(crate) fn new(timing: &Timing) -> Result<Http, reqwest::Error> {
+impl HttpTransport {
+    pub(crate) fn new(timing: &Timing) -> Result<HttpTransport, reqwest::Error> {
         let connect = Duration::from_millis((timing.election_min_ms / 2).max(50));
         let client = || {
             client_builder()
                 .connect_timeout(connect)
-                .http2_initial_stream_window_size(WINDOW)
-                .http2_initial_connection_window_size(WINDOW)
+                .http2_initial_stream_window_size(HTTP2_WINDOW_BYTES)
+                .http2_initial_connection_window_size(HTTP2_WINDOW_BYTES)
                 .http2_keep_alive_interval(Duration::from_secs(1))
                 .http2_keep_alive_timeout(Duration::from_secs(2))
                 .http2_keep_alive_while_idle(true)
                 .build()
         };
-        Ok(Http { entries: client()?, control: client()?, snapshots: client()? })
+        Ok(HttpTransport { entries: client()?, control: client()?, snapshots: client()? })
     }
 }
 
-impl Carrier for Http {
-    fn carry(&self, letter: Letter) -> BoxFuture<'static, Result<Response<Bytes>, Undelivered>> {
-        let client = match letter.lane {
+impl Transport for HttpTransport {
+    fn send(&self, peer_request: PeerRequest) -> BoxFuture<'static, Result<Response<Bytes>, TransportError>> {
+        let client = match peer_request.lane {
             Lane::Entries => &self.entries,
             Lane::Control => &self.control,
             Lane::Snapshots => &self.snapshots,
         };
-        let mut request = client.post(format!("http://{}{}", letter.to, letter.path)).headers(letter.headers);
-        if let Some(deadline) = letter.deadline {
-            request = request.timeout(deadline);
+        let mut request = client
+            .post(format!("http://{}{}", peer_request.to, peer_request.path))
+            .headers(peer_request.headers);
+        if let Some(timeout) = peer_request.timeout {
+            request = request.timeout(timeout);
         }
-        let request = match letter.content {
-            Content::Whole(bytes) => request.body(bytes),
-            Content::Pieces(pieces) => request.body(reqwest::Body::wrap_stream(pieces)),
+        let request = match peer_request.body {
+            RequestBody::Buffered(bytes) => request.body(bytes),
+            RequestBody::Streamed(chunks) => request.body(reqwest::Body::wrap_stream(chunks)),
         };
         Box::pin(async move {
-            let response = request.send().await.map_err(|e| undelivered(&e))?;
+            let response = request.send().await.map_err(|e| to_transport_error(&e))?;
             let (status, headers) = (response.status(), response.headers().clone());
-            let mut answer = Response::new(response.bytes().await.map_err(|e| undelivered(&e))?);
-            (*answer.status_mut(), *answer.headers_mut()) = (status, headers);
-            Ok(answer)
+            let mut buffered = Response::new(response.bytes().await.map_err(|e| to_transport_error(&e))?);
+            (*buffered.status_mut(), *buffered.headers_mut()) = (status, headers);
+            Ok(buffered)
         })
     }
 }
 
-fn undelivered(e: &reqwest::Error) -> Undelivered {
+fn to_transport_error(e: &reqwest::Error) -> TransportError {
     if e.is_connect() {
-        return Undelivered::Unreachable(chain(e));
+        return TransportError::Unreachable(format_error_chain(e));
     }
     if e.is_timeout() {
-        return Undelivered::TimedOut;
+        return TransportError::TimedOut;
     }
-    Undelivered::Broken(chain(e))
+    TransportError::ConnectionLost(format_error_chain(e))
 }
 
 /// Formats an error with its chain of sources.
-fn chain(e: &dyn std::error::Error) -> String {
+fn format_error_chain(e: &dyn std::error::Error) -> String {
     let mut text = e.to_string();
     let mut source = e.source();
     while let Some(cause) = source {

@@ -19,28 +19,28 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
-use super::carrier::{Carrier, Content, Lane, Letter, Undelivered};
-use super::joining::{self, Hello};
-use super::wire::{Held, Inquiry, Label, Message, SnapshotHead};
+use super::carrier::{Lane, PeerRequest, RequestBody, Transport, TransportError};
+use super::joining::{self, HelloResponse};
+use super::wire::{Message, SnapshotHead, SnapshotId, SnapshotProgress, SnapshotProgressRequest};
 use super::{header, path};
-use crate::cluster::{Cluster, Greeting};
+use crate::cluster::{ClusterIdentity, PeerHeaders};
 use crate::config::{Config, NodeId};
-use crate::leadership::Gate;
-use crate::roster::{Expelled, Roster};
-use crate::seat::{Incarnation, Seat};
+use crate::leadership::LeadershipGate;
+use crate::roster::{Expelled, MembershipView};
+use crate::seat::{Incarnation, MemberRecord};
 use crate::snapshot::SnapshotFile;
 use crate::types::{Snapshot, TypeConfig, Vote};
 
 /// A snapshot transfer fails after this long without progress. Also the time that the receiver has to install the
 /// snapshot.
-const SNAPSHOT_STALL: Duration = Duration::from_secs(30);
-const SNAPSHOT_CHUNK: usize = 256 << 10;
+const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
 /// Rate limit of snapshot transfers in bytes per second, because entries share the network link.
 const SNAPSHOT_RATE: u64 = 100 << 20;
 /// Minimum assumed throughput for entries, in bytes per second. A large batch gets a proportionally longer deadline.
-const ENTRIES_RATE: u64 = 256 << 10;
+const MIN_ENTRIES_RATE: u64 = 256 << 10;
 /// Timeout of the request that asks how much of a snapshot the peer already has.
-const INQUIRY_WITHIN: Duration = Duration::from_secs(5);
+const PROGRESS_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Factory of peer clients.
 #[derive(Clone)]
@@ -50,34 +50,34 @@ pub(crate) struct Network {
 
 struct Shared {
     node_id: NodeId,
-    cluster: Cluster,
-    roster: Roster,
-    gate: Arc<Gate>,
-    carrier: Arc<dyn Carrier>,
+    cluster: ClusterIdentity,
+    view: MembershipView,
+    gate: Arc<LeadershipGate>,
+    transport: Arc<dyn Transport>,
     /// Minimum timeout of an append request. Openraft allows one heartbeat interval, but an fsync on a busy disk can
     /// take longer.
     append_timeout: Duration,
     /// Peers that rejected a request, so that each is logged once.
-    refused_by: Mutex<BTreeSet<NodeId>>,
+    rejected_by: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Network {
     pub(crate) fn new(
         config: &Config,
-        cluster: Cluster,
-        roster: Roster,
-        gate: Arc<Gate>,
-        carrier: Arc<dyn Carrier>,
+        cluster: ClusterIdentity,
+        view: MembershipView,
+        gate: Arc<LeadershipGate>,
+        transport: Arc<dyn Transport>,
     ) -> Network {
         Network {
             shared: Arc::new(Shared {
                 node_id: config.node_id,
                 cluster,
-                roster,
+                view,
                 gate,
-                carrier,
+                transport,
                 append_timeout: Duration::from_millis(config.timing.election_max_ms * 4),
-                refused_by: Mutex::new(BTreeSet::new()),
+                rejected_by: Mutex::new(BTreeSet::new()),
             }),
         }
     }
@@ -86,13 +86,14 @@ impl Network {
     pub(crate) async fn read_index(
         &self,
         leader: NodeId,
-        seat: &Seat,
-        within: Duration,
+        record: &MemberRecord,
+        timeout: Duration,
     ) -> Result<u64, String> {
-        let link = self.link(leader, seat, Lane::Control);
-        let letter = link.letter(Lane::Control, path::READ, Content::Whole(Vec::new()), Some(within));
-        let answer = self.shared.carrier.carry(letter.map_err(|e| e.to_string())?).await;
-        let (head, bytes) = answer.map_err(|e| e.to_string())?.into_parts();
+        let client = self.peer_client(leader, record, Lane::Control);
+        let request =
+            client.build_request(Lane::Control, path::READ, RequestBody::Buffered(Vec::new()), Some(timeout));
+        let result = self.shared.transport.send(request.map_err(|e| e.to_string())?).await;
+        let (head, bytes) = result.map_err(|e| e.to_string())?.into_parts();
         let status = head.status;
         let number = <[u8; 8]>::try_from(bytes.as_ref()).ok().filter(|_| status == StatusCode::OK);
         number.map(u64::from_be_bytes).ok_or_else(|| {
@@ -100,15 +101,19 @@ impl Network {
         })
     }
 
-    fn link(&self, target: NodeId, seat: &Seat, lane: Lane) -> Link {
-        Link { shared: Arc::clone(&self.shared), target, seat: seat.clone(), lane }
+    fn peer_client(&self, target: NodeId, record: &MemberRecord, lane: Lane) -> PeerClient {
+        PeerClient { shared: Arc::clone(&self.shared), target, record: record.clone(), lane }
     }
 
     /// Sends a hello request outside of Raft, from which each side learns whether it is still a member.
-    pub(crate) async fn greet(&self, target: NodeId, seat: &Seat, within: Duration) {
-        let link = self.link(target, seat, Lane::Control);
+    pub(crate) async fn send_hello(&self, target: NodeId, record: &MemberRecord, timeout: Duration) {
+        let client = self.peer_client(target, record, Lane::Control);
         // `call` records the relevant headers as a side effect. A peer that does not respond is retried later.
-        drop(link.call::<Hello>(Lane::Control, path::HELLO, Vec::new(), within, RPCTypes::Vote).await);
+        drop(
+            client
+                .call::<HelloResponse>(Lane::Control, path::HELLO, Vec::new(), timeout, RPCTypes::Vote)
+                .await,
+        );
     }
 }
 
@@ -120,98 +125,99 @@ pub(super) fn client_builder() -> reqwest::ClientBuilder {
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
-    type Network = Link;
+    type Network = PeerClient;
 
-    async fn new_client(&mut self, target: NodeId, node: &Seat) -> Link {
-        self.link(target, node, Lane::Entries)
+    async fn new_client(&mut self, target: NodeId, node: &MemberRecord) -> PeerClient {
+        self.peer_client(target, node, Lane::Entries)
     }
 
-    async fn new_heartbeat_client(&mut self, target: NodeId, node: &Seat) -> Link {
-        self.link(target, node, Lane::Control)
+    async fn new_heartbeat_client(&mut self, target: NodeId, node: &MemberRecord) -> PeerClient {
+        self.peer_client(target, node, Lane::Control)
     }
 
-    async fn new_snapshot_client(&mut self, target: NodeId, node: &Seat) -> Link {
-        self.link(target, node, Lane::Entries)
+    async fn new_snapshot_client(&mut self, target: NodeId, node: &MemberRecord) -> PeerClient {
+        self.peer_client(target, node, Lane::Entries)
     }
 }
 
 /// RPC client for one peer.
-pub(crate) struct Link {
+pub(crate) struct PeerClient {
     shared: Arc<Shared>,
     target: NodeId,
     /// Member record from when the client was created. The member's address may have changed since.
-    seat: Seat,
+    record: MemberRecord,
     lane: Lane,
 }
 
 type RpcError = RPCError<TypeConfig>;
 
 /// Status and headers of a peer's response.
-struct Origin {
+struct ResponseHead {
     status: StatusCode,
     incarnation: Option<Incarnation>,
     expelled: Option<Expelled>,
     level: Option<u32>,
 }
 
-impl Origin {
-    fn of(response: &Response<Bytes>) -> Origin {
+impl ResponseHead {
+    fn from_response(response: &Response<Bytes>) -> ResponseHead {
         let text = |name| response.headers().get(name).and_then(|value| value.to_str().ok());
-        Origin {
+        ResponseHead {
             status: response.status(),
             incarnation: text(header::INCARNATION).and_then(|text| text.parse().ok()),
-            expelled: text(header::EXPELLED).and_then(joining::expelled),
+            expelled: text(header::EXPELLED).and_then(joining::parse_expelled),
             level: text(header::LEVEL).and_then(|level| level.parse().ok()),
         }
     }
 }
 
-impl Link {
+impl PeerClient {
     async fn call<A: Message>(
         &self,
         lane: Lane,
         path: &'static str,
         body: Vec<u8>,
-        deadline: Duration,
+        timeout: Duration,
         action: RPCTypes,
     ) -> Result<A, RpcError> {
-        let letter = self.letter(lane, path, Content::Whole(body), Some(deadline))?;
-        let answer = self.shared.carrier.carry(letter).await;
-        let response = answer.map_err(|e| self.failed(&e, action, deadline))?;
-        let origin = Origin::of(&response);
-        if origin.status.is_success() {
-            self.shared.cluster.levels().heard(self.target, origin.level);
-            if origin.incarnation.is_none() {
-                self.shared.roster.tells_nothing(self.target);
+        let request = self.build_request(lane, path, RequestBody::Buffered(body), Some(timeout))?;
+        let result = self.shared.transport.send(request).await;
+        let response = result.map_err(|e| self.to_rpc_error(&e, action, timeout))?;
+        let head = ResponseHead::from_response(&response);
+        if head.status.is_success() {
+            self.shared.cluster.levels().reported(self.target, head.level);
+            if head.incarnation.is_none() {
+                self.shared.view.forget_incarnation(self.target);
             }
         }
-        if action == RPCTypes::AppendEntries && origin.status.is_success() {
-            self.shared.gate.health().note_peer(self.target, origin.status == StatusCode::ACCEPTED);
+        if action == RPCTypes::AppendEntries && head.status.is_success() {
+            self.shared.gate.health().set_peer_unfit(self.target, head.status == StatusCode::ACCEPTED);
         }
-        self.answer(&origin, response.body())
+        self.decode_response(&head, response.body())
     }
 
-    fn letter(
+    fn build_request(
         &self,
         lane: Lane,
         path: &'static str,
-        content: Content,
-        deadline: Option<Duration>,
-    ) -> Result<Letter, RpcError> {
-        let Shared { cluster, roster, .. } = &*self.shared;
-        let expected = roster.bound(self.target, self.seat.incarnation);
-        let Some(greeting) = cluster.greet(self.target, roster.incarnation(), expected) else {
+        body: RequestBody,
+        timeout: Option<Duration>,
+    ) -> Result<PeerRequest, RpcError> {
+        let Shared { cluster, view, .. } = &*self.shared;
+        let expected = view.bound_incarnation(self.target, self.record.incarnation);
+        let Some(peer_headers) = cluster.build_headers(self.target, view.incarnation(), expected) else {
             return Err(Unreachable::from_string("this replica has not joined a cluster yet").into());
         };
-        let headers = greet(greeting).map_err(|e| Unreachable::new(&e))?;
-        let peer = roster.address(self.target).unwrap_or_else(|| self.seat.peer.clone());
-        Ok(Letter { lane, to: peer.peer_addr, path, headers, content, deadline })
+        let headers = to_header_map(peer_headers).map_err(|e| Unreachable::new(&e))?;
+        let peer = view.address(self.target).unwrap_or_else(|| self.record.peer.clone());
+        Ok(PeerRequest { lane, to: peer.peer_addr, path, headers, body, timeout })
     }
 
-    fn answer<A: Message>(&self, origin: &Origin, bytes: &[u8]) -> Result<A, RpcError> {
+    fn decode_response<A: Message>(&self, head: &ResponseHead, bytes: &[u8]) -> Result<A, RpcError> {
         let text = || String::from_utf8_lossy(&bytes[..bytes.len().min(512)]).into_owned();
-        let known = origin.incarnation.is_none_or(|folder| self.shared.roster.hear(self.target, folder));
-        match origin.status {
+        let known =
+            head.incarnation.is_none_or(|value| self.shared.view.record_incarnation(self.target, value));
+        match head.status {
             StatusCode::OK | StatusCode::ACCEPTED if known => {
                 A::decode(bytes).map_err(|e| NetworkError::new(&e).into())
             }
@@ -219,12 +225,12 @@ impl Link {
                 Err(Unreachable::from_string("the peer responded from another data directory").into())
             }
             StatusCode::FORBIDDEN => {
-                if let Some(why) = origin.expelled {
-                    self.shared.roster.expel(why, &format!("according to replica {}", self.target));
+                if let Some(reason) = head.expelled {
+                    self.shared.view.expel(reason, &format!("according to replica {}", self.target));
                 }
-                let mut refused_by = self.shared.refused_by.lock().unwrap_or_else(PoisonError::into_inner);
-                if refused_by.insert(self.target) {
-                    tracing::warn!(peer = self.target, addr = %self.seat.peer.peer_addr, reason = text(), "rejected by peer");
+                let mut rejected_by = self.shared.rejected_by.lock().unwrap_or_else(PoisonError::into_inner);
+                if rejected_by.insert(self.target) {
+                    tracing::warn!(peer = self.target, addr = %self.record.peer.peer_addr, reason = text(), "rejected by peer");
                 }
                 Err(Unreachable::from_string(format!("rejected: {}", text())).into())
             }
@@ -232,13 +238,13 @@ impl Link {
         }
     }
 
-    fn failed(&self, e: &Undelivered, action: RPCTypes, timeout: Duration) -> RpcError {
+    fn to_rpc_error(&self, e: &TransportError, action: RPCTypes, timeout: Duration) -> RpcError {
         match e {
-            Undelivered::Unreachable(_) => Unreachable::new(e).into(),
-            Undelivered::TimedOut => {
+            TransportError::Unreachable(_) => Unreachable::new(e).into(),
+            TransportError::TimedOut => {
                 Timeout { action, id: self.shared.node_id, target: self.target, timeout }.into()
             }
-            Undelivered::Broken(_) => NetworkError::new(e).into(),
+            TransportError::ConnectionLost(_) => NetworkError::new(e).into(),
         }
     }
 
@@ -247,41 +253,50 @@ impl Link {
         vote: Vote,
         file: &SnapshotFile,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let label = Label::of(file).map_err(|e| Unreachable::new(&e))?;
-        let inquiry = Inquiry { vote: vote.into(), label }.encode();
-        let held = self
-            .call::<Held>(Lane::Snapshots, path::HELD, inquiry, INQUIRY_WITHIN, RPCTypes::InstallSnapshot)
+        let snapshot_id = SnapshotId::from_file(file).map_err(|e| Unreachable::new(&e))?;
+        let progress_request = SnapshotProgressRequest { vote: vote.into(), snapshot_id }.encode();
+        let received = self
+            .call::<SnapshotProgress>(
+                Lane::Snapshots,
+                path::SNAPSHOT_PROGRESS,
+                progress_request,
+                PROGRESS_REQUEST_TIMEOUT,
+                RPCTypes::InstallSnapshot,
+            )
             .await?;
-        let head = SnapshotHead { vote: vote.into(), label, offset: held.0.min(label.length) };
+        let head =
+            SnapshotHead { vote: vote.into(), snapshot_id, offset: received.0.min(snapshot_id.length) };
         let progress = Arc::new(AtomicU64::new(0));
-        let body = Content::Pieces(Box::pin(snapshot_body(&head, file, Arc::clone(&progress))));
-        let letter = self.letter(Lane::Snapshots, path::SNAPSHOT, body, None)?;
+        let body = RequestBody::Streamed(Box::pin(snapshot_body(&head, file, Arc::clone(&progress))));
+        let request = self.build_request(Lane::Snapshots, path::SNAPSHOT, body, None)?;
         tokio::select! {
             biased;
-            answer = self.shared.carrier.carry(letter) => {
-                let response = answer
-                    .map_err(|e| self.failed(&e, RPCTypes::InstallSnapshot, SNAPSHOT_STALL))?;
-                Ok(self.answer(&Origin::of(&response), response.body())?)
+            result = self.shared.transport.send(request) => {
+                let response = result
+                    .map_err(|e| self.to_rpc_error(&e, RPCTypes::InstallSnapshot, SNAPSHOT_STALL_TIMEOUT))?;
+                Ok(self.decode_response(&ResponseHead::from_response(&response), response.body())?)
             }
-            () = stalled(&progress) => {
+            () = await_stall(&progress) => {
                 let (id, target) = (self.shared.node_id, self.target);
-                Err(Timeout { action: RPCTypes::InstallSnapshot, id, target, timeout: SNAPSHOT_STALL }.into())
+                Err(Timeout { action: RPCTypes::InstallSnapshot, id, target, timeout: SNAPSHOT_STALL_TIMEOUT }.into())
             }
         }
     }
 }
 
 /// Builds the identifying headers of a peer request.
-fn greet(greeting: Greeting) -> Result<HeaderMap, InvalidHeaderValue> {
-    let Greeting { cluster_id, from, to, secret, level, incarnation, expects } = greeting;
+fn to_header_map(peer_headers: PeerHeaders) -> Result<HeaderMap, InvalidHeaderValue> {
+    let PeerHeaders { cluster_id, from, to, secret, level, incarnation, expected_incarnation } = peer_headers;
     let mut headers = HeaderMap::new();
     headers.insert(header::CLUSTER, cluster_id.try_into()?);
     headers.insert(header::FROM, from.into());
     headers.insert(header::TO, to.into());
     headers.insert(header::LEVEL, level.unwrap_or_default().into());
-    for (name, folder) in [(header::INCARNATION, incarnation), (header::EXPECTS, expects)] {
-        if let Some(folder) = folder {
-            headers.insert(name, folder.to_string().try_into()?);
+    for (name, value) in
+        [(header::INCARNATION, incarnation), (header::EXPECTED_INCARNATION, expected_incarnation)]
+    {
+        if let Some(value) = value {
+            headers.insert(name, value.to_string().try_into()?);
         }
     }
     if let Some(secret) = secret {
@@ -290,11 +305,11 @@ fn greet(greeting: Greeting) -> Result<HeaderMap, InvalidHeaderValue> {
     Ok(headers)
 }
 
-/// Resolves when there was no progress for [`SNAPSHOT_STALL`].
-async fn stalled(progress: &AtomicU64) {
+/// Resolves when there was no progress for [`SNAPSHOT_STALL_TIMEOUT`].
+async fn await_stall(progress: &AtomicU64) {
     let mut seen = progress.load(Ordering::Relaxed);
     loop {
-        tokio::time::sleep(SNAPSHOT_STALL).await;
+        tokio::time::sleep(SNAPSHOT_STALL_TIMEOUT).await;
         let now = progress.load(Ordering::Relaxed);
         if now == seen {
             return;
@@ -311,31 +326,31 @@ fn snapshot_body(
     progress: Arc<AtomicU64>,
 ) -> impl futures::Stream<Item = std::io::Result<Bytes>> + Send + use<> {
     let first = Bytes::from(head.encode());
-    let (began, state) = (tokio::time::Instant::now(), (file.raw(head.offset), progress));
-    let pieces = futures::stream::try_unfold(state, move |(mut input, progress)| async move {
+    let (start, state) = (tokio::time::Instant::now(), (file.raw_reader(head.offset), progress));
+    let chunks = futures::stream::try_unfold(state, move |(mut input, progress)| async move {
         let read = crate::blocking::run(move || {
-            let mut piece = vec![0; SNAPSHOT_CHUNK];
-            let got = input.read(&mut piece)?;
-            piece.truncate(got);
-            Ok::<_, std::io::Error>((piece, input))
+            let mut chunk = vec![0; SNAPSHOT_CHUNK_BYTES];
+            let length = input.read(&mut chunk)?;
+            chunk.truncate(length);
+            Ok::<_, std::io::Error>((chunk, input))
         });
-        let (piece, input) = read.await.map_err(std::io::Error::other)??;
-        if piece.is_empty() {
+        let (chunk, input) = read.await.map_err(std::io::Error::other)??;
+        if chunk.is_empty() {
             return Ok(None);
         }
-        let sent = progress.fetch_add(piece.len() as u64, Ordering::Relaxed);
-        tokio::time::sleep_until(began + time_for(sent, SNAPSHOT_RATE)).await;
-        Ok(Some((Bytes::from(piece), (input, progress))))
+        let sent = progress.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+        tokio::time::sleep_until(start + transfer_time(sent, SNAPSHOT_RATE)).await;
+        Ok(Some((Bytes::from(chunk), (input, progress))))
     });
-    futures::StreamExt::chain(futures::stream::iter([Ok(first)]), pieces)
+    futures::StreamExt::chain(futures::stream::iter([Ok(first)]), chunks)
 }
 
 /// Returns the time to transfer `bytes` at `rate` bytes per second.
-fn time_for(bytes: u64, rate: u64) -> Duration {
+fn transfer_time(bytes: u64, rate: u64) -> Duration {
     Duration::from_micros(bytes.saturating_mul(1_000_000) / rate)
 }
 
-impl RaftNetworkV2<TypeConfig> for Link {
+impl RaftNetworkV2<TypeConfig> for PeerClient {
     type SnapshotData = SnapshotFile;
 
     async fn append_entries(
@@ -343,20 +358,21 @@ impl RaftNetworkV2<TypeConfig> for Link {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
-        if self.shared.gate.is_silent() {
+        if self.shared.gate.is_suppressed() {
             return Err(Unreachable::from_string("not sent: no quorum responds").into());
         }
-        if self.lane == Lane::Control && self.shared.gate.abdicated(rpc.vote.leader_id.term) {
+        if self.lane == Lane::Control && self.shared.gate.stepped_down(rpc.vote.leader_id.term) {
             return Err(Unreachable::from_string("not sent: this leader has stepped down").into());
         }
         let body = rpc.encode();
-        let deadline = match self.lane {
+        let timeout = match self.lane {
             Lane::Control => option.soft_ttl(),
             Lane::Entries | Lane::Snapshots => {
-                option.soft_ttl().max(self.shared.append_timeout) + time_for(body.len() as u64, ENTRIES_RATE)
+                option.soft_ttl().max(self.shared.append_timeout)
+                    + transfer_time(body.len() as u64, MIN_ENTRIES_RATE)
             }
         };
-        self.call(self.lane, path::APPEND, body, deadline, RPCTypes::AppendEntries).await
+        self.call(self.lane, path::APPEND, body, timeout, RPCTypes::AppendEntries).await
     }
 
     async fn vote(
@@ -394,7 +410,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         req: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
-        let deadline = option.soft_ttl();
-        self.call(Lane::Control, path::TRANSFER, req.encode(), deadline, RPCTypes::TransferLeader).await
+        let timeout = option.soft_ttl();
+        self.call(Lane::Control, path::TRANSFER, req.encode(), timeout, RPCTypes::TransferLeader).await
     }
 }

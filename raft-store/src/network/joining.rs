@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::client::client_builder;
-use super::wire::{Message, record, versioned};
+use super::wire::{Message, decode_versioned, encode_versioned};
 use super::{header, path};
 use crate::codec::CodecError;
 use crate::config::{NodeId, Peer};
@@ -16,18 +16,18 @@ use crate::roster::Expelled;
 use crate::seat::Incarnation;
 
 /// Responses are truncated to this many bytes before decoding.
-const MAX_ANSWER: usize = 64 << 10;
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
 /// Hello response: the responder's node ID and cluster ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Hello {
+pub(crate) struct HelloResponse {
     pub(crate) node_id: NodeId,
     pub(crate) cluster_id: Option<String>,
 }
 
 /// Request to join a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct JoinAsk {
+pub(crate) struct JoinRequest {
     pub(crate) peer: Peer,
     pub(crate) incarnation: Incarnation,
     /// Node ID of the sender, if it already has one.
@@ -38,67 +38,67 @@ pub(crate) struct JoinAsk {
 
 /// Response to a join request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum JoinReply {
+pub(crate) enum JoinResponse {
     /// The sender is a member. `behind` is its lag in entries.
-    Member { node_id: NodeId, cluster_id: String, voter: bool, behind: u64 },
+    Member { node_id: NodeId, cluster_id: String, voter: bool, lag: u64 },
     /// The responder is not the leader. Names the leader if it is known.
     NotLeading { leader: Option<Peer> },
     /// Temporary failure; a retry may succeed.
-    Later(String),
+    RetryLater(String),
     /// Permanent rejection.
-    Refused(String),
+    Rejected(String),
 }
 
 macro_rules! message {
     ($($name:ident),*) => {$(
         impl Message for $name {
             fn encode(&self) -> Vec<u8> {
-                versioned(self)
+                encode_versioned(self)
             }
 
             fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-                record(bytes)
+                decode_versioned(bytes)
             }
         }
     )*};
 }
 
-message!(Hello, JoinAsk, JoinReply);
+message!(HelloResponse, JoinRequest, JoinResponse);
 
-/// Returns the value of the `tepui-expelled` header for `why`.
-pub(super) fn expelled_text(why: Expelled) -> &'static str {
-    match why {
+/// Returns the value of the `tepui-expelled` header for `reason`.
+pub(super) fn format_expelled(reason: Expelled) -> &'static str {
+    match reason {
         Expelled::Removed => "removed",
         Expelled::OtherFolder => "other-folder",
     }
 }
 
-pub(super) fn expelled(text: &str) -> Option<Expelled> {
-    [Expelled::Removed, Expelled::OtherFolder].into_iter().find(|why| expelled_text(*why) == text)
+pub(super) fn parse_expelled(text: &str) -> Option<Expelled> {
+    [Expelled::Removed, Expelled::OtherFolder].into_iter().find(|reason| format_expelled(*reason) == text)
 }
 
 /// Client for hello and join requests, which need no membership.
-pub(crate) struct Stranger {
+pub(crate) struct JoinClient {
     client: reqwest::Client,
     secret: Option<String>,
 }
 
-impl Stranger {
-    pub(crate) fn new(secret: Option<String>) -> Result<Stranger, reqwest::Error> {
-        Ok(Stranger { client: client_builder().connect_timeout(Duration::from_secs(1)).build()?, secret })
+impl JoinClient {
+    pub(crate) fn new(secret: Option<String>) -> Result<JoinClient, reqwest::Error> {
+        Ok(JoinClient { client: client_builder().connect_timeout(Duration::from_secs(1)).build()?, secret })
     }
 
-    pub(crate) async fn hello(&self, addr: &str, within: Duration) -> Result<Hello, String> {
-        self.post(addr, path::HELLO, Vec::new(), within).await
+    pub(crate) async fn hello(&self, addr: &str, timeout: Duration) -> Result<HelloResponse, String> {
+        self.post(addr, path::HELLO, Vec::new(), timeout).await
     }
 
     pub(crate) async fn join(
         &self,
         addr: &str,
-        ask: &JoinAsk,
-        within: Duration,
-    ) -> Result<JoinReply, String> {
-        self.post(addr, path::JOIN, ask.encode(), within).await
+        request: &JoinRequest,
+        timeout: Duration,
+    ) -> Result<JoinResponse, String> {
+        self.post(addr, path::JOIN, request.encode(), timeout).await
     }
 
     async fn post<A: Message>(
@@ -106,16 +106,16 @@ impl Stranger {
         addr: &str,
         path: &str,
         body: Vec<u8>,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<A, String> {
-        let mut request = self.client.post(format!("http://{addr}{path}")).timeout(within).body(body);
+        let mut request = self.client.post(format!("http://{addr}{path}")).timeout(timeout).body(body);
         if let Some(secret) = &self.secret {
             request = request.header(header::SECRET, secret);
         }
-        let response = request.send().await.map_err(|e| reason(&e))?;
+        let response = request.send().await.map_err(|e| root_cause(&e))?;
         let status = response.status();
-        let bytes = response.bytes().await.map_err(|e| reason(&e))?;
-        let bytes = &bytes[..bytes.len().min(MAX_ANSWER)];
+        let bytes = response.bytes().await.map_err(|e| root_cause(&e))?;
+        let bytes = &bytes[..bytes.len().min(MAX_RESPONSE_BYTES)];
         if !status.is_success() {
             return Err(format!("responded with {status}: {}", String::from_utf8_lossy(bytes)));
         }
@@ -124,7 +124,7 @@ impl Stranger {
 }
 
 /// Returns the innermost cause, since the outer errors only describe the HTTP client.
-fn reason(error: &dyn std::error::Error) -> String {
+fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(next) = cause.source() {
         cause = next;

@@ -11,12 +11,12 @@ mod receiver;
 mod server;
 pub(crate) mod wire;
 
-pub(crate) use self::ask::{Answerer, Asker};
-pub(crate) use self::carrier::{Carrier, Http};
+pub(crate) use self::ask::{QueryClient, QueryHandler};
+pub(crate) use self::carrier::{HttpTransport, Transport};
 #[cfg(any(test, feature = "simulation"))]
-pub(crate) use self::carrier::{Content, Letter, Undelivered};
+pub(crate) use self::carrier::{PeerRequest, RequestBody, TransportError};
 pub(crate) use self::client::Network;
-pub(crate) use self::server::{Server, serve};
+pub(crate) use self::server::{PeerServer, serve};
 
 /// Request paths.
 mod path {
@@ -26,8 +26,8 @@ mod path {
     pub(super) const TRANSFER: &str = "/raft/v1/transfer";
     pub(super) const SNAPSHOT: &str = "/raft/v1/snapshot";
     pub(super) const READ: &str = "/raft/v1/read";
-    pub(super) const HELD: &str = "/raft/v1/snapshot/held";
-    pub(super) const ASK: &str = "/raft/v1/ask";
+    pub(super) const SNAPSHOT_PROGRESS: &str = "/raft/v1/snapshot/held";
+    pub(super) const QUERY: &str = "/raft/v1/ask";
     pub(super) const HELLO: &str = "/raft/v1/hello";
     pub(super) const JOIN: &str = "/raft/v1/join";
 }
@@ -43,14 +43,14 @@ mod header {
     /// Incarnation of the sender's data directory, in requests and responses.
     pub(super) const INCARNATION: &str = "tepui-incarnation";
     /// Incarnation that the recipient is expected to have.
-    pub(super) const EXPECTS: &str = "tepui-expects";
+    pub(super) const EXPECTED_INCARNATION: &str = "tepui-expects";
     /// In a 403 response: why the requester is no longer a member.
     pub(super) const EXPELLED: &str = "tepui-expelled";
 }
 
 /// Maximum request body size. A batch of entries is limited to 4 MiB, but a single entry can have 16 MiB.
-const MAX_BODY: usize = 32 << 20;
+const MAX_BODY_BYTES: usize = 32 << 20;
 /// Maximum size of a join request, which holds two addresses and a few numbers.
-const MAX_JOIN: usize = 16 << 10;
+const MAX_JOIN_BYTES: usize = 16 << 10;
 /// Maximum size of a received snapshot, in bytes.
-const MAX_SNAPSHOT: u64 = 16 << 30;
+const MAX_SNAPSHOT_BYTES: u64 = 16 << 30;

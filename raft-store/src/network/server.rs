@@ -23,79 +23,79 @@ use openraft::raft::{
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
-use super::ask::{Answerer, MAX_QUESTION};
-use super::joining::{self, Hello, JoinAsk};
-use super::receiver::Receiver;
-use super::wire::{Ask, Held, Inquiry, Message};
-use super::{MAX_BODY, MAX_JOIN, header, path};
-use crate::cluster::{Cluster, Greeting, Refusal};
+use super::ask::{MAX_QUERY_BYTES, QueryHandler};
+use super::joining::{self, HelloResponse, JoinRequest};
+use super::receiver::SnapshotReceiver;
+use super::wire::{Message, RequestMessage, SnapshotProgress, SnapshotProgressRequest};
+use super::{MAX_BODY_BYTES, MAX_JOIN_BYTES, header, path};
+use crate::cluster::{ClusterIdentity, PeerHeaders, PeerRejection};
 use crate::config::{Config, NodeId};
-use crate::join::Desk;
-use crate::leadership::Gate;
-use crate::read::{self, Freshness};
-use crate::roster::{Expelled, Roster};
-use crate::snapshot::{SnapshotFile, Snapshots};
+use crate::join::JoinHandler;
+use crate::leadership::LeadershipGate;
+use crate::read::{self, StalenessTracker};
+use crate::roster::{Expelled, MembershipView};
+use crate::snapshot::{SnapshotFile, SnapshotStore};
 use crate::space::{DiskLevel, is_full};
 use crate::types::{LogId, Raft, Snapshot, TypeConfig, Vote};
 
 /// State of the peer RPC server.
 #[derive(Clone)]
-pub(crate) struct Server {
+pub(crate) struct PeerServer {
     shared: Arc<Shared>,
 }
 
 struct Shared {
     raft: Raft,
-    cluster: Cluster,
-    roster: Roster,
-    desk: Desk,
-    gate: Arc<Gate>,
-    freshness: Arc<Freshness>,
+    cluster: ClusterIdentity,
+    view: MembershipView,
+    join_handler: JoinHandler,
+    gate: Arc<LeadershipGate>,
+    staleness: Arc<StalenessTracker>,
     /// Timeout for confirming leadership in a read index request.
-    read_within: Duration,
+    read_timeout: Duration,
     /// Leader lease: no vote is granted for this long after a leader's message.
     lease: Duration,
-    answerer: Answerer,
+    query_handler: QueryHandler,
     /// Senders and reasons of rejected requests, so that each pair is logged once.
-    refused: Mutex<BTreeSet<String>>,
-    receiver: Receiver,
+    rejected: Mutex<BTreeSet<String>>,
+    receiver: SnapshotReceiver,
 }
 
 /// Maximum number of distinct rejections that are logged.
-const MAX_REFUSED: usize = 64;
+const MAX_LOGGED_REJECTIONS: usize = 64;
 
-impl Server {
+impl PeerServer {
     pub(crate) fn new(
         raft: Raft,
-        cluster: Cluster,
-        desk: Desk,
-        snapshots: Snapshots,
-        gate: Arc<Gate>,
-        freshness: Arc<Freshness>,
+        cluster: ClusterIdentity,
+        join_handler: JoinHandler,
+        snapshots: SnapshotStore,
+        gate: Arc<LeadershipGate>,
+        staleness: Arc<StalenessTracker>,
         config: &Config,
-        answerer: Answerer,
-    ) -> Server {
-        let (roster, refused) = (desk.roster.clone(), Mutex::new(BTreeSet::new()));
+        query_handler: QueryHandler,
+    ) -> PeerServer {
+        let (view, rejected) = (join_handler.view.clone(), Mutex::new(BTreeSet::new()));
         let shared = Shared {
             raft,
             cluster,
-            roster,
-            desk,
+            view,
+            join_handler,
             gate,
-            freshness,
-            read_within: config.contact_timeout(),
+            staleness,
+            read_timeout: config.contact_timeout(),
             lease: Duration::from_millis(config.timing.election_max_ms),
-            answerer,
-            refused,
-            receiver: Receiver::new(snapshots),
+            query_handler,
+            rejected,
+            receiver: SnapshotReceiver::new(snapshots),
         };
-        Server { shared: Arc::new(shared) }
+        PeerServer { shared: Arc::new(shared) }
     }
 
     /// Builds the router.
     pub(crate) fn router(self) -> Router {
         let level = HeaderValue::from(self.shared.cluster.levels().own());
-        let told = move |mut response: Response| {
+        let add_level_header = move |mut response: Response| {
             response.headers_mut().insert(header::LEVEL, level.clone());
             std::future::ready(response)
         };
@@ -104,53 +104,59 @@ impl Server {
             .route(path::VOTE, post(vote))
             .route(path::PRE_VOTE, post(pre_vote))
             .route(path::TRANSFER, post(transfer))
-            .route(path::HELD, post(held))
+            .route(path::SNAPSHOT_PROGRESS, post(snapshot_progress))
             .route(path::SNAPSHOT, post(snapshot))
             .route(path::READ, post(read_index))
-            .route(path::ASK, post(ask))
+            .route(path::QUERY, post(query))
             .route(path::HELLO, post(hello))
             .route(path::JOIN, post(join))
-            .layer(axum::middleware::map_response(told))
-            .layer(axum::middleware::map_response_with_state(self.clone(), sign))
+            .layer(axum::middleware::map_response(add_level_header))
+            .layer(axum::middleware::map_response_with_state(self.clone(), add_incarnation_header))
             .with_state(self)
     }
 
     /// Records that a candidate with an older log was denied a vote while there was no leader.
-    fn compare(&self, theirs: Option<LogId>, answer: &VoteResponse<TypeConfig>) {
+    fn record_denied_vote(&self, candidate_last: Option<LogId>, response: &VoteResponse<TypeConfig>) {
         let gate = &self.shared.gate;
-        if !answer.vote_granted && answer.last_log_id > theirs && gate.unheard_for() > self.shared.lease {
-            gate.is_ahead();
+        if !response.vote_granted
+            && response.last_log_id > candidate_last
+            && gate.leader_contact_age() > self.shared.lease
+        {
+            gate.record_vote_denied();
         }
     }
 
     /// Validates the request headers and returns the sender's node ID.
-    async fn admit(&self, headers: &HeaderMap) -> Result<NodeId, Failure> {
-        let checked = match greeting(headers) {
-            Ok(greeting) => {
-                self.shared.cluster.check(&greeting, &self.shared.roster).await.map(|()| greeting.from)
-            }
-            Err(refusal) => Err(refusal),
+    async fn authenticate(&self, headers: &HeaderMap) -> Result<NodeId, ErrorResponse> {
+        let checked = match parse_peer_headers(headers) {
+            Ok(peer_headers) => self
+                .shared
+                .cluster
+                .validate_request(&peer_headers, &self.shared.view)
+                .await
+                .map(|()| peer_headers.from),
+            Err(rejection) => Err(rejection),
         };
-        checked.map_err(|refusal| {
-            let from = text(headers, header::FROM).unwrap_or("unknown");
-            let line = format!("{}: {refusal}", from.get(..20).unwrap_or(from));
-            let mut refused = self.shared.refused.lock().unwrap_or_else(PoisonError::into_inner);
-            if refused.len() < MAX_REFUSED && refused.insert(line) {
-                tracing::warn!(from, %refusal, "rejected a peer request");
+        checked.map_err(|rejection| {
+            let from = header_value(headers, header::FROM).unwrap_or("unknown");
+            let line = format!("{}: {rejection}", from.get(..20).unwrap_or(from));
+            let mut rejected = self.shared.rejected.lock().unwrap_or_else(PoisonError::into_inner);
+            if rejected.len() < MAX_LOGGED_REJECTIONS && rejected.insert(line) {
+                tracing::warn!(from, %rejection, "rejected a peer request");
             }
-            let expelled = match refusal {
-                Refusal::Removed(_) => Some(Expelled::Removed),
-                Refusal::OtherFolder(_) => Some(Expelled::OtherFolder),
+            let expelled = match rejection {
+                PeerRejection::Removed(_) => Some(Expelled::Removed),
+                PeerRejection::SenderIncarnation(_) => Some(Expelled::OtherFolder),
                 _ => None,
             };
-            Failure { expelled, ..Failure::new(StatusCode::FORBIDDEN, refusal) }
+            ErrorResponse { expelled, ..ErrorResponse::new(StatusCode::FORBIDDEN, rejection) }
         })
     }
 
     /// Authenticates a request and decodes its body.
-    async fn receive<M: Ask>(&self, request: Request) -> Result<M, Failure> {
-        let from = self.admit(request.headers()).await?;
-        let body = to_bytes(request.into_body(), MAX_BODY).await.map_err(bad_request)?;
+    async fn receive<M: RequestMessage>(&self, request: Request) -> Result<M, ErrorResponse> {
+        let from = self.authenticate(request.headers()).await?;
+        let body = to_bytes(request.into_body(), MAX_BODY_BYTES).await.map_err(bad_request)?;
         let message = M::decode(&body).map_err(bad_request)?;
         if message.sender() != from {
             return Err(bad_request(format!(
@@ -172,172 +178,181 @@ pub(crate) async fn serve(listener: TcpListener, router: Router) -> io::Result<(
 }
 
 /// An error response.
-pub(super) struct Failure {
+pub(super) struct ErrorResponse {
     pub(super) status: StatusCode,
     pub(super) text: String,
     /// Why the sender is no longer a member, if that is the cause.
     expelled: Option<Expelled>,
 }
 
-impl Failure {
-    pub(super) fn new(status: StatusCode, text: impl std::fmt::Display) -> Failure {
-        Failure { status, text: text.to_string(), expelled: None }
+impl ErrorResponse {
+    pub(super) fn new(status: StatusCode, text: impl std::fmt::Display) -> ErrorResponse {
+        ErrorResponse { status, text: text.to_string(), expelled: None }
     }
 }
 
-impl IntoResponse for Failure {
+impl IntoResponse for ErrorResponse {
     fn into_response(self) -> Response {
         let mut response = (self.status, self.text).into_response();
-        if let Some(why) = self.expelled {
-            let value = HeaderValue::from_static(joining::expelled_text(why));
+        if let Some(reason) = self.expelled {
+            let value = HeaderValue::from_static(joining::format_expelled(reason));
             response.headers_mut().insert(header::EXPELLED, value);
         }
         response
     }
 }
 
-pub(super) fn bad_request(e: impl std::fmt::Display) -> Failure {
-    Failure::new(StatusCode::BAD_REQUEST, e)
+pub(super) fn bad_request(e: impl std::fmt::Display) -> ErrorResponse {
+    ErrorResponse::new(StatusCode::BAD_REQUEST, e)
 }
 
-pub(super) fn unavailable(e: impl std::fmt::Display) -> Failure {
-    Failure::new(StatusCode::SERVICE_UNAVAILABLE, e)
+pub(super) fn unavailable(e: impl std::fmt::Display) -> ErrorResponse {
+    ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, e)
 }
 
 /// Adds this replica's incarnation to a response.
-async fn sign(State(server): State<Server>, mut response: Response) -> Response {
-    if let Ok(value) = HeaderValue::from_str(&server.shared.roster.incarnation().to_string()) {
+async fn add_incarnation_header(State(server): State<PeerServer>, mut response: Response) -> Response {
+    if let Ok(value) = HeaderValue::from_str(&server.shared.view.incarnation().to_string()) {
         response.headers_mut().insert(header::INCARNATION, value);
     }
     response
 }
 
-fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+fn header_value<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).and_then(|value| value.to_str().ok())
 }
 
-fn greeting(headers: &HeaderMap) -> Result<Greeting, Refusal> {
-    let number =
-        |name, missing| text(headers, name).and_then(|v| v.parse().ok()).ok_or(Refusal::Incomplete(missing));
-    Ok(Greeting {
-        cluster_id: text(headers, header::CLUSTER).ok_or(Refusal::Incomplete("no cluster ID"))?.to_owned(),
+fn parse_peer_headers(headers: &HeaderMap) -> Result<PeerHeaders, PeerRejection> {
+    let number = |name, missing| {
+        header_value(headers, name)
+            .and_then(|v| v.parse().ok())
+            .ok_or(PeerRejection::IncompleteHeaders(missing))
+    };
+    Ok(PeerHeaders {
+        cluster_id: header_value(headers, header::CLUSTER)
+            .ok_or(PeerRejection::IncompleteHeaders("no cluster ID"))?
+            .to_owned(),
         from: number(header::FROM, "no sender")?,
         to: number(header::TO, "no recipient")?,
-        secret: text(headers, header::SECRET).map(str::to_owned),
-        level: text(headers, header::LEVEL).and_then(|level| level.parse().ok()),
-        incarnation: text(headers, header::INCARNATION).and_then(|v| v.parse().ok()),
-        expects: text(headers, header::EXPECTS).and_then(|v| v.parse().ok()),
+        secret: header_value(headers, header::SECRET).map(str::to_owned),
+        level: header_value(headers, header::LEVEL).and_then(|level| level.parse().ok()),
+        incarnation: header_value(headers, header::INCARNATION).and_then(|v| v.parse().ok()),
+        expected_incarnation: header_value(headers, header::EXPECTED_INCARNATION)
+            .and_then(|v| v.parse().ok()),
     })
 }
 
-type Answer = Result<Bytes, Failure>;
+type HandlerResult = Result<Bytes, ErrorResponse>;
 
 /// Handles an append request. Responds with 202 instead of 200 if this replica's disk makes it unfit to lead.
-async fn append(State(server): State<Server>, request: Request) -> Result<(StatusCode, Bytes), Failure> {
+async fn append(
+    State(server): State<PeerServer>,
+    request: Request,
+) -> Result<(StatusCode, Bytes), ErrorResponse> {
     let received = Instant::now();
     let message: AppendEntriesRequest<TypeConfig> = server.receive(request).await?;
     let health = server.shared.gate.health();
     if !message.entries.is_empty() && health.level() == DiskLevel::Exhausted {
         // The leader retries. Its heartbeats are still accepted meanwhile.
-        return Err(unavailable(format!("the disk is full: {} bytes are free", health.free())));
+        return Err(unavailable(format!("the disk is full: {} bytes are free", health.free_bytes())));
     }
     let committed = message.leader_commit.map_or(0, |id| id.index);
-    let answer = server.shared.raft.append_entries(message).await.map_err(unavailable)?;
-    if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
-        server.shared.gate.heard();
+    let response = server.shared.raft.append_entries(message).await.map_err(unavailable)?;
+    if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+        server.shared.gate.record_leader_contact();
         let applied = server.shared.raft.metrics().borrow_watched().last_applied.map_or(0, |id| id.index);
-        server.shared.freshness.heard(received, committed, applied);
+        server.shared.staleness.record_commit_index(received, committed, applied);
     }
-    let status = if health.unfit() { StatusCode::ACCEPTED } else { StatusCode::OK };
-    Ok((status, answer.encode().into()))
+    let status = if health.is_unfit() { StatusCode::ACCEPTED } else { StatusCode::OK };
+    Ok((status, response.encode().into()))
 }
 
-async fn vote(State(server): State<Server>, request: Request) -> Answer {
+async fn vote(State(server): State<PeerServer>, request: Request) -> HandlerResult {
     let message: VoteRequest<TypeConfig> = server.receive(request).await?;
-    let theirs = message.last_log_id;
-    let answer = server.shared.raft.vote(message).await.map_err(unavailable)?;
-    server.compare(theirs, &answer);
-    Ok(answer.encode().into())
+    let candidate_last = message.last_log_id;
+    let response = server.shared.raft.vote(message).await.map_err(unavailable)?;
+    server.record_denied_vote(candidate_last, &response);
+    Ok(response.encode().into())
 }
 
-async fn pre_vote(State(server): State<Server>, request: Request) -> Answer {
+async fn pre_vote(State(server): State<PeerServer>, request: Request) -> HandlerResult {
     let message: VoteRequest<TypeConfig> = server.receive(request).await?;
-    let theirs = message.last_log_id;
-    let answer = server.shared.raft.pre_vote(message).await.map_err(unavailable)?;
-    server.compare(theirs, &answer);
-    Ok(answer.encode().into())
+    let candidate_last = message.last_log_id;
+    let response = server.shared.raft.pre_vote(message).await.map_err(unavailable)?;
+    server.record_denied_vote(candidate_last, &response);
+    Ok(response.encode().into())
 }
 
-async fn transfer(State(server): State<Server>, request: Request) -> Answer {
+async fn transfer(State(server): State<PeerServer>, request: Request) -> HandlerResult {
     let message: TransferLeaderRequest<TypeConfig> = server.receive(request).await?;
-    let answer = server.shared.raft.handle_transfer_leader(message).await.map_err(unavailable)?;
-    Ok(answer.encode().into())
+    let response = server.shared.raft.handle_transfer_leader(message).await.map_err(unavailable)?;
+    Ok(response.encode().into())
 }
 
 /// Returns the read index to a replica that serves a linearizable read.
-async fn read_index(State(server): State<Server>, request: Request) -> Answer {
-    server.admit(request.headers()).await?;
-    let committed = read::committed(&server.shared.raft, server.shared.read_within).await;
+async fn read_index(State(server): State<PeerServer>, request: Request) -> HandlerResult {
+    server.authenticate(request.headers()).await?;
+    let committed = read::confirm_read_index(&server.shared.raft, server.shared.read_timeout).await;
     let committed = committed.ok_or_else(|| unavailable("this replica cannot confirm its leadership"))?;
     Ok(committed.to_be_bytes().to_vec().into())
 }
 
-async fn held(State(server): State<Server>, request: Request) -> Answer {
-    let message: Inquiry = server.receive(request).await?;
-    Ok(Held(server.shared.receiver.held(&message.label)).encode().into())
+async fn snapshot_progress(State(server): State<PeerServer>, request: Request) -> HandlerResult {
+    let message: SnapshotProgressRequest = server.receive(request).await?;
+    Ok(SnapshotProgress(server.shared.receiver.received_bytes(&message.snapshot_id)).encode().into())
 }
 
-async fn ask(State(server): State<Server>, request: Request) -> Answer {
-    server.admit(request.headers()).await?;
-    let question = to_bytes(request.into_body(), MAX_QUESTION).await.map_err(bad_request)?;
-    server.shared.answerer.answer(question).await.ok_or_else(|| unavailable("the state machine failed"))
+async fn query(State(server): State<PeerServer>, request: Request) -> HandlerResult {
+    server.authenticate(request.headers()).await?;
+    let query = to_bytes(request.into_body(), MAX_QUERY_BYTES).await.map_err(bad_request)?;
+    server.shared.query_handler.handle(query).await.ok_or_else(|| unavailable("the state machine failed"))
 }
 
 /// Returns this replica's node ID and cluster ID. A request with a cluster header is validated like any member's
 /// request.
-async fn hello(State(server): State<Server>, request: Request) -> Answer {
+async fn hello(State(server): State<PeerServer>, request: Request) -> HandlerResult {
     let headers = request.headers();
     if headers.contains_key(header::CLUSTER) {
-        server.admit(headers).await?;
-    } else if !server.shared.cluster.knows(text(headers, header::SECRET)) {
-        return Err(Failure::new(StatusCode::FORBIDDEN, Refusal::Secret));
+        server.authenticate(headers).await?;
+    } else if !server.shared.cluster.is_valid_secret(header_value(headers, header::SECRET)) {
+        return Err(ErrorResponse::new(StatusCode::FORBIDDEN, PeerRejection::WrongSecret));
     }
     let Shared { raft, cluster, .. } = &*server.shared;
-    let hello = Hello { node_id: *raft.node_id(), cluster_id: cluster.id() };
+    let hello = HelloResponse { node_id: *raft.node_id(), cluster_id: cluster.id() };
     Ok(hello.encode().into())
 }
 
-async fn join(State(server): State<Server>, request: Request) -> Answer {
-    if !server.shared.cluster.knows(text(request.headers(), header::SECRET)) {
-        return Err(Failure::new(StatusCode::FORBIDDEN, Refusal::Secret));
+async fn join(State(server): State<PeerServer>, request: Request) -> HandlerResult {
+    if !server.shared.cluster.is_valid_secret(header_value(request.headers(), header::SECRET)) {
+        return Err(ErrorResponse::new(StatusCode::FORBIDDEN, PeerRejection::WrongSecret));
     }
-    let body = to_bytes(request.into_body(), MAX_JOIN).await.map_err(bad_request)?;
-    let ask = JoinAsk::decode(&body).map_err(bad_request)?;
-    Ok(server.shared.desk.answer(ask).await.encode().into())
+    let body = to_bytes(request.into_body(), MAX_JOIN_BYTES).await.map_err(bad_request)?;
+    let join_request = JoinRequest::decode(&body).map_err(bad_request)?;
+    Ok(server.shared.join_handler.handle(join_request).await.encode().into())
 }
 
-async fn snapshot(State(server): State<Server>, request: Request) -> Answer {
-    let from = server.admit(request.headers()).await?;
+async fn snapshot(State(server): State<PeerServer>, request: Request) -> HandlerResult {
+    let from = server.authenticate(request.headers()).await?;
     let (vote, file) = server.shared.receiver.receive(from, request.into_body()).await?;
     let path = file.path.clone();
-    let answer = install(&server, vote, file).await;
+    let response = install_snapshot(&server, vote, file).await;
     // An installed snapshot has been renamed; otherwise the file is no longer needed.
-    drop(on_disk(move || std::fs::remove_file(path)).await);
-    answer
+    drop(run_disk_io(move || std::fs::remove_file(path)).await);
+    response
 }
 
 /// Runs blocking disk I/O and maps its error to a response.
-pub(super) async fn on_disk<T: Send + 'static>(
+pub(super) async fn run_disk_io<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> Result<T, Failure> {
+) -> Result<T, ErrorResponse> {
     let done = crate::blocking::run(work).await.map_err(unavailable)?;
     done.map_err(|error| match is_full(&error) {
-        true => Failure::new(StatusCode::INSUFFICIENT_STORAGE, error),
+        true => ErrorResponse::new(StatusCode::INSUFFICIENT_STORAGE, error),
         false => unavailable(error),
     })
 }
 
-async fn install(server: &Server, vote: Vote, file: SnapshotFile) -> Answer {
+async fn install_snapshot(server: &PeerServer, vote: Vote, file: SnapshotFile) -> HandlerResult {
     let here = server.shared.cluster.id().unwrap_or_default();
     if file.header.cluster_id != here {
         return Err(bad_request(format!("the snapshot belongs to cluster {}", file.header.cluster_id)));
@@ -351,6 +366,6 @@ async fn install(server: &Server, vote: Vote, file: SnapshotFile) -> Answer {
     }
     let meta = file.meta().map_err(bad_request)?;
     let snapshot = Snapshot { meta, snapshot: file };
-    let answer = server.shared.raft.install_full_snapshot(vote, snapshot).await.map_err(unavailable)?;
-    Ok(answer.encode().into())
+    let response = server.shared.raft.install_full_snapshot(vote, snapshot).await.map_err(unavailable)?;
+    Ok(response.encode().into())
 }

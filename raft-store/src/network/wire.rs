@@ -9,7 +9,7 @@ use openraft::raft::{
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::codec::{self, CodecError, FORMAT, LogIdRecord, VoteRecord};
+use crate::codec::{self, CodecError, FORMAT_VERSION, LogIdRecord, VoteRecord};
 use crate::config::NodeId;
 use crate::snapshot::SnapshotFile;
 use crate::types::{LogId, RaftEntry, TypeConfig, Vote};
@@ -21,52 +21,52 @@ pub(crate) trait Message: Sized {
 }
 
 /// A request that names its sender.
-pub(crate) trait Ask: Message {
+pub(crate) trait RequestMessage: Message {
     /// Returns the claimed sender, which must match the request headers.
     fn sender(&self) -> NodeId;
 }
 
-impl Ask for AppendEntriesRequest<TypeConfig> {
+impl RequestMessage for AppendEntriesRequest<TypeConfig> {
     fn sender(&self) -> NodeId {
         self.vote.leader_id.node_id
     }
 }
 
-impl Ask for VoteRequest<TypeConfig> {
+impl RequestMessage for VoteRequest<TypeConfig> {
     fn sender(&self) -> NodeId {
         self.vote.leader_id.node_id
     }
 }
 
-impl Ask for TransferLeaderRequest<TypeConfig> {
+impl RequestMessage for TransferLeaderRequest<TypeConfig> {
     fn sender(&self) -> NodeId {
         self.from_leader().leader_id.node_id
     }
 }
 
-pub(super) fn versioned<T: Serialize>(record: &T) -> Vec<u8> {
-    let mut out = vec![FORMAT];
+pub(super) fn encode_versioned<T: Serialize>(record: &T) -> Vec<u8> {
+    let mut out = vec![FORMAT_VERSION];
     out.extend_from_slice(&codec::to_bytes(record));
     out
 }
 
-fn unversioned(bytes: &[u8]) -> Result<&[u8], CodecError> {
+fn strip_version(bytes: &[u8]) -> Result<&[u8], CodecError> {
     match bytes.split_first() {
-        None => Err(CodecError::Short),
-        Some((&FORMAT, rest)) => Ok(rest),
+        None => Err(CodecError::Truncated),
+        Some((&FORMAT_VERSION, rest)) => Ok(rest),
         Some((&other, _)) => Err(CodecError::Version(other)),
     }
 }
 
-pub(super) fn record<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-    codec::from_bytes(unversioned(bytes)?)
+pub(super) fn decode_versioned<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
+    codec::from_bytes(strip_version(bytes)?)
 }
 
-fn id(record: Option<LogIdRecord>) -> Option<LogId> {
+fn to_log_id(record: Option<LogIdRecord>) -> Option<LogId> {
     record.map(LogId::from)
 }
 
-fn id_record(id: Option<&LogId>) -> Option<LogIdRecord> {
+fn to_id_record(id: Option<&LogId>) -> Option<LogIdRecord> {
     id.map(|id| LogIdRecord::from(*id))
 }
 
@@ -80,10 +80,10 @@ struct AppendHead {
 
 impl Message for AppendEntriesRequest<TypeConfig> {
     fn encode(&self) -> Vec<u8> {
-        let mut out = versioned(&AppendHead {
+        let mut out = encode_versioned(&AppendHead {
             vote: self.vote.into(),
-            previous: id_record(self.prev_log_id.as_ref()),
-            committed: id_record(self.leader_commit.as_ref()),
+            previous: to_id_record(self.prev_log_id.as_ref()),
+            committed: to_id_record(self.leader_commit.as_ref()),
             entries: u32::try_from(self.entries.len()).unwrap_or(u32::MAX),
         });
         for entry in &self.entries {
@@ -96,25 +96,25 @@ impl Message for AppendEntriesRequest<TypeConfig> {
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        let (head, mut rest) = codec::split::<AppendHead>(unversioned(bytes)?)?;
+        let (head, mut rest) = codec::decode_prefix::<AppendHead>(strip_version(bytes)?)?;
         let mut entries: Vec<RaftEntry> = Vec::new();
         for _ in 0..head.entries {
-            let (index, after) = rest.split_first_chunk::<8>().ok_or(CodecError::Short)?;
-            let (length, after) = after.split_first_chunk::<4>().ok_or(CodecError::Short)?;
+            let (index, after) = rest.split_first_chunk::<8>().ok_or(CodecError::Truncated)?;
+            let (length, after) = after.split_first_chunk::<4>().ok_or(CodecError::Truncated)?;
             let length = u32::from_le_bytes(*length) as usize;
-            let (entry, after) = after.split_at_checked(length).ok_or(CodecError::Short)?;
+            let (entry, after) = after.split_at_checked(length).ok_or(CodecError::Truncated)?;
             entries.push(codec::decode_entry(u64::from_le_bytes(*index), entry)?);
             rest = after;
         }
         if !rest.is_empty() {
-            return Err(CodecError::Shape(format!("{} trailing bytes", rest.len())));
+            return Err(CodecError::Malformed(format!("{} trailing bytes", rest.len())));
         }
-        check_order(id(head.previous), &entries)?;
+        check_order(to_log_id(head.previous), &entries)?;
         Ok(AppendEntriesRequest {
             vote: head.vote.into(),
-            prev_log_id: id(head.previous),
+            prev_log_id: to_log_id(head.previous),
             entries,
-            leader_commit: id(head.committed),
+            leader_commit: to_log_id(head.committed),
         })
     }
 }
@@ -125,7 +125,7 @@ fn check_order(previous: Option<LogId>, entries: &[RaftEntry]) -> Result<(), Cod
     for entry in entries {
         if entry.log_id.index != expected {
             let text = format!("entry {} where {expected} was expected", entry.log_id.index);
-            return Err(CodecError::Shape(text));
+            return Err(CodecError::Malformed(text));
         }
         expected = expected.saturating_add(1);
     }
@@ -133,7 +133,7 @@ fn check_order(previous: Option<LogId>, entries: &[RaftEntry]) -> Result<(), Cod
 }
 
 #[derive(Serialize, Deserialize)]
-enum AppendReply {
+enum AppendResponseRecord {
     Success,
     Partial(Option<LogIdRecord>),
     Conflict,
@@ -142,26 +142,28 @@ enum AppendReply {
 
 impl Message for AppendEntriesResponse<TypeConfig> {
     fn encode(&self) -> Vec<u8> {
-        versioned(&match self {
-            AppendEntriesResponse::Success => AppendReply::Success,
-            AppendEntriesResponse::PartialSuccess(upto) => AppendReply::Partial(id_record(upto.as_ref())),
-            AppendEntriesResponse::Conflict => AppendReply::Conflict,
-            AppendEntriesResponse::HigherVote(vote) => AppendReply::HigherVote((*vote).into()),
+        encode_versioned(&match self {
+            AppendEntriesResponse::Success => AppendResponseRecord::Success,
+            AppendEntriesResponse::PartialSuccess(upto) => {
+                AppendResponseRecord::Partial(to_id_record(upto.as_ref()))
+            }
+            AppendEntriesResponse::Conflict => AppendResponseRecord::Conflict,
+            AppendEntriesResponse::HigherVote(vote) => AppendResponseRecord::HigherVote((*vote).into()),
         })
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        Ok(match record(bytes)? {
-            AppendReply::Success => AppendEntriesResponse::Success,
-            AppendReply::Partial(upto) => AppendEntriesResponse::PartialSuccess(id(upto)),
-            AppendReply::Conflict => AppendEntriesResponse::Conflict,
-            AppendReply::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote.into()),
+        Ok(match decode_versioned(bytes)? {
+            AppendResponseRecord::Success => AppendEntriesResponse::Success,
+            AppendResponseRecord::Partial(upto) => AppendEntriesResponse::PartialSuccess(to_log_id(upto)),
+            AppendResponseRecord::Conflict => AppendEntriesResponse::Conflict,
+            AppendResponseRecord::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote.into()),
         })
     }
 }
 
 #[derive(Serialize, Deserialize)]
-struct VoteAsk {
+struct VoteRequestRecord {
     vote: VoteRecord,
     last: Option<LogIdRecord>,
     transfer: bool,
@@ -169,20 +171,24 @@ struct VoteAsk {
 
 impl Message for VoteRequest<TypeConfig> {
     fn encode(&self) -> Vec<u8> {
-        let last = id_record(self.last_log_id.as_ref());
-        versioned(&VoteAsk { vote: self.vote.into(), last, transfer: self.leadership_transfer })
+        let last = to_id_record(self.last_log_id.as_ref());
+        encode_versioned(&VoteRequestRecord {
+            vote: self.vote.into(),
+            last,
+            transfer: self.leadership_transfer,
+        })
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        let ask: VoteAsk = record(bytes)?;
-        let mut request = VoteRequest::new(ask.vote.into(), id(ask.last));
-        request.leadership_transfer = ask.transfer;
+        let record: VoteRequestRecord = decode_versioned(bytes)?;
+        let mut request = VoteRequest::new(record.vote.into(), to_log_id(record.last));
+        request.leadership_transfer = record.transfer;
         Ok(request)
     }
 }
 
 #[derive(Serialize, Deserialize)]
-struct VoteReply {
+struct VoteResponseRecord {
     vote: VoteRecord,
     granted: bool,
     last: Option<LogIdRecord>,
@@ -190,18 +196,18 @@ struct VoteReply {
 
 impl Message for VoteResponse<TypeConfig> {
     fn encode(&self) -> Vec<u8> {
-        let last = id_record(self.last_log_id.as_ref());
-        versioned(&VoteReply { vote: self.vote.into(), granted: self.vote_granted, last })
+        let last = to_id_record(self.last_log_id.as_ref());
+        encode_versioned(&VoteResponseRecord { vote: self.vote.into(), granted: self.vote_granted, last })
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        let reply: VoteReply = record(bytes)?;
-        Ok(VoteResponse::new(Vote::from(reply.vote), id(reply.last), reply.granted))
+        let record: VoteResponseRecord = decode_versioned(bytes)?;
+        Ok(VoteResponse::new(Vote::from(record.vote), to_log_id(record.last), record.granted))
     }
 }
 
 #[derive(Serialize, Deserialize)]
-struct TransferAsk {
+struct TransferRequestRecord {
     from: VoteRecord,
     to: u64,
     last: Option<LogIdRecord>,
@@ -209,18 +215,22 @@ struct TransferAsk {
 
 impl Message for TransferLeaderRequest<TypeConfig> {
     fn encode(&self) -> Vec<u8> {
-        let last = id_record(self.last_log_id());
-        versioned(&TransferAsk { from: (*self.from_leader()).into(), to: *self.to_node_id(), last })
+        let last = to_id_record(self.last_log_id());
+        encode_versioned(&TransferRequestRecord {
+            from: (*self.from_leader()).into(),
+            to: *self.to_node_id(),
+            last,
+        })
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        let ask: TransferAsk = record(bytes)?;
-        Ok(TransferLeaderRequest::new(ask.from.into(), ask.to, id(ask.last)))
+        let record: TransferRequestRecord = decode_versioned(bytes)?;
+        Ok(TransferLeaderRequest::new(record.from.into(), record.to, to_log_id(record.last)))
     }
 }
 
 #[derive(Serialize, Deserialize)]
-enum TransferReply {
+enum TransferResponseRecord {
     Accepted,
     VoteChanged { expected: VoteRecord, actual: VoteRecord },
     LogNotFlushed { expected: Option<LogIdRecord>, actual: Option<LogIdRecord> },
@@ -228,26 +238,31 @@ enum TransferReply {
 
 impl Message for TransferLeaderResponse<TypeConfig> {
     fn encode(&self) -> Vec<u8> {
-        versioned(&match self {
-            Ok(()) => TransferReply::Accepted,
+        encode_versioned(&match self {
+            Ok(()) => TransferResponseRecord::Accepted,
             Err(TransferLeaderError::VoteChanged { expected, actual }) => {
-                TransferReply::VoteChanged { expected: (*expected).into(), actual: (*actual).into() }
+                TransferResponseRecord::VoteChanged { expected: (*expected).into(), actual: (*actual).into() }
             }
-            Err(TransferLeaderError::LogNotFlushed { expected, actual }) => TransferReply::LogNotFlushed {
-                expected: id_record(expected.as_ref()),
-                actual: id_record(actual.as_ref()),
-            },
+            Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {
+                TransferResponseRecord::LogNotFlushed {
+                    expected: to_id_record(expected.as_ref()),
+                    actual: to_id_record(actual.as_ref()),
+                }
+            }
         })
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        Ok(match record(bytes)? {
-            TransferReply::Accepted => Ok(()),
-            TransferReply::VoteChanged { expected, actual } => {
+        Ok(match decode_versioned(bytes)? {
+            TransferResponseRecord::Accepted => Ok(()),
+            TransferResponseRecord::VoteChanged { expected, actual } => {
                 Err(TransferLeaderError::VoteChanged { expected: expected.into(), actual: actual.into() })
             }
-            TransferReply::LogNotFlushed { expected, actual } => {
-                Err(TransferLeaderError::LogNotFlushed { expected: id(expected), actual: id(actual) })
+            TransferResponseRecord::LogNotFlushed { expected, actual } => {
+                Err(TransferLeaderError::LogNotFlushed {
+                    expected: to_log_id(expected),
+                    actual: to_log_id(actual),
+                })
             }
         })
     }
@@ -255,56 +270,56 @@ impl Message for TransferLeaderResponse<TypeConfig> {
 
 /// Identifies a snapshot file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Label {
+pub(crate) struct SnapshotId {
     pub(crate) last: LogIdRecord,
     /// File size in bytes.
     pub(crate) length: u64,
     /// Checksum of the trailer, which in turn covers the whole file.
-    pub(crate) seal: u32,
+    pub(crate) checksum: u32,
 }
 
-impl Label {
+impl SnapshotId {
     /// Returns the label of `file`.
-    pub(crate) fn of(file: &SnapshotFile) -> std::io::Result<Label> {
+    pub(crate) fn from_file(file: &SnapshotFile) -> std::io::Result<SnapshotId> {
         let last = file.header.last.ok_or_else(|| std::io::Error::other("the snapshot is empty"))?;
-        Ok(Label { last, length: file.size(), seal: crc32c::crc32c(&file.trailer()?) })
+        Ok(SnapshotId { last, length: file.size(), checksum: crc32c::crc32c(&file.trailer()?) })
     }
 }
 
 /// Asks how much of a snapshot the peer has already received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Inquiry {
+pub(crate) struct SnapshotProgressRequest {
     pub(crate) vote: VoteRecord,
-    pub(crate) label: Label,
+    pub(crate) snapshot_id: SnapshotId,
 }
 
-impl Ask for Inquiry {
+impl RequestMessage for SnapshotProgressRequest {
     fn sender(&self) -> NodeId {
         self.vote.node
     }
 }
 
-impl Message for Inquiry {
+impl Message for SnapshotProgressRequest {
     fn encode(&self) -> Vec<u8> {
-        versioned(self)
+        encode_versioned(self)
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        record(bytes)
+        decode_versioned(bytes)
     }
 }
 
-/// Response to an `Inquiry`: the number of bytes received.
+/// Response to an `SnapshotProgressRequest`: the number of bytes received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Held(pub(crate) u64);
+pub(crate) struct SnapshotProgress(pub(crate) u64);
 
-impl Message for Held {
+impl Message for SnapshotProgress {
     fn encode(&self) -> Vec<u8> {
-        versioned(&self.0)
+        encode_versioned(&self.0)
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        record(bytes).map(Held)
+        decode_versioned(bytes).map(SnapshotProgress)
     }
 }
 
@@ -313,7 +328,7 @@ impl Message for Held {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SnapshotHead {
     pub(crate) vote: VoteRecord,
-    pub(crate) label: Label,
+    pub(crate) snapshot_id: SnapshotId,
     pub(crate) offset: u64,
 }
 
@@ -323,45 +338,45 @@ impl SnapshotHead {
 
 impl Message for SnapshotHead {
     fn encode(&self) -> Vec<u8> {
-        let SnapshotHead { vote, label, offset } = self;
-        let last = label.last;
-        let mut out = vec![FORMAT, u8::from(vote.committed)];
-        for number in [vote.term, vote.node, last.term, last.node, last.index, label.length, *offset] {
+        let SnapshotHead { vote, snapshot_id, offset } = self;
+        let last = snapshot_id.last;
+        let mut out = vec![FORMAT_VERSION, u8::from(vote.committed)];
+        for number in [vote.term, vote.node, last.term, last.node, last.index, snapshot_id.length, *offset] {
             out.extend_from_slice(&number.to_le_bytes());
         }
-        out.extend_from_slice(&label.seal.to_le_bytes());
+        out.extend_from_slice(&snapshot_id.checksum.to_le_bytes());
         out
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        let (flag, mut rest) = unversioned(bytes)?.split_first_chunk::<1>().ok_or(CodecError::Short)?;
+        let (flag, mut rest) = strip_version(bytes)?.split_first_chunk::<1>().ok_or(CodecError::Truncated)?;
         let committed = match flag {
             [0] => false,
             [1] => true,
-            _ => return Err(CodecError::Shape("invalid vote flag".to_owned())),
+            _ => return Err(CodecError::Malformed("invalid vote flag".to_owned())),
         };
         let mut number = || {
-            let (bytes, after) = rest.split_first_chunk::<8>().ok_or(CodecError::Short)?;
+            let (bytes, after) = rest.split_first_chunk::<8>().ok_or(CodecError::Truncated)?;
             rest = after;
             Ok::<_, CodecError>(u64::from_le_bytes(*bytes))
         };
         let vote = VoteRecord { term: number()?, node: number()?, committed };
         let last = LogIdRecord { term: number()?, node: number()?, index: number()? };
         let (length, offset) = (number()?, number()?);
-        let seal =
-            <[u8; 4]>::try_from(rest).map_err(|_| CodecError::Shape("invalid header length".to_owned()))?;
-        let label = Label { last, length, seal: u32::from_le_bytes(seal) };
-        Ok(SnapshotHead { vote, label, offset })
+        let checksum = <[u8; 4]>::try_from(rest)
+            .map_err(|_| CodecError::Malformed("invalid header length".to_owned()))?;
+        let snapshot_id = SnapshotId { last, length, checksum: u32::from_le_bytes(checksum) };
+        Ok(SnapshotHead { vote, snapshot_id, offset })
     }
 }
 
 impl Message for SnapshotResponse<TypeConfig> {
     fn encode(&self) -> Vec<u8> {
-        versioned(&VoteRecord::from(self.vote))
+        encode_versioned(&VoteRecord::from(self.vote))
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        Ok(SnapshotResponse::new(record::<VoteRecord>(bytes)?.into()))
+        Ok(SnapshotResponse::new(decode_versioned::<VoteRecord>(bytes)?.into()))
     }
 }
 
@@ -390,7 +405,7 @@ mod tests {
         }
     }
 
-    fn survives<M: Message + Debug>(message: M) {
+    fn assert_round_trip<M: Message + Debug>(message: M) {
         let bytes = message.encode();
         let got = M::decode(&bytes).unwrap();
         assert_eq!(format!("{got:?}"), format!("{message:?}"));
@@ -412,27 +427,27 @@ mod tests {
 
     #[test]
     fn messages_survive_the_round_trip() {
-        survives(append());
-        survives(AppendEntriesResponse::<TypeConfig>::Success);
-        survives(AppendEntriesResponse::<TypeConfig>::PartialSuccess(Some(log_id(1, 1, 500))));
-        survives(AppendEntriesResponse::<TypeConfig>::Conflict);
-        survives(AppendEntriesResponse::<TypeConfig>::HigherVote(vote()));
-        let mut ask = VoteRequest::<TypeConfig>::new(vote(), Some(log_id(1, 2, 3)));
-        ask.leadership_transfer = true;
-        survives(ask);
-        survives(VoteResponse::<TypeConfig>::new(vote(), None, true));
-        survives(TransferLeaderRequest::<TypeConfig>::new(vote(), 3, Some(log_id(9, 9, 9))));
-        survives::<TransferLeaderResponse<TypeConfig>>(Ok(()));
+        assert_round_trip(append());
+        assert_round_trip(AppendEntriesResponse::<TypeConfig>::Success);
+        assert_round_trip(AppendEntriesResponse::<TypeConfig>::PartialSuccess(Some(log_id(1, 1, 500))));
+        assert_round_trip(AppendEntriesResponse::<TypeConfig>::Conflict);
+        assert_round_trip(AppendEntriesResponse::<TypeConfig>::HigherVote(vote()));
+        let mut request = VoteRequest::<TypeConfig>::new(vote(), Some(log_id(1, 2, 3)));
+        request.leadership_transfer = true;
+        assert_round_trip(request);
+        assert_round_trip(VoteResponse::<TypeConfig>::new(vote(), None, true));
+        assert_round_trip(TransferLeaderRequest::<TypeConfig>::new(vote(), 3, Some(log_id(9, 9, 9))));
+        assert_round_trip::<TransferLeaderResponse<TypeConfig>>(Ok(()));
         let error = TransferLeaderError::LogNotFlushed { expected: Some(log_id(1, 1, 1)), actual: None };
-        survives::<TransferLeaderResponse<TypeConfig>>(Err(error));
-        survives(SnapshotResponse::<TypeConfig>::new(vote()));
+        assert_round_trip::<TransferLeaderResponse<TypeConfig>>(Err(error));
+        assert_round_trip(SnapshotResponse::<TypeConfig>::new(vote()));
         let last = LogIdRecord { term: 1, node: u64::MAX, index: 3 };
-        let label = Label { last, length: 4, seal: u32::MAX };
-        let head = SnapshotHead { vote: vote().into(), label, offset: u64::MAX };
+        let snapshot_id = SnapshotId { last, length: 4, checksum: u32::MAX };
+        let head = SnapshotHead { vote: vote().into(), snapshot_id, offset: u64::MAX };
         assert_eq!(head.encode().len(), SnapshotHead::SIZE);
-        survives(head);
-        survives(Inquiry { vote: vote().into(), label });
-        survives(Held(u64::MAX));
+        assert_round_trip(head);
+        assert_round_trip(SnapshotProgressRequest { vote: vote().into(), snapshot_id });
+        assert_round_trip(SnapshotProgress(u64::MAX));
     }
 
     #[test]

@@ -3,8 +3,8 @@
 //!
 //! The current leader is observed only in order to target it.
 
-use super::dice::Dice;
-use super::replica::LIMITS;
+use super::dice::Rng;
+use super::replica::DISK_LIMITS;
 
 /// A temporary fault or an operator action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,46 +51,46 @@ pub(super) enum Fault {
 
 /// Free space that is too low to lead, and too low to accept commands. An exhausted disk is left out: a follower that
 /// rejects entries behaves like a partitioned one.
-const LITTLE: [u64; 2] = [LIMITS.low_bytes - 1, LIMITS.full_bytes - 1];
+const LOW_FREE_BYTES: [u64; 2] = [DISK_LIMITS.low_bytes - 1, DISK_LIMITS.full_bytes - 1];
 
 /// Possible targets of a fault.
-pub(super) struct Targets {
+pub(super) struct FaultTargets {
     pub(super) up: Vec<u64>,
     pub(super) leader: Option<u64>,
     /// Whether another replica may be lost permanently.
-    pub(super) may_damage: bool,
+    pub(super) may_corrupt: bool,
     pub(super) voters: usize,
 }
 
 /// Draws the next fault and how long it lasts, in milliseconds.
-pub(super) fn draw(dice: &mut Dice, targets: &Targets) -> Option<(Fault, u64)> {
+pub(super) fn draw_fault(rng: &mut Rng, targets: &FaultTargets) -> Option<(Fault, u64)> {
     // Half of all faults target the leader.
     let target = match targets.leader {
-        Some(leader) if dice.percent(50) => leader,
-        _ => dice.one_of(&targets.up)?,
+        Some(leader) if rng.percent(50) => leader,
+        _ => rng.choose(&targets.up)?,
     };
-    let other = dice.one_of(&targets.up)?;
-    let short = dice.between(20, 400);
-    let long = dice.between(200, 4_000);
-    let fault = match dice.between(0, 103) {
+    let other = rng.choose(&targets.up)?;
+    let short = rng.between(20, 400);
+    let long = rng.between(200, 4_000);
+    let fault = match rng.between(0, 103) {
         0..=15 => (Fault::Crash(target), long),
         16..=18 => (Fault::CrashAll, short),
-        19..=30 => (Fault::Pause(target), if dice.percent(60) { short } else { long }),
+        19..=30 => (Fault::Pause(target), if rng.percent(60) { short } else { long }),
         31..=38 => (Fault::Isolate(target), long),
         39..=43 => (Fault::Deaf(target), long),
         44..=48 => (Fault::Mute(target), long),
         49..=55 if other != target => (Fault::Part(target, other), long),
-        49..=60 => (Fault::Slow(dice.between(10, 150)), long),
-        61..=64 => (Fault::Lossy(dice.between(5, 40)), long),
-        65..=68 => (Fault::Twice(dice.between(5, 60)), long),
-        69..=74 => (Fault::SlowDisk(target, dice.between(20, 300)), long),
+        49..=60 => (Fault::Slow(rng.between(10, 150)), long),
+        61..=64 => (Fault::Lossy(rng.between(5, 40)), long),
+        65..=68 => (Fault::Twice(rng.between(5, 60)), long),
+        69..=74 => (Fault::SlowDisk(target, rng.between(20, 300)), long),
         75..=77 => (Fault::DiskError(target), short),
         78..=79 => (Fault::DiskFull(target), long),
-        80..=81 if targets.may_damage => (Fault::Damage(target), long),
+        80..=81 if targets.may_corrupt => (Fault::Damage(target), long),
         80..=88 => (Fault::HandOver, 0),
         89..=92 if targets.voters < 5 => (Fault::Add, 0),
         89..=96 if targets.voters > 3 => (Fault::Remove, 0),
-        100.. => (Fault::LittleRoom(target, LITTLE[usize::from(dice.percent(50))]), 2 * long),
+        100.. => (Fault::LittleRoom(target, LOW_FREE_BYTES[usize::from(rng.percent(50))]), 2 * long),
         _ => (Fault::Snapshot(target), 0),
     };
     Some(fault)

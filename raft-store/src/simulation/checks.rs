@@ -31,68 +31,68 @@ impl std::fmt::Display for Violation {
 impl std::error::Error for Violation {}
 
 /// One command of the canonical history.
-struct Canonical {
+struct CanonicalEntry {
     command: Command,
-    answer: u64,
+    response: u64,
     /// Hash of the state right after the command.
     hash: u64,
 }
 
 /// State of the invariant checker.
 #[derive(Default)]
-pub(super) struct Checks {
-    canonical: BTreeMap<u64, Canonical>,
+pub(super) struct InvariantChecker {
+    canonical: BTreeMap<u64, CanonicalEntry>,
     attempts: BTreeMap<u64, u64>,
     /// For each replica, the number of its current process and its last applied command.
     applied: BTreeMap<u64, (u64, Option<u64>)>,
     /// Last index of the latest snapshot that each replica's current process installed.
-    given: BTreeMap<u64, u64>,
-    refused: BTreeSet<u64>,
+    last_installed: BTreeMap<u64, u64>,
+    rejected: BTreeSet<u64>,
     pub(super) highest_acknowledged: Option<u64>,
     leads: BTreeMap<u64, (u64, u64, u64)>,
     pub(super) installs: u64,
-    pub(super) broken: Option<String>,
+    pub(super) violation: Option<String>,
 }
 
-impl Checks {
-    pub(super) fn fail(&mut self, what: String) {
-        self.broken.get_or_insert(what);
+impl InvariantChecker {
+    pub(super) fn fail(&mut self, reason: String) {
+        self.violation.get_or_insert(reason);
     }
 
     /// Records that a process started with an empty state.
-    pub(super) fn begun(&mut self, replica: u64, life: u64) {
-        self.applied.insert(replica, (life, None));
-        self.given.remove(&replica);
+    pub(super) fn on_start(&mut self, replica: u64, generation: u64) {
+        self.applied.insert(replica, (generation, None));
+        self.last_installed.remove(&replica);
         self.leads.remove(&replica);
     }
 
-    fn place(&mut self, replica: u64, life: u64) -> Option<Option<u64>> {
+    fn last_applied(&mut self, replica: u64, generation: u64) -> Option<Option<u64>> {
         let (current, at) = self.applied.get(&replica).copied()?;
-        (current == life).then_some(at)
+        (current == generation).then_some(at)
     }
 
     /// Checks a command that a replica applied.
     pub(super) fn applied(
         &mut self,
         replica: u64,
-        life: u64,
+        generation: u64,
         index: u64,
         command: &Command,
-        answer: u64,
+        response: u64,
         hash: u64,
     ) {
-        let Some(before) = self.place(replica, life) else {
+        let Some(before) = self.last_applied(replica, generation) else {
             return self.fail(format!("replica {replica} applied entry {index} after it crashed"));
         };
         if before.is_some_and(|before| before >= index) {
             return self.fail(format!("replica {replica} applied entry {index} after {before:?}"));
         }
-        self.applied.insert(replica, (life, Some(index)));
+        self.applied.insert(replica, (generation, Some(index)));
         let from = before.map_or(0, |before| before + 1);
         if let Some((missed, _)) = self.canonical.range(from..index).next() {
             return self.fail(format!("replica {replica} applied entry {index} but not entry {missed}"));
         }
-        if self.refused.contains(&command.attempt) {
+        if self.rejected.contains(&command.attempt) {
             let text = format!(
                 "entry {index} of replica {replica} is attempt {}, which was rejected",
                 command.attempt
@@ -100,14 +100,14 @@ impl Checks {
             return self.fail(text);
         }
         match self.canonical.get(&index) {
-            Some(known) if known.command != *command => {
+            Some(expected) if expected.command != *command => {
                 let text = format!(
                     "replica {replica} has {command:?} as entry {index}, others have {:?}",
-                    known.command
+                    expected.command
                 );
                 self.fail(text);
             }
-            Some(known) if known.answer != answer || known.hash != hash => {
+            Some(expected) if expected.response != response || expected.hash != hash => {
                 self.fail(format!("replica {replica} diverges from the others after entry {index}"));
             }
             Some(_) => {}
@@ -125,25 +125,25 @@ impl Checks {
                         format!("attempt {} is in the log twice: {first} and {index}", command.attempt);
                     return self.fail(text);
                 }
-                self.canonical.insert(index, Canonical { command: *command, answer, hash });
+                self.canonical.insert(index, CanonicalEntry { command: *command, response, hash });
             }
         }
     }
 
     /// Checks a snapshot that a replica installed.
-    pub(super) fn installed(
+    pub(super) fn on_installed(
         &mut self,
         replica: u64,
-        life: u64,
+        generation: u64,
         last_index: u64,
         last_command: Option<u64>,
         hash: u64,
     ) {
         self.installs += 1;
-        let Some(before) = self.place(replica, life) else {
+        let Some(before) = self.last_applied(replica, generation) else {
             return self.fail(format!("replica {replica} installed a snapshot after it crashed"));
         };
-        if let Some(earlier) = self.given.insert(replica, last_index)
+        if let Some(earlier) = self.last_installed.insert(replica, last_index)
             && earlier >= last_index
         {
             let text = format!(
@@ -171,24 +171,33 @@ impl Checks {
             );
             return self.fail(text);
         }
-        self.applied.insert(replica, (life, last_command));
+        self.applied.insert(replica, (generation, last_command));
     }
 
     /// Checks an acknowledgment to a client. `floor` is the highest index acknowledged when the client proposed.
-    pub(super) fn acknowledged(&mut self, command: &Command, index: u64, answer: u64, floor: Option<u64>) {
+    pub(super) fn on_acknowledged(
+        &mut self,
+        command: &Command,
+        index: u64,
+        response: u64,
+        floor: Option<u64>,
+    ) {
         if floor.is_some_and(|floor| floor >= index) {
             self.fail(format!("entry {index} was proposed after entry {floor:?} had been acknowledged"));
         }
         match self.canonical.get(&index) {
             None => self.fail(format!("entry {index} was acknowledged, but no replica applied it")),
-            Some(known) if known.command != *command => {
+            Some(expected) if expected.command != *command => {
                 self.fail(format!(
                     "entry {index} was acknowledged as {command:?}, but is {:?}",
-                    known.command
+                    expected.command
                 ));
             }
-            Some(known) if known.answer != answer => {
-                self.fail(format!("entry {index} returned {answer}, but {} on other replicas", known.answer));
+            Some(expected) if expected.response != response => {
+                self.fail(format!(
+                    "entry {index} returned {response}, but {} on other replicas",
+                    expected.response
+                ));
             }
             Some(_) => {}
         }
@@ -197,19 +206,19 @@ impl Checks {
 
     /// Checks a rejection, which promises that the command has no effect. `logged` is a replica whose log held the
     /// command. That is a violation, because any replica with the entry may still become the leader and commit it.
-    pub(super) fn refused(&mut self, attempt: u64, logged: Option<u64>) {
+    pub(super) fn rejected(&mut self, attempt: u64, logged: Option<u64>) {
         if let Some(index) = self.attempts.get(&attempt) {
             self.fail(format!("attempt {attempt} was rejected, but is entry {index}"));
         }
         if let Some(replica) = logged {
             self.fail(format!("attempt {attempt} was rejected, but was in the log of replica {replica}"));
         }
-        self.refused.insert(attempt);
+        self.rejected.insert(attempt);
     }
 
     /// Checks a read. `reached` is the last command in the state that was read, and `barrier` the index that the store
     /// returned.
-    pub(super) fn read(&mut self, reached: Option<u64>, barrier: u64, floor: Option<u64>) {
+    pub(super) fn on_read(&mut self, reached: Option<u64>, barrier: u64, floor: Option<u64>) {
         if reached < floor || Some(barrier) < floor {
             self.fail(format!("a read saw entry {reached:?} with barrier {barrier} after entry {floor:?} had been acknowledged"));
         }
@@ -228,47 +237,47 @@ impl Checks {
     }
 
     /// Checks that a command applied in a term was proposed in that term.
-    pub(super) fn fenced(&mut self, index: u64, leader_term: u64) {
-        if let Some(known) = self.canonical.get(&index)
-            && known.command.term != leader_term
+    pub(super) fn check_term(&mut self, index: u64, leader_term: u64) {
+        if let Some(expected) = self.canonical.get(&index)
+            && expected.command.term != leader_term
         {
             let text = format!(
                 "entry {index} of term {leader_term} took effect, but was proposed under term {}",
-                known.command.term
+                expected.command.term
             );
             self.fail(text);
         }
     }
 
     /// Returns the index of the last command that a replica applied.
-    pub(super) fn reached(&self, replica: u64) -> Option<u64> {
+    pub(super) fn applied_index(&self, replica: u64) -> Option<u64> {
         self.applied.get(&replica).and_then(|(_, at)| *at)
     }
 
     /// Returns the last index of the canonical history.
-    pub(super) fn last(&self) -> Option<u64> {
+    pub(super) fn last_index(&self) -> Option<u64> {
         self.canonical.last_key_value().map(|(index, _)| *index)
     }
 
     /// Replays the canonical history from the start and compares each response and state hash.
     pub(super) fn replay(&mut self) {
         let mut state = State::default();
-        let mut wrong = None;
-        for (index, known) in &self.canonical {
-            let answer = state.apply(*index, &known.command);
-            if answer != known.answer || state.hash() != known.hash {
-                wrong = Some(*index);
+        let mut mismatch = None;
+        for (index, expected) in &self.canonical {
+            let response = state.apply(*index, &expected.command);
+            if response != expected.response || state.hash() != expected.hash {
+                mismatch = Some(*index);
                 break;
             }
         }
-        if let Some(index) = wrong {
+        if let Some(index) = mismatch {
             self.fail(format!("entry {index} has a different result on replay"));
         }
-        if self.highest_acknowledged > self.last() {
+        if self.highest_acknowledged > self.last_index() {
             self.fail(format!(
                 "entry {:?} was acknowledged, the log ends with {:?}",
                 self.highest_acknowledged,
-                self.last()
+                self.last_index()
             ));
         }
     }

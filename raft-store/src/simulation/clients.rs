@@ -7,14 +7,14 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::dice::Dice;
-use super::machine::{Command, Effect, State, lock};
+use super::dice::Rng;
+use super::machine::{Command, Operation, State, lock};
 use super::replica::Process;
 use crate::error::ProposeError;
 use crate::status::{Applied, Lead};
 
 /// Client timeout in milliseconds.
-const PATIENCE_MS: u64 = 3_000;
+const CLIENT_TIMEOUT_MS: u64 = 3_000;
 
 /// Outcome of a client request.
 pub(super) enum Outcome {
@@ -22,28 +22,28 @@ pub(super) enum Outcome {
     /// The last command in the state that was read, and the index that the read barrier returned.
     Read(Option<u64>, u64),
     /// Rejected without effect, for this reason.
-    Refused(String),
+    Rejected(String),
     Unknown,
 }
 
-struct Waiting {
+struct PendingRequest {
     command: Option<Command>,
     /// Highest index acknowledged before the request.
     floor: Option<u64>,
     replica: u64,
-    until: u64,
+    deadline: u64,
 }
 
 struct Client {
-    number: u64,
-    waiting: Option<Waiting>,
+    sequence: u64,
+    pending: Option<PendingRequest>,
     /// Command to retry.
-    again: Option<Command>,
+    retry: Option<Command>,
     idle_until: u64,
 }
 
 /// An outcome that has just become known.
-pub(super) struct Told {
+pub(super) struct Completion {
     pub(super) client: u32,
     pub(super) command: Option<Command>,
     pub(super) floor: Option<u64>,
@@ -57,35 +57,35 @@ type Outcomes = Arc<Mutex<Vec<(u32, u64, Outcome)>>>;
 pub(super) struct Clients {
     all: Vec<Client>,
     outcomes: Outcomes,
-    dice: Dice,
+    rng: Rng,
     attempts: u64,
-    turns: Vec<u64>,
+    request_numbers: Vec<u64>,
 }
 
 impl Clients {
     pub(super) fn new(count: usize, seed: u64) -> Clients {
-        let client = || Client { number: 0, waiting: None, again: None, idle_until: 0 };
+        let client = || Client { sequence: 0, pending: None, retry: None, idle_until: 0 };
         Clients {
             all: (0..count).map(|_| client()).collect(),
             outcomes: Outcomes::default(),
-            dice: Dice::new(seed),
+            rng: Rng::new(seed),
             attempts: 0,
-            turns: vec![0; count],
+            request_numbers: vec![0; count],
         }
     }
 
     /// Returns the clients that are ready to send a request.
     pub(super) fn idle(&mut self, now: u64) -> Vec<u32> {
-        let idle = |client: &Client| client.waiting.is_none() && client.idle_until <= now;
+        let idle = |client: &Client| client.pending.is_none() && client.idle_until <= now;
         (0..).zip(&self.all).filter(|(_, client)| idle(client)).map(|(number, _)| number).collect()
     }
 
-    pub(super) fn waiting(&self) -> usize {
-        self.all.iter().filter(|client| client.waiting.as_ref().is_some_and(|w| w.command.is_some())).count()
+    pub(super) fn pending_writes(&self) -> usize {
+        self.all.iter().filter(|client| client.pending.as_ref().is_some_and(|w| w.command.is_some())).count()
     }
 
     /// Sends one client's request to a replica that reports itself as the leader.
-    pub(super) fn ask(
+    pub(super) fn send_request(
         &mut self,
         number: u32,
         now: u64,
@@ -96,92 +96,98 @@ impl Clients {
     ) {
         let Some(client) = self.all.get_mut(number as usize) else { return };
         let _clock = process.enter();
-        self.turns[number as usize] += 1;
-        let turn = self.turns[number as usize];
-        let until = now + PATIENCE_MS;
+        self.request_numbers[number as usize] += 1;
+        let request_number = self.request_numbers[number as usize];
+        let deadline = now + CLIENT_TIMEOUT_MS;
         let outcomes = Arc::clone(&self.outcomes);
-        if client.again.is_none() && self.dice.percent(10) {
-            client.waiting = Some(Waiting { command: None, floor, replica, until });
+        if client.retry.is_none() && self.rng.percent(10) {
+            client.pending = Some(PendingRequest { command: None, floor, replica, deadline });
             let (store, lead, state) = (process.store.clone(), lead.clone(), Arc::clone(&process.state));
             process.spawn(async move {
                 let outcome = match store.read_barrier(&lead).await {
                     Ok(barrier) => read(&state, barrier),
-                    Err(e) => Outcome::Refused(e.to_string()),
+                    Err(e) => Outcome::Rejected(e.to_string()),
                 };
-                lock(&outcomes).push((number, turn, outcome));
+                lock(&outcomes).push((number, request_number, outcome));
             });
             return;
         }
         self.attempts += 1;
-        let mut command = match client.again.take() {
-            Some(again) => again,
+        let mut command = match client.retry.take() {
+            Some(retry) => retry,
             None => {
-                client.number += 1;
-                let value = self.dice.number();
-                let place = u8::try_from(self.dice.between(0, 4)).unwrap_or(0);
-                let effect = if self.dice.percent(50) {
-                    Effect::Set { register: place, value }
+                client.sequence += 1;
+                let value = self.rng.next_u64();
+                let key = u8::try_from(self.rng.between(0, 4)).unwrap_or(0);
+                let operation = if self.rng.percent(50) {
+                    Operation::Set { register: key, value }
                 } else {
-                    Effect::Add { counter: place, amount: value % 100 }
+                    Operation::Add { counter: key, amount: value % 100 }
                 };
-                Command { client: number, number: client.number, attempt: 0, term: 0, effect }
+                Command { client: number, sequence: client.sequence, attempt: 0, term: 0, operation }
             }
         };
         command.attempt = self.attempts;
         command.term = lead.term;
-        client.waiting = Some(Waiting { command: Some(command), floor, replica, until });
+        client.pending = Some(PendingRequest { command: Some(command), floor, replica, deadline });
         let proposed = process.store.propose(lead, command.encode());
         process.spawn(async move {
-            let outcome = match tokio::time::timeout(Duration::from_millis(PATIENCE_MS), proposed).await {
+            let outcome = match tokio::time::timeout(Duration::from_millis(CLIENT_TIMEOUT_MS), proposed).await
+            {
                 Ok(Ok(applied)) => Outcome::Done(applied),
                 Ok(Err(ProposeError::Unknown(_))) | Err(_) => Outcome::Unknown,
-                Ok(Err(e)) => Outcome::Refused(e.to_string()),
+                Ok(Err(e)) => Outcome::Rejected(e.to_string()),
             };
-            lock(&outcomes).push((number, turn, outcome));
+            lock(&outcomes).push((number, request_number, outcome));
         });
     }
 
     /// Marks the pending requests to a crashed replica as unknown.
-    pub(super) fn lost(&mut self, replica: u64) {
+    pub(super) fn on_replica_crash(&mut self, replica: u64) {
         let mut outcomes = lock(&self.outcomes);
-        for ((number, client), turn) in (0..).zip(&self.all).zip(&self.turns) {
-            if client.waiting.as_ref().is_some_and(|waiting| waiting.replica == replica) {
-                outcomes.push((number, *turn, Outcome::Unknown));
+        for ((number, client), request_number) in (0..).zip(&self.all).zip(&self.request_numbers) {
+            if client.pending.as_ref().is_some_and(|pending| pending.replica == replica) {
+                outcomes.push((number, *request_number, Outcome::Unknown));
             }
         }
     }
 
     /// Returns the new outcomes, in an order that is independent of their arrival.
-    pub(super) fn told(&mut self, now: u64) -> Vec<Told> {
+    pub(super) fn take_completions(&mut self, now: u64) -> Vec<Completion> {
         let mut outcomes = std::mem::take(&mut *lock(&self.outcomes));
-        for ((number, client), turn) in (0..).zip(&self.all).zip(&self.turns) {
+        for ((number, client), request_number) in (0..).zip(&self.all).zip(&self.request_numbers) {
             // The replica's process is paused, so the request's own timeout cannot fire.
-            if client.waiting.as_ref().is_some_and(|waiting| waiting.until + 50 < now) {
-                outcomes.push((number, *turn, Outcome::Unknown));
+            if client.pending.as_ref().is_some_and(|pending| pending.deadline + 50 < now) {
+                outcomes.push((number, *request_number, Outcome::Unknown));
             }
         }
-        outcomes.sort_by_key(|(number, turn, _)| (*number, *turn));
-        let mut told = Vec::new();
-        for (number, turn, outcome) in outcomes {
+        outcomes.sort_by_key(|(number, request_number, _)| (*number, *request_number));
+        let mut completions = Vec::new();
+        for (number, request_number, outcome) in outcomes {
             let Some(client) = self.all.get_mut(number as usize) else { continue };
-            if self.turns[number as usize] != turn {
+            if self.request_numbers[number as usize] != request_number {
                 continue;
             }
-            let Some(waiting) = client.waiting.take() else { continue };
+            let Some(pending) = client.pending.take() else { continue };
             let (low, high) = match &outcome {
                 Outcome::Done(_) | Outcome::Read(..) => (0, 20),
-                Outcome::Refused(_) => (1, 30),
+                Outcome::Rejected(_) => (1, 30),
                 Outcome::Unknown => (1, 100),
             };
-            client.idle_until = now + self.dice.between(low, high);
-            client.again = match &outcome {
-                Outcome::Refused(_) => waiting.command,
-                Outcome::Unknown if self.dice.percent(50) => waiting.command,
+            client.idle_until = now + self.rng.between(low, high);
+            client.retry = match &outcome {
+                Outcome::Rejected(_) => pending.command,
+                Outcome::Unknown if self.rng.percent(50) => pending.command,
                 _ => None,
             };
-            told.push(Told { client: number, command: waiting.command, floor: waiting.floor, outcome });
+            completions.push(Completion {
+                client: number,
+                command: pending.command,
+                floor: pending.floor,
+                outcome,
+            });
         }
-        told
+        completions
     }
 }
 

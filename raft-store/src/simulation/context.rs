@@ -4,11 +4,11 @@
 
 use std::cell::RefCell;
 
-use super::dice::Dice;
+use super::dice::Rng;
 use crate::mutants::Mutant;
 
 struct Context {
-    dice: Dice,
+    rng: Rng,
     mutant: Option<Mutant>,
 }
 
@@ -17,17 +17,17 @@ thread_local! {
 }
 
 /// Guard that clears the context when dropped.
-pub(super) struct Entered;
+pub(super) struct ContextGuard;
 
-impl Drop for Entered {
+impl Drop for ContextGuard {
     fn drop(&mut self) {
         CONTEXT.with(|slot| slot.borrow_mut().take());
     }
 }
 
-pub(super) fn enter(seed: u64, mutant: Option<Mutant>) -> Entered {
-    CONTEXT.with(|slot| *slot.borrow_mut() = Some(Context { dice: Dice::new(seed ^ 0xC0FFEE), mutant }));
-    Entered
+pub(super) fn enter(seed: u64, mutant: Option<Mutant>) -> ContextGuard {
+    CONTEXT.with(|slot| *slot.borrow_mut() = Some(Context { rng: Rng::new(seed ^ 0xC0FFEE), mutant }));
+    ContextGuard
 }
 
 /// Returns whether this thread runs a simulation.
@@ -36,8 +36,8 @@ pub(crate) fn is_simulated() -> bool {
 }
 
 /// Returns the next seeded random number, if this thread runs a simulation.
-pub(crate) fn chance() -> Option<u64> {
-    CONTEXT.with(|slot| slot.borrow_mut().as_mut().map(|context| context.dice.number()))
+pub(crate) fn next_random() -> Option<u64> {
+    CONTEXT.with(|slot| slot.borrow_mut().as_mut().map(|context| context.rng.next_u64()))
 }
 
 /// Returns the enabled mutant, if this thread runs a simulation with one.

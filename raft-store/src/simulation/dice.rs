@@ -2,14 +2,14 @@
 
 /// SplitMix64.
 #[derive(Clone, Debug)]
-pub(super) struct Dice(u64);
+pub(super) struct Rng(u64);
 
-impl Dice {
-    pub(super) fn new(seed: u64) -> Dice {
-        Dice(seed)
+impl Rng {
+    pub(super) fn new(seed: u64) -> Rng {
+        Rng(seed)
     }
 
-    pub(super) fn number(&mut self) -> u64 {
+    pub(super) fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -18,7 +18,7 @@ impl Dice {
 
     /// Returns a number in `low..=high`.
     pub(super) fn between(&mut self, low: u64, high: u64) -> u64 {
-        low + self.number() % (high.max(low) - low + 1)
+        low + self.next_u64() % (high.max(low) - low + 1)
     }
 
     /// Returns true with a probability of `percent` percent.
@@ -27,7 +27,7 @@ impl Dice {
     }
 
     /// Returns a random element, or `None` if `all` is empty.
-    pub(super) fn one_of<T: Copy>(&mut self, all: &[T]) -> Option<T> {
+    pub(super) fn choose<T: Copy>(&mut self, all: &[T]) -> Option<T> {
         let last = u64::try_from(all.len()).unwrap_or(0).checked_sub(1)?;
         all.get(usize::try_from(self.between(0, last)).unwrap_or(0)).copied()
     }

@@ -3,45 +3,46 @@
 //!
 //! It runs in virtual time, so the results depend only on the timers.
 
-use super::replica::LIMITS;
+use super::replica::DISK_LIMITS;
 use super::world::World;
 use super::{Settings, context};
 
 /// Milliseconds within which the cluster must be healthy under another leader. A replica with a nearly full disk may
 /// keep leadership for ten seconds.
-const WELL_WITHIN_MS: u64 = 15_000;
+const RECOVERY_TIMEOUT_MS: u64 = 15_000;
 /// Downtime of a killed leader, in milliseconds.
-const AWAY_MS: u64 = 1_000;
+const DOWNTIME_MS: u64 = 1_000;
 
 /// Kills the leader `count` times. Returns the milliseconds until the next acknowledged command, for each kill.
-fn kill_leaders(seed: u64, count: usize, poor: u64, room: u64) -> Result<Vec<u64>, String> {
+fn kill_leaders(seed: u64, count: usize, low_space_id: u64, free_bytes: u64) -> Result<Vec<u64>, String> {
     let _context = context::enter(seed, None);
     let mut world = World::new(seed, Settings { replicas: Some(3), ..Settings::default() });
-    world.found()?;
-    world.room(poor, Some(room));
+    world.bootstrap()?;
+    world.set_free_bytes(low_space_id, Some(free_bytes));
     let mut times = Vec::new();
     while times.len() < count {
         let since = world.now;
         let leader = loop {
             world.step()?;
-            let leader = world.leading().keys().next().copied().filter(|id| *id != poor && world.is_well());
+            let leader =
+                world.leading().keys().next().copied().filter(|id| *id != low_space_id && world.is_healthy());
             if let Some(leader) = leader {
                 break leader;
             }
-            if world.now > since + WELL_WITHIN_MS {
+            if world.now > since + RECOVERY_TIMEOUT_MS {
                 return Err(format!(
-                    "{}: no healthy cluster with a leader other than {poor} after {WELL_WITHIN_MS} ms",
+                    "{}: no healthy cluster with a leader other than {low_space_id} after {RECOVERY_TIMEOUT_MS} ms",
                     world.now
                 ));
             }
         };
         // Kill at a random point relative to the messages in flight.
-        for _ in 0..world.dice.between(0, 50) {
+        for _ in 0..world.rng.between(0, 50) {
             world.step()?;
         }
         let killed = world.now;
-        world.crash(leader, AWAY_MS);
-        while world.last_decision <= killed {
+        world.crash(leader, DOWNTIME_MS);
+        while world.last_ack_at <= killed {
             world.step()?;
         }
         times.push(world.now - killed);
@@ -52,15 +53,17 @@ fn kill_leaders(seed: u64, count: usize, poor: u64, room: u64) -> Result<Vec<u64
 #[test]
 fn a_nearly_full_disk_makes_no_failover_longer_than_its_timers() {
     // A replica that still accepts commands may keep leadership for ten seconds, which makes this case slow.
-    for (room, seeds, count) in [(LIMITS.full_bytes - 1, 1..=2, 10), (LIMITS.low_bytes - 1, 3..=3, 4)] {
+    for (free_bytes, seeds, count) in
+        [(DISK_LIMITS.full_bytes - 1, 1..=2, 10), (DISK_LIMITS.low_bytes - 1, 3..=3, 4)]
+    {
         let mut all = Vec::new();
         for seed in seeds {
-            all.extend(kill_leaders(seed, count, 3, room).unwrap());
+            all.extend(kill_leaders(seed, count, 3, free_bytes).unwrap());
         }
         all.sort_unstable();
         // Two maximum election timeouts until all healthy replicas have campaigned, four until the unfit one does, then
         // a leadership transfer.
-        assert!(all.iter().all(|ms| *ms < 1_000), "{room} bytes free: {all:?}");
-        assert!(all[all.len() / 2] <= 400, "{room} bytes free: {all:?}");
+        assert!(all.iter().all(|ms| *ms < 1_000), "{free_bytes} bytes free: {all:?}");
+        assert!(all[all.len() / 2] <= 400, "{free_bytes} bytes free: {all:?}");
     }
 }

@@ -10,14 +10,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::checks::Checks;
-use super::trace::fold;
+use super::checks::InvariantChecker;
+use super::trace::fnv1a;
 use crate::codec;
 use crate::machine::{Entry, StateMachine};
 
 /// Operation requested by a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Effect {
+pub(super) enum Operation {
     /// Sets a register and returns the previous value.
     Set { register: u8, value: u64 },
     /// Adds to a counter and returns the sum.
@@ -29,12 +29,12 @@ pub(super) enum Effect {
 pub(super) struct Command {
     pub(super) client: u32,
     /// Sequence number of the command within its client. Retries keep it.
-    pub(super) number: u64,
+    pub(super) sequence: u64,
     /// Unique ID of the attempt.
     pub(super) attempt: u64,
     /// Term in which the command is proposed.
     pub(super) term: u64,
-    pub(super) effect: Effect,
+    pub(super) operation: Operation,
 }
 
 impl Command {
@@ -61,41 +61,41 @@ pub(super) struct State {
 impl State {
     pub(super) fn apply(&mut self, index: u64, command: &Command) -> u64 {
         self.last_index = Some(index);
-        if let Some((number, answer)) = self.sessions.get(&command.client)
-            && *number >= command.number
+        if let Some((sequence, response)) = self.sessions.get(&command.client)
+            && *sequence >= command.sequence
         {
-            return *answer;
+            return *response;
         }
-        let answer = match command.effect {
-            Effect::Set { register, value } => self.registers.insert(register, value).unwrap_or(0),
-            Effect::Add { counter, amount } => {
+        let response = match command.operation {
+            Operation::Set { register, value } => self.registers.insert(register, value).unwrap_or(0),
+            Operation::Add { counter, amount } => {
                 let sum = self.counters.entry(counter).or_default();
                 *sum = sum.wrapping_add(amount);
                 *sum
             }
         };
-        self.sessions.insert(command.client, (command.number, answer));
-        answer
+        self.sessions.insert(command.client, (command.sequence, response));
+        response
     }
 
     pub(super) fn hash(&self) -> u64 {
-        fold(0, &codec::to_bytes(self))
+        fnv1a(0, &codec::to_bytes(self))
     }
 }
 
-pub(super) type SharedChecks = Arc<Mutex<Checks>>;
+pub(super) type SharedChecker = Arc<Mutex<InvariantChecker>>;
 
 /// State machine of one process of a replica.
-pub(super) struct Machine {
+pub(super) struct SimStateMachine {
     replica: u64,
-    life: u64,
+    generation: u64,
     state: Arc<Mutex<State>>,
-    checks: SharedChecks,
+    checker: SharedChecker,
 }
 
-impl Machine {
-    pub(super) fn new(replica: u64, life: u64, checks: SharedChecks) -> Machine {
-        Machine { replica, life, state: Arc::default(), checks }
+impl SimStateMachine {
+    pub(super) fn new(replica: u64, generation: u64, checker: SharedChecker) -> SimStateMachine {
+        SimStateMachine { replica, generation, state: Arc::default(), checker }
     }
 
     /// Returns a shared handle to the live state.
@@ -108,24 +108,24 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl StateMachine for Machine {
+impl StateMachine for SimStateMachine {
     type Frozen = State;
 
     fn apply(&mut self, entries: Vec<Entry>) -> Vec<Bytes> {
         let mut state = lock(&self.state);
-        let mut checks = lock(&self.checks);
-        let mut answers = Vec::with_capacity(entries.len());
+        let mut checker = lock(&self.checker);
+        let mut responses = Vec::with_capacity(entries.len());
         for entry in entries {
             let Some(command) = Command::decode(&entry.command) else {
-                checks.fail(format!("replica {} applied bytes that no client proposed", self.replica));
-                answers.push(Bytes::new());
+                checker.fail(format!("replica {} applied bytes that no client proposed", self.replica));
+                responses.push(Bytes::new());
                 continue;
             };
-            let answer = state.apply(entry.index, &command);
-            checks.applied(self.replica, self.life, entry.index, &command, answer, state.hash());
-            answers.push(Bytes::copy_from_slice(&answer.to_le_bytes()));
+            let response = state.apply(entry.index, &command);
+            checker.applied(self.replica, self.generation, entry.index, &command, response, state.hash());
+            responses.push(Bytes::copy_from_slice(&response.to_le_bytes()));
         }
-        answers
+        responses
     }
 
     fn freeze(&self) -> State {
@@ -140,7 +140,13 @@ impl StateMachine for Machine {
         let mut bytes = Vec::new();
         input.read_to_end(&mut bytes)?;
         let state: State = codec::from_bytes(&bytes)?;
-        lock(&self.checks).installed(self.replica, self.life, last_index, state.last_index, state.hash());
+        lock(&self.checker).on_installed(
+            self.replica,
+            self.generation,
+            last_index,
+            state.last_index,
+            state.hash(),
+        );
         *lock(&self.state) = state;
         Ok(())
     }

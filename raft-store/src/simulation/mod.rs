@@ -31,7 +31,7 @@ mod trace;
 mod world;
 
 pub use self::checks::Violation;
-pub(crate) use self::context::{chance, is_simulated, mutant};
+pub(crate) use self::context::{is_simulated, mutant, next_random};
 pub use self::scenes::staged;
 use self::world::World;
 pub use crate::mutants::Mutant;

@@ -17,18 +17,18 @@ use futures::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
 use tower::ServiceExt;
 
-use super::dice::Dice;
+use super::dice::Rng;
 use super::machine::lock;
-use super::trace::{Trace, fold};
-use crate::network::{Carrier, Content, Letter, Undelivered};
-use crate::surroundings::Serve;
+use super::trace::{Trace, fnv1a};
+use crate::network::{PeerRequest, RequestBody, Transport, TransportError};
+use crate::surroundings::ServeFn;
 
 /// Milliseconds after which a silent connection is reset: one keep-alive interval plus its timeout.
 const KEEP_ALIVE_MS: u64 = 3_000;
 /// Larger than any peer message.
-const MAX_BODY: usize = 64 << 20;
+const MAX_BODY_BYTES: usize = 64 << 20;
 
-type Reply = Result<Response<Bytes>, Undelivered>;
+type Reply = Result<Response<Bytes>, TransportError>;
 
 /// An encoded request.
 #[derive(Clone)]
@@ -40,9 +40,9 @@ struct Packet {
 }
 
 /// A message sent by a replica.
-enum Out {
+enum Outgoing {
     Request { packet: Packet, reply: oneshot::Sender<Reply> },
-    Answer { call: u64, response: Response<Bytes> },
+    Response { call: u64, response: Response<Bytes> },
 }
 
 /// A request delivered to a replica.
@@ -51,7 +51,7 @@ struct Arrival {
     packet: Packet,
 }
 
-type Outbox = Arc<Mutex<Vec<Out>>>;
+type Outbox = Arc<Mutex<Vec<Outgoing>>>;
 
 /// Network endpoint of one process.
 pub(super) struct Socket {
@@ -59,29 +59,32 @@ pub(super) struct Socket {
     arrivals: Mutex<Option<mpsc::UnboundedReceiver<Arrival>>>,
 }
 
-impl Carrier for Socket {
-    fn carry(&self, letter: Letter) -> BoxFuture<'static, Reply> {
+impl Transport for Socket {
+    fn send(&self, request: PeerRequest) -> BoxFuture<'static, Reply> {
         let outbox = Arc::clone(&self.outbox);
         Box::pin(async move {
-            let body = match letter.content {
-                Content::Whole(bytes) => bytes.into(),
-                Content::Pieces(mut pieces) => {
+            let body = match request.body {
+                RequestBody::Buffered(bytes) => bytes.into(),
+                RequestBody::Streamed(mut chunks) => {
                     let mut all = Vec::new();
-                    while let Some(piece) = pieces.next().await {
-                        all.extend_from_slice(&piece.map_err(|e| Undelivered::Broken(e.to_string()))?);
+                    while let Some(chunk) = chunks.next().await {
+                        all.extend_from_slice(
+                            &chunk.map_err(|e| TransportError::ConnectionLost(e.to_string()))?,
+                        );
                     }
                     all.into()
                 }
             };
-            let packet = Packet { to: letter.to, path: letter.path, headers: letter.headers, body };
-            let (reply, answer) = oneshot::channel();
-            lock(&outbox).push(Out::Request { packet, reply });
-            let answer = async { answer.await.unwrap_or(Err(Undelivered::Broken("reset".to_owned()))) };
-            match letter.deadline {
-                Some(deadline) => {
-                    tokio::time::timeout(deadline, answer).await.unwrap_or(Err(Undelivered::TimedOut))
+            let packet = Packet { to: request.to, path: request.path, headers: request.headers, body };
+            let (reply, response) = oneshot::channel();
+            lock(&outbox).push(Outgoing::Request { packet, reply });
+            let response =
+                async { response.await.unwrap_or(Err(TransportError::ConnectionLost("reset".to_owned()))) };
+            match request.timeout {
+                Some(timeout) => {
+                    tokio::time::timeout(timeout, response).await.unwrap_or(Err(TransportError::TimedOut))
                 }
-                None => answer.await,
+                None => response.await,
             }
         })
     }
@@ -89,10 +92,10 @@ impl Carrier for Socket {
 
 impl Socket {
     /// Returns the address and the server that feeds incoming requests to the replica's router.
-    pub(super) fn listen(&self, addr: SocketAddr) -> (SocketAddr, Serve) {
+    pub(super) fn listen(&self, addr: SocketAddr) -> (SocketAddr, ServeFn) {
         let arrivals = lock(&self.arrivals).take();
         let outbox = Arc::clone(&self.outbox);
-        let serve: Serve = Box::new(move |router| Box::pin(serve(router, arrivals, outbox)));
+        let serve: ServeFn = Box::new(move |router| Box::pin(serve(router, arrivals, outbox)));
         (addr, serve)
     }
 }
@@ -117,49 +120,49 @@ async fn handle(router: Router, arrival: Arrival, outbox: Outbox) {
     *request.headers_mut() = packet.headers;
     let Ok(response) = router.oneshot(request).await;
     let (head, body) = response.into_parts();
-    let body = axum::body::to_bytes(body, MAX_BODY).await.unwrap_or_default();
-    lock(&outbox).push(Out::Answer { call, response: Response::from_parts(head, body) });
+    let body = axum::body::to_bytes(body, MAX_BODY_BYTES).await.unwrap_or_default();
+    lock(&outbox).push(Outgoing::Response { call, response: Response::from_parts(head, body) });
 }
 
 /// Current network faults.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Weather {
+pub(super) struct NetworkFaults {
     /// Partitioned links, as (from, to).
     pub(super) cut: BTreeSet<(u64, u64)>,
     /// Maximum added latency in milliseconds.
     pub(super) slow_ms: u64,
     /// Percentage of messages that are lost.
-    pub(super) lost: u64,
+    pub(super) loss_percent: u64,
     /// Percentage of messages that are duplicated.
-    pub(super) twice: u64,
+    pub(super) duplicate_percent: u64,
 }
 
-impl Weather {
-    pub(super) fn is_fine(&self) -> bool {
-        self.cut.is_empty() && self.slow_ms == 0 && self.lost == 0 && self.twice == 0
+impl NetworkFaults {
+    pub(super) fn is_empty(&self) -> bool {
+        self.cut.is_empty() && self.slow_ms == 0 && self.loss_percent == 0 && self.duplicate_percent == 0
     }
 }
 
 struct Call {
     from: u64,
     /// Process number of the sender.
-    life: u64,
-    asked: u64,
+    generation: u64,
+    sent_at: u64,
     /// The replica that is handling the request.
-    at: Option<u64>,
+    handler: Option<u64>,
     reply: Option<oneshot::Sender<Reply>>,
 }
 
 enum Event {
     Request { call: u64, packet: Packet },
-    Answer { call: u64, by: u64, response: Response<Bytes> },
+    Response { call: u64, by: u64, response: Response<Bytes> },
     Reset { call: u64 },
 }
 
 /// One process on the network.
 struct Host {
     replica: u64,
-    life: u64,
+    generation: u64,
     outbox: Outbox,
     arrivals: mpsc::UnboundedSender<Arrival>,
     paused: bool,
@@ -172,14 +175,14 @@ pub(super) struct Network {
     hosts: BTreeMap<u64, Host>,
     addresses: BTreeMap<String, u64>,
     calls: BTreeMap<u64, Call>,
-    under_way: BTreeMap<(u64, u64), Event>,
-    pub(super) weather: Weather,
-    dice: Dice,
-    next: u64,
-    pub(super) arrived: u64,
+    in_flight: BTreeMap<(u64, u64), Event>,
+    pub(super) faults: NetworkFaults,
+    rng: Rng,
+    next_id: u64,
+    pub(super) delivered: u64,
     /// For each (sender, receiver), the send time of the latest request that got a successful response. A late response
     /// proves contact only as of that time.
-    pub(super) answered: BTreeMap<(u64, u64), u64>,
+    pub(super) last_contact: BTreeMap<(u64, u64), u64>,
 }
 
 impl Network {
@@ -188,23 +191,23 @@ impl Network {
             hosts: BTreeMap::new(),
             addresses: BTreeMap::new(),
             calls: BTreeMap::new(),
-            under_way: BTreeMap::new(),
-            weather: Weather::default(),
-            dice: Dice::new(seed),
-            next: 0,
-            arrived: 0,
-            answered: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
+            faults: NetworkFaults::default(),
+            rng: Rng::new(seed),
+            next_id: 0,
+            delivered: 0,
+            last_contact: BTreeMap::new(),
         }
     }
 
     /// Connects a newly started process.
-    pub(super) fn connect(&mut self, replica: u64, life: u64, addr: &str) -> Socket {
+    pub(super) fn connect(&mut self, replica: u64, generation: u64, addr: &str) -> Socket {
         let (sender, receiver) = mpsc::unbounded_channel();
         let outbox = Outbox::default();
         self.addresses.insert(addr.to_owned(), replica);
         let host = Host {
             replica,
-            life,
+            generation,
             outbox: Arc::clone(&outbox),
             arrivals: sender,
             paused: false,
@@ -218,14 +221,14 @@ impl Network {
     pub(super) fn disconnect(&mut self, now: u64, replica: u64) {
         self.hosts.remove(&replica);
         self.calls.retain(|_, call| call.from != replica);
-        self.answered.retain(|(asked, _), _| *asked != replica);
+        self.last_contact.retain(|(sender, _), _| *sender != replica);
         // Its callers get a connection reset, unless the return path is partitioned.
-        let cut = self.weather.cut.clone();
-        let reset = |call: &Call| call.at == Some(replica) && !cut.contains(&(replica, call.from));
-        let waiting: Vec<u64> =
+        let cut = self.faults.cut.clone();
+        let reset = |call: &Call| call.handler == Some(replica) && !cut.contains(&(replica, call.from));
+        let pending: Vec<u64> =
             self.calls.iter().filter(|(_, call)| reset(call)).map(|(id, _)| *id).collect();
-        for call in waiting {
-            self.post(now, 1, Event::Reset { call });
+        for call in pending {
+            self.schedule(now, 1, Event::Reset { call });
         }
     }
 
@@ -234,40 +237,47 @@ impl Network {
         host.paused = paused;
         let held = if paused { Vec::new() } else { std::mem::take(&mut host.held) };
         for event in held {
-            self.arrive(event);
+            self.deliver_event(event);
         }
     }
 
-    fn post(&mut self, now: u64, delay: u64, event: Event) {
-        self.next += 1;
-        self.under_way.insert((now + delay, self.next), event);
+    fn schedule(&mut self, now: u64, delay: u64, event: Event) {
+        self.next_id += 1;
+        self.in_flight.insert((now + delay, self.next_id), event);
     }
 
     /// Returns the latency of a message, or `None` if it is lost.
-    fn way(&mut self, from: u64, to: u64) -> Option<u64> {
-        if self.weather.cut.contains(&(from, to)) || self.dice.percent(self.weather.lost) {
+    fn draw_latency(&mut self, from: u64, to: u64) -> Option<u64> {
+        if self.faults.cut.contains(&(from, to)) || self.rng.percent(self.faults.loss_percent) {
             return None;
         }
-        let usual = if self.dice.percent(3) { self.dice.between(3, 25) } else { self.dice.between(0, 2) };
-        let slow = self.weather.slow_ms;
-        Some(if slow > 0 { usual + self.dice.between(0, slow) } else { usual })
+        let usual = if self.rng.percent(3) { self.rng.between(3, 25) } else { self.rng.between(0, 2) };
+        let slow = self.faults.slow_ms;
+        Some(if slow > 0 { usual + self.rng.between(0, slow) } else { usual })
     }
 
     /// Collects the messages that the replicas sent in this step.
     pub(super) fn collect(&mut self, now: u64, trace: &mut Trace) {
-        let boxes: Vec<(u64, u64, Outbox)> =
-            self.hosts.values().map(|host| (host.replica, host.life, Arc::clone(&host.outbox))).collect();
-        for (from, life, outbox) in boxes {
+        let outboxes: Vec<(u64, u64, Outbox)> = self
+            .hosts
+            .values()
+            .map(|host| (host.replica, host.generation, Arc::clone(&host.outbox)))
+            .collect();
+        for (from, generation, outbox) in outboxes {
             for out in std::mem::take(&mut *lock(&outbox)) {
                 match out {
-                    Out::Request { packet, reply } => self.ask(now, from, life, packet, reply, trace),
-                    Out::Answer { call, response } => {
-                        let Some(asked) = self.calls.get_mut(&call) else { continue };
-                        asked.at = None;
-                        let to = asked.from;
-                        match self.way(from, to) {
-                            Some(delay) => self.post(now, delay, Event::Answer { call, by: from, response }),
-                            None => self.post(now, KEEP_ALIVE_MS, Event::Reset { call }),
+                    Outgoing::Request { packet, reply } => {
+                        self.send_request(now, from, generation, packet, reply, trace)
+                    }
+                    Outgoing::Response { call, response } => {
+                        let Some(pending) = self.calls.get_mut(&call) else { continue };
+                        pending.handler = None;
+                        let to = pending.from;
+                        match self.draw_latency(from, to) {
+                            Some(delay) => {
+                                self.schedule(now, delay, Event::Response { call, by: from, response })
+                            }
+                            None => self.schedule(now, KEEP_ALIVE_MS, Event::Reset { call }),
                         }
                     }
                 }
@@ -276,51 +286,53 @@ impl Network {
         self.calls.retain(|_, call| call.reply.as_ref().is_none_or(|reply| !reply.is_closed()));
     }
 
-    fn ask(
+    fn send_request(
         &mut self,
         now: u64,
         from: u64,
-        life: u64,
+        generation: u64,
         packet: Packet,
         reply: oneshot::Sender<Reply>,
         trace: &mut Trace,
     ) {
-        self.next += 1;
-        let call = self.next;
-        self.calls.insert(call, Call { from, life, asked: now, at: None, reply: Some(reply) });
+        self.next_id += 1;
+        let call = self.next_id;
+        self.calls.insert(call, Call { from, generation, sent_at: now, handler: None, reply: Some(reply) });
         let to = self.addresses.get(&packet.to).copied().unwrap_or(0);
-        trace.note(now, packet.path, &[from, to, fold(0, &packet.body)]);
-        if self.dice.percent(self.weather.twice)
-            && let Some(delay) = self.way(from, to)
+        trace.record(now, packet.path, &[from, to, fnv1a(0, &packet.body)]);
+        if self.rng.percent(self.faults.duplicate_percent)
+            && let Some(delay) = self.draw_latency(from, to)
         {
-            self.post(now, delay + 1, Event::Request { call, packet: packet.clone() });
+            self.schedule(now, delay + 1, Event::Request { call, packet: packet.clone() });
         }
-        match self.way(from, to) {
-            Some(delay) => self.post(now, delay, Event::Request { call, packet }),
-            None => self.post(now, KEEP_ALIVE_MS, Event::Reset { call }),
+        match self.draw_latency(from, to) {
+            Some(delay) => self.schedule(now, delay, Event::Request { call, packet }),
+            None => self.schedule(now, KEEP_ALIVE_MS, Event::Reset { call }),
         }
     }
 
     /// Delivers the messages that are due.
     pub(super) fn deliver(&mut self, now: u64) {
-        while let Some(entry) = self.under_way.first_entry()
+        while let Some(entry) = self.in_flight.first_entry()
             && entry.key().0 <= now
         {
             let event = entry.remove();
-            self.arrive(event);
+            self.deliver_event(event);
         }
     }
 
-    fn arrive(&mut self, event: Event) {
-        self.arrived += 1;
+    fn deliver_event(&mut self, event: Event) {
+        self.delivered += 1;
         match event {
             Event::Request { call, packet } => {
                 let to = self.addresses.get(&packet.to).copied().unwrap_or(0);
-                if let Some(waiting) = self.calls.get_mut(&call) {
-                    waiting.at = Some(to);
+                if let Some(pending) = self.calls.get_mut(&call) {
+                    pending.handler = Some(to);
                 }
                 match self.hosts.get_mut(&to) {
-                    None => self.refuse(call, Undelivered::Unreachable("connection refused".to_owned())),
+                    None => {
+                        self.fail_call(call, TransportError::Unreachable("connection refused".to_owned()))
+                    }
                     Some(host) if host.paused => host.held.push(Event::Request { call, packet }),
                     Some(host) => {
                         // A process that is shutting down accepts no more requests.
@@ -328,33 +340,36 @@ impl Network {
                     }
                 }
             }
-            Event::Answer { call, by, response } => {
-                let Some(waiting) = self.calls.get_mut(&call) else { return };
-                let (from, life, asked) = (waiting.from, waiting.life, waiting.asked);
-                let Some(host) = self.hosts.get_mut(&from).filter(|host| host.life == life) else { return };
+            Event::Response { call, by, response } => {
+                let Some(pending) = self.calls.get_mut(&call) else { return };
+                let (from, generation, sent_at) = (pending.from, pending.generation, pending.sent_at);
+                let Some(host) = self.hosts.get_mut(&from).filter(|host| host.generation == generation)
+                else {
+                    return;
+                };
                 if host.paused {
-                    host.held.push(Event::Answer { call, by, response });
+                    host.held.push(Event::Response { call, by, response });
                     return;
                 }
-                if let Some(reply) = waiting.reply.take() {
+                if let Some(reply) = pending.reply.take() {
                     if response.status().is_success() {
-                        let newest = self.answered.entry((from, by)).or_insert(asked);
-                        *newest = asked.max(*newest);
+                        let newest = self.last_contact.entry((from, by)).or_insert(sent_at);
+                        *newest = sent_at.max(*newest);
                     }
                     // The sender may have timed out meanwhile.
                     drop(reply.send(Ok(response)));
                 }
                 self.calls.remove(&call);
             }
-            Event::Reset { call } => self.refuse(call, Undelivered::Broken("reset".to_owned())),
+            Event::Reset { call } => self.fail_call(call, TransportError::ConnectionLost("reset".to_owned())),
         }
     }
 
-    fn refuse(&mut self, call: u64, why: Undelivered) {
-        if let Some(mut waiting) = self.calls.remove(&call)
-            && let Some(reply) = waiting.reply.take()
+    fn fail_call(&mut self, call: u64, error: TransportError) {
+        if let Some(mut pending) = self.calls.remove(&call)
+            && let Some(reply) = pending.reply.take()
         {
-            drop(reply.send(Err(why)));
+            drop(reply.send(Err(error)));
         }
     }
 }

@@ -11,79 +11,82 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::runtime::{Builder, Runtime};
 
-use super::disk::Disk;
-use super::machine::{Machine, SharedChecks, State};
+use super::disk::SimDisk;
+use super::machine::{SharedChecker, SimStateMachine, State};
 use super::network::Socket;
-use crate::card::{self, Card};
+use crate::card::{self, NodeIdentity};
 use crate::config::{Config, DiskLimits, Peer, Timing};
 use crate::error::OpenError;
-use crate::fatal::Fatal;
+use crate::fatal::FatalReporter;
 use crate::log::LogStore;
 use crate::log::simulated::{self, LogDisk};
-use crate::network::Carrier;
+use crate::network::Transport;
 use crate::seat::Incarnation;
 use crate::store::RaftStore;
-use crate::surroundings::{Serve, Surroundings};
+use crate::surroundings::{Environment, ServeFn};
 
 /// Log cache size in bytes, small enough that some reads go to the disk.
 const CACHE_BYTES: usize = 8 << 10;
 
 /// Disk thresholds, scaled down for the simulation.
-pub(super) const LIMITS: DiskLimits = DiskLimits { low_bytes: 1_000, full_bytes: 400, ..DiskLimits::DEFAULT };
-const PLENTY: u64 = 1 << 40;
+pub(super) const DISK_LIMITS: DiskLimits =
+    DiskLimits { low_bytes: 1_000, full_bytes: 400, ..DiskLimits::DEFAULT };
+const AMPLE_FREE_BYTES: u64 = 1 << 40;
 
 /// Snapshot interval and log retention, in entries.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Keeping {
+pub(super) struct LogRetention {
     snapshot_every: u64,
-    behind_it: u64,
+    keep_entries: u64,
 }
 
-impl Keeping {
+impl LogRetention {
     /// Every fourth seed keeps almost no log. A briefly absent replica then gets a snapshot, which may replace the end
     /// of its log. Also, a new leader's first message, which has at most eight entries, reaches the point where the old
     /// leader's log diverges.
-    pub(super) fn of_run(seed: u64) -> Keeping {
+    pub(super) fn for_seed(seed: u64) -> LogRetention {
         if seed.is_multiple_of(4) {
-            Keeping { snapshot_every: 10, behind_it: 0 }
+            LogRetention { snapshot_every: 10, keep_entries: 0 }
         } else {
-            Keeping { snapshot_every: 150, behind_it: 60 }
+            LogRetention { snapshot_every: 150, keep_entries: 60 }
         }
     }
 }
 
 /// Disk and network of a simulated process.
-struct Simulated {
-    disk: Disk,
+struct SimEnvironment {
+    disk: SimDisk,
     socket: Arc<Socket>,
 }
 
-impl Surroundings for Simulated {
+impl Environment for SimEnvironment {
     fn open_log(
         &self,
         config: &Config,
-        fatal: Fatal,
+        fatal: FatalReporter,
     ) -> BoxFuture<'static, Result<(LogStore, Incarnation), OpenError>> {
         let (disk, node_id, dir) = (self.disk.clone(), config.node_id, config.dir.clone());
         Box::pin(async move {
-            let damaged =
-                |damage: simulated::Damage| OpenError::Damaged { file: dir.clone(), reason: damage.0 };
-            card::make_folder(&dir)?;
-            let mut found = disk.recover(CACHE_BYTES).map_err(damaged)?;
-            if found.identity.is_none() {
-                found = simulated::create(&disk, node_id)
+            let corrupt = |corruption: simulated::Corruption| OpenError::Damaged {
+                file: dir.clone(),
+                reason: corruption.0,
+            };
+            card::create_data_dir(&dir)?;
+            let mut recovered = disk.recover(CACHE_BYTES).map_err(corrupt)?;
+            if recovered.identity.is_none() {
+                recovered = simulated::write_first_commit(&disk, node_id)
                     .map_err(|source| OpenError::Io { what: "simulated disk".to_owned(), source })?;
             }
-            let log = simulated::start(Arc::new(disk), found, CACHE_BYTES, fatal);
-            Ok((log, Card::complete(&dir, node_id)?))
+            let log = simulated::start(Arc::new(disk), recovered, CACHE_BYTES, fatal);
+            Ok((log, NodeIdentity::assign_node_id(&dir, node_id)?))
         })
     }
 
-    fn carrier(&self, _config: &Config) -> Result<Arc<dyn Carrier>, OpenError> {
+    fn transport(&self, _config: &Config) -> Result<Arc<dyn Transport>, OpenError> {
         Ok(Arc::<Socket>::clone(&self.socket))
     }
 
-    fn listen(&self, config: &Config) -> BoxFuture<'static, Result<(SocketAddr, Serve), OpenError>> {
+    fn listen(&self, config: &Config) -> BoxFuture<'static, Result<(SocketAddr, ServeFn), OpenError>> {
         let listening = self.socket.listen(config.peer_listen);
         Box::pin(async move { Ok(listening) })
     }
@@ -112,24 +115,24 @@ impl Process {
 /// A simulated replica.
 pub(super) struct Replica {
     pub(super) id: u64,
-    pub(super) disk: Disk,
+    pub(super) disk: SimDisk,
     dir: PathBuf,
-    keeping: Keeping,
+    retention: LogRetention,
     /// Free disk space in bytes.
-    pub(super) room: u64,
+    pub(super) free_bytes: u64,
     pub(super) process: Option<Process>,
-    lives: u64,
+    generation: u64,
     /// Time spent paused, in milliseconds.
-    asleep_ms: u64,
+    paused_ms: u64,
     pub(super) paused: bool,
     /// When to restart it.
     pub(super) down_until: Option<u64>,
     /// Why it can no longer start.
-    pub(super) refuses: Option<String>,
+    pub(super) start_error: Option<String>,
     /// Serial of the leadership that it reports.
     pub(super) lead: Option<u64>,
     /// Since when it has reported leadership without quorum contact.
-    pub(super) out_of_touch_since: Option<u64>,
+    pub(super) no_quorum_since: Option<u64>,
 }
 
 /// Returns the addresses of a replica.
@@ -138,49 +141,49 @@ pub(super) fn peer(id: u64) -> Peer {
 }
 
 impl Replica {
-    pub(super) fn new(id: u64, dir: PathBuf, seed: u64, keeping: Keeping) -> Replica {
+    pub(super) fn new(id: u64, dir: PathBuf, seed: u64, retention: LogRetention) -> Replica {
         Replica {
             id,
-            disk: Disk::new(seed),
+            disk: SimDisk::new(seed),
             dir,
-            keeping,
-            room: PLENTY,
+            retention,
+            free_bytes: AMPLE_FREE_BYTES,
             process: None,
-            lives: 0,
-            asleep_ms: 0,
+            generation: 0,
+            paused_ms: 0,
             paused: false,
             down_until: None,
-            refuses: None,
+            start_error: None,
             lead: None,
-            out_of_touch_since: None,
+            no_quorum_since: None,
         }
     }
 
     /// Allocates the number of the next process.
-    pub(super) fn next_life(&mut self) -> u64 {
-        self.lives += 1;
-        self.lives
+    pub(super) fn next_generation(&mut self) -> u64 {
+        self.generation += 1;
+        self.generation
     }
 
     /// Starts a process.
     pub(super) fn start(
         &mut self,
-        life: u64,
+        generation: u64,
         socket: Socket,
-        checks: &SharedChecks,
+        checker: &SharedChecker,
     ) -> Result<(), OpenError> {
         let runtime = Builder::new_current_thread()
             .enable_time()
             .start_paused(true)
             .build()
             .map_err(|source| OpenError::Io { what: "runtime".to_owned(), source })?;
-        let machine = Machine::new(self.id, life, Arc::clone(checks));
+        let machine = SimStateMachine::new(self.id, generation, Arc::clone(checker));
         let state = machine.shared();
-        self.tell_room()?;
-        let around = Simulated { disk: self.disk.clone(), socket: Arc::new(socket) };
-        let store = runtime.block_on(RaftStore::open_in(&around, self.config(), machine))?;
+        self.write_control_file()?;
+        let env = SimEnvironment { disk: self.disk.clone(), socket: Arc::new(socket) };
+        let store = runtime.block_on(RaftStore::open_in(&env, self.config(), machine))?;
         self.process = Some(Process { store, state, runtime });
-        self.asleep_ms = 0;
+        self.paused_ms = 0;
         self.paused = false;
         self.lead = None;
         Ok(())
@@ -191,27 +194,28 @@ impl Replica {
         let mut config = Config::new(self.id, &self.dir, addr, peer(self.id));
         config.secret = Some("simulated".to_owned());
         config.timing = Timing::default();
-        config.snapshot_every_entries = self.keeping.snapshot_every;
-        config.keep_entries = self.keeping.behind_it;
-        config.disk = LIMITS;
-        config.faults = Some(self.told());
+        config.snapshot_every_entries = self.retention.snapshot_every;
+        config.keep_entries = self.retention.keep_entries;
+        config.disk = DISK_LIMITS;
+        config.faults = Some(self.control_file());
         config
     }
 
-    fn told(&self) -> PathBuf {
+    fn control_file(&self) -> PathBuf {
         self.dir.with_extension("faults")
     }
 
     /// Sets the free disk space; `None` means plenty.
-    pub(super) fn has_room(&mut self, bytes: Option<u64>) -> Result<(), String> {
-        self.room = bytes.unwrap_or(PLENTY);
-        self.tell_room().map_err(|e| e.to_string())
+    pub(super) fn set_free_bytes(&mut self, bytes: Option<u64>) -> Result<(), String> {
+        self.free_bytes = bytes.unwrap_or(AMPLE_FREE_BYTES);
+        self.write_control_file().map_err(|e| e.to_string())
     }
 
-    fn tell_room(&self) -> Result<(), OpenError> {
-        let file = self.told();
-        let told = file.parent().map_or(Ok(()), std::fs::create_dir_all);
-        told.and_then(|()| std::fs::write(&file, format!("free {}", self.room)))
+    fn write_control_file(&self) -> Result<(), OpenError> {
+        let file = self.control_file();
+        let created = file.parent().map_or(Ok(()), std::fs::create_dir_all);
+        created
+            .and_then(|()| std::fs::write(&file, format!("free {}", self.free_bytes)))
             .map_err(|source| OpenError::Io { what: file.display().to_string(), source })
     }
 
@@ -222,14 +226,14 @@ impl Replica {
     /// Advances the replica by one millisecond.
     pub(super) fn step(&mut self) {
         if self.paused {
-            self.asleep_ms += 1;
+            self.paused_ms += 1;
             return;
         }
-        let asleep = std::mem::take(&mut self.asleep_ms);
+        let paused_ms = std::mem::take(&mut self.paused_ms);
         if let Some(process) = &self.process {
             process.runtime.block_on(async {
-                if asleep > 0 {
-                    tokio::time::advance(Duration::from_millis(asleep)).await;
+                if paused_ms > 0 {
+                    tokio::time::advance(Duration::from_millis(paused_ms)).await;
                 }
                 tokio::time::sleep(Duration::from_millis(1)).await;
             });
@@ -246,6 +250,6 @@ impl Replica {
         }
         self.paused = false;
         self.lead = None;
-        self.out_of_touch_since = None;
+        self.no_quorum_since = None;
     }
 }

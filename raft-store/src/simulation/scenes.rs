@@ -3,7 +3,7 @@
 //! Each scenario does something specific to the leader, and is checked by the same invariants as every other run.
 
 use super::agenda::Fault;
-use super::machine::{Command, Effect, lock};
+use super::machine::{Command, Operation, lock};
 use super::world::World;
 use super::{Mutant, Settings, Violation, context};
 use crate::types;
@@ -13,65 +13,68 @@ use crate::types;
 const MUTE_MS: u64 = 900;
 
 /// A scenario. Its argument is the leader's node ID.
-pub(super) type Scene = fn(&mut World, u64) -> Result<(), String>;
+pub(super) type Scenario = fn(&mut World, u64) -> Result<(), String>;
 
 /// Returns the violation that `mutant` causes in its scenario, or `None` if it has no scenario or is not detected.
 pub fn staged(mutant: Mutant) -> Option<Violation> {
-    let scene = of(mutant)?;
+    let scenario = scenario_for(mutant)?;
     // Every fourth seed keeps short logs and therefore uses snapshots.
     (4..=60).step_by(4).find_map(|seed| {
-        let what = play(scene, seed, Some(mutant)).err()?;
+        let what = run_scenario(scenario, seed, Some(mutant)).err()?;
         Some(Violation { seed, at_ms: 0, what, faults: Vec::new() })
     })
 }
 
-pub(super) fn of(mutant: Mutant) -> Option<Scene> {
+pub(super) fn scenario_for(mutant: Mutant) -> Option<Scenario> {
     match mutant {
-        Mutant::RefuseReplaced => Some(muted),
-        Mutant::ForgetPlace => Some(restarted),
-        Mutant::IgnoreTerm => Some(late_command),
+        Mutant::RefuseReplaced => Some(mute_leader),
+        Mutant::ForgetPlace => Some(restart_leader),
+        Mutant::IgnoreTerm => Some(submit_late_command),
         _ => None,
     }
 }
 
 /// Runs a scenario on three replicas after one second of normal operation.
-pub(super) fn play(scene: Scene, seed: u64, mutant: Option<Mutant>) -> Result<(), String> {
+pub(super) fn run_scenario(scenario: Scenario, seed: u64, mutant: Option<Mutant>) -> Result<(), String> {
     let _context = context::enter(seed, mutant);
     let mut world = World::new(seed, Settings { replicas: Some(3), ..Settings::default() });
-    world.found()?;
-    go_on(&mut world, 1_000)?;
+    world.bootstrap()?;
+    run_for(&mut world, 1_000)?;
     let leader = world.leading().keys().next().copied().ok_or("there is no leader")?;
-    scene(&mut world, leader)
+    scenario(&mut world, leader)
 }
 
-fn go_on(world: &mut World, ms: u64) -> Result<(), String> {
+fn run_for(world: &mut World, ms: u64) -> Result<(), String> {
     (0..ms).try_for_each(|_| world.step())
 }
 
 /// Blocks the leader's outgoing messages. A new leader replaces its pending entries, which it must not report as
 /// rejected. The bug shows only if the new leader's first message replaces them; otherwise the old leadership has
 /// already ended, and with it the clients' wait.
-fn muted(world: &mut World, leader: u64) -> Result<(), String> {
-    world.begin(Fault::Mute(leader), MUTE_MS);
-    go_on(world, MUTE_MS)
+fn mute_leader(world: &mut World, leader: u64) -> Result<(), String> {
+    world.start_fault(Fault::Mute(leader), MUTE_MS);
+    run_for(world, MUTE_MS)
 }
 
-fn restarted(world: &mut World, leader: u64) -> Result<(), String> {
+fn restart_leader(world: &mut World, leader: u64) -> Result<(), String> {
     world.crash(leader, 10);
-    go_on(world, 100)
+    run_for(world, 100)
 }
 
 /// Submits a command of the previous term, as if it had been queued in openraft while leadership was lost and regained.
-fn late_command(world: &mut World, leader: u64) -> Result<(), String> {
+fn submit_late_command(world: &mut World, leader: u64) -> Result<(), String> {
     let term = world.leading().get(&leader).ok_or("the replica is not the leader")?.term - 1;
-    let effect = Effect::Add { counter: 0, amount: 1 };
-    let command = Command { client: u32::MAX, number: 1, attempt: u64::MAX, term, effect };
-    lock(&world.checks).refused(command.attempt, None);
-    let process =
-        world.replicas.get(&leader).and_then(|one| one.process.as_ref()).ok_or("the leader is down")?;
+    let operation = Operation::Add { counter: 0, amount: 1 };
+    let command = Command { client: u32::MAX, sequence: 1, attempt: u64::MAX, term, operation };
+    lock(&world.checker).rejected(command.attempt, None);
+    let process = world
+        .replicas
+        .get(&leader)
+        .and_then(|replica| replica.process.as_ref())
+        .ok_or("the leader is down")?;
     let raft = process.store.raft();
     process.spawn(
         async move { drop(raft.client_write(types::Command { term, bytes: command.encode() }).await) },
     );
-    go_on(world, 200)
+    run_for(world, 200)
 }

@@ -12,14 +12,14 @@ fn seeds() -> std::ops::Range<u64> {
 }
 
 /// Shorter than the default run, because a simulated second takes a third of a second in an unoptimized build.
-fn short() -> Settings {
+fn short_settings() -> Settings {
     Settings { fault_ms: 5_000, ..Settings::default() }
 }
 
 #[test]
 fn seeds_pass() {
     for seed in seeds() {
-        if let Err(violation) = run(seed, &short()) {
+        if let Err(violation) = run(seed, &short_settings()) {
             panic!("{violation}");
         }
     }
@@ -34,9 +34,9 @@ fn a_replica_whose_addition_was_never_committed_may_be_expelled() {
 #[test]
 fn the_same_seed_produces_the_same_run() {
     for seed in seeds().take(1) {
-        let first = run(seed, &short()).unwrap();
-        assert_eq!(first, run(seed, &short()).unwrap());
-        assert_ne!(first.trace, run(seed + 100, &short()).unwrap().trace);
+        let first = run(seed, &short_settings()).unwrap();
+        assert_eq!(first, run(seed, &short_settings()).unwrap());
+        assert_ne!(first.trace, run(seed + 100, &short_settings()).unwrap().trace);
     }
 }
 
@@ -50,24 +50,24 @@ fn an_injected_bug_is_detected() {
 }
 
 /// Asserts that the scenario passes without the mutant, and that with it some seed reports a violation containing
-/// `law`.
-fn assert_noticed(mutant: Mutant, law: &str) {
-    assert_eq!(scenes::play(scenes::of(mutant).unwrap(), 4, None), Ok(()));
-    let what = staged(mutant).unwrap().what;
-    assert!(what.contains(law), "{what}");
+/// `expected`.
+fn assert_detected(mutant: Mutant, expected: &str) {
+    assert_eq!(scenes::run_scenario(scenes::scenario_for(mutant).unwrap(), 4, None), Ok(()));
+    let message = staged(mutant).unwrap().what;
+    assert!(message.contains(expected), "{message}");
 }
 
 #[test]
 fn a_replaced_command_reported_as_rejected_is_detected() {
-    assert_noticed(Mutant::RefuseReplaced, "but was in the log of");
+    assert_detected(Mutant::RefuseReplaced, "but was in the log of");
 }
 
 #[test]
 fn a_snapshot_that_is_installed_twice_is_detected() {
-    assert_noticed(Mutant::ForgetPlace, "installed the snapshot through");
+    assert_detected(Mutant::ForgetPlace, "installed the snapshot through");
 }
 
 #[test]
 fn a_command_that_takes_effect_in_another_term_is_detected() {
-    assert_noticed(Mutant::IgnoreTerm, "which was rejected");
+    assert_detected(Mutant::IgnoreTerm, "which was rejected");
 }

@@ -13,52 +13,56 @@ use std::io::{self, Read, Write};
 
 use serde::{Deserialize, Serialize};
 
-use crate::codec::{self, LogIdRecord, PlainStoredMembershipRecord, StoredMembershipRecord};
+use crate::codec::{self, LegacyStoredMembershipRecord, LogIdRecord, StoredMembershipRecord};
 
 const MAGIC: [u8; 8] = *b"TEPUISNP";
-const END: [u8; 8] = *b"SNPEND\r\n";
+const END_MAGIC: [u8; 8] = *b"SNPEND\r\n";
 /// Size of the trailer in bytes.
-pub(super) const TRAILER: usize = 24;
-const BLOCK: usize = 256 << 10;
+pub(super) const TRAILER_BYTES: usize = 24;
+const BLOCK_BYTES: usize = 256 << 10;
 /// Current format version.
-const FORMAT: u8 = 2;
+const FORMAT_VERSION: u8 = 2;
 /// Legacy format version, without incarnations. Still written until the members are bound to their data directories.
-const PLAIN_FORMAT: u8 = 1;
+const LEGACY_FORMAT_VERSION: u8 = 1;
 /// Maximum header size. A header holds a membership and a few numbers.
-const MAX_HEADER: u32 = 1 << 20;
+const MAX_HEADER_BYTES: u32 = 1 << 20;
 
 /// Snapshot metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Header {
+pub(crate) struct SnapshotHeader {
     pub(crate) cluster_id: String,
     /// Last entry included in the snapshot; `None` if nothing was ever applied.
     pub(crate) last: Option<LogIdRecord>,
     pub(crate) membership: StoredMembershipRecord,
 }
 
-/// A header of [`PLAIN_FORMAT`].
+/// A header of [`LEGACY_FORMAT_VERSION`].
 #[derive(Serialize, Deserialize)]
-struct PlainHeader {
+struct LegacyHeader {
     cluster_id: String,
     last: Option<LogIdRecord>,
-    membership: PlainStoredMembershipRecord,
+    membership: LegacyStoredMembershipRecord,
 }
 
-impl PlainHeader {
+impl LegacyHeader {
     /// Returns the legacy form of `header`, if its members are not bound yet.
-    fn of(header: &Header) -> Option<PlainHeader> {
-        let membership = header.membership.plain()?;
-        Some(PlainHeader { cluster_id: header.cluster_id.clone(), last: header.last, membership })
+    fn from_header(header: &SnapshotHeader) -> Option<LegacyHeader> {
+        let membership = header.membership.to_legacy()?;
+        Some(LegacyHeader { cluster_id: header.cluster_id.clone(), last: header.last, membership })
     }
 }
 
-impl From<PlainHeader> for Header {
-    fn from(plain: PlainHeader) -> Header {
-        Header { cluster_id: plain.cluster_id, last: plain.last, membership: plain.membership.into() }
+impl From<LegacyHeader> for SnapshotHeader {
+    fn from(legacy: LegacyHeader) -> SnapshotHeader {
+        SnapshotHeader {
+            cluster_id: legacy.cluster_id,
+            last: legacy.last,
+            membership: legacy.membership.into(),
+        }
     }
 }
 
-impl Header {
+impl SnapshotHeader {
     pub(crate) fn last_index(&self) -> Option<u64> {
         self.last.map(|id| id.index)
     }
@@ -69,15 +73,15 @@ impl Header {
 pub(super) struct SnapshotWriter<W> {
     out: W,
     block: Vec<u8>,
-    body: u64,
-    seal: u32,
+    body_bytes: u64,
+    checksum: u32,
 }
 
 impl<W: Write> SnapshotWriter<W> {
-    pub(super) fn new(mut out: W, header: &Header) -> io::Result<Self> {
-        let (format, header) = match PlainHeader::of(header) {
-            Some(plain) => (PLAIN_FORMAT, codec::to_bytes(&plain)),
-            None => (FORMAT, codec::to_bytes(header)),
+    pub(super) fn new(mut out: W, header: &SnapshotHeader) -> io::Result<Self> {
+        let (format, header) = match LegacyHeader::from_header(header) {
+            Some(legacy) => (LEGACY_FORMAT_VERSION, codec::to_bytes(&legacy)),
+            None => (FORMAT_VERSION, codec::to_bytes(header)),
         };
         let length = u32::try_from(header.len()).map_err(|_| io::Error::other("header too long"))?;
         let mut head = MAGIC.to_vec();
@@ -87,16 +91,16 @@ impl<W: Write> SnapshotWriter<W> {
         let sum = crc32c::crc32c(&head);
         out.write_all(&head)?;
         out.write_all(&sum.to_le_bytes())?;
-        Ok(SnapshotWriter { out, block: Vec::with_capacity(BLOCK), body: 0, seal: sum })
+        Ok(SnapshotWriter { out, block: Vec::with_capacity(BLOCK_BYTES), body_bytes: 0, checksum: sum })
     }
 
     pub(super) fn finish(mut self) -> io::Result<W> {
         self.write_block()?;
-        let body = self.body.to_le_bytes();
+        let body = self.body_bytes.to_le_bytes();
         self.out.write_all(&0u32.to_le_bytes())?;
         self.out.write_all(&body)?;
-        self.out.write_all(&crc32c::crc32c_append(self.seal, &body).to_le_bytes())?;
-        self.out.write_all(&END)?;
+        self.out.write_all(&crc32c::crc32c_append(self.checksum, &body).to_le_bytes())?;
+        self.out.write_all(&END_MAGIC)?;
         self.out.flush()?;
         Ok(self.out)
     }
@@ -110,8 +114,8 @@ impl<W: Write> SnapshotWriter<W> {
         self.out.write_all(&length.to_le_bytes())?;
         self.out.write_all(&sum)?;
         self.out.write_all(&self.block)?;
-        self.body += u64::from(length);
-        self.seal = crc32c::crc32c_append(self.seal, &sum);
+        self.body_bytes += u64::from(length);
+        self.checksum = crc32c::crc32c_append(self.checksum, &sum);
         self.block.clear();
         Ok(())
     }
@@ -119,9 +123,9 @@ impl<W: Write> SnapshotWriter<W> {
 
 impl<W: Write> Write for SnapshotWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let taken = bytes.len().min(BLOCK - self.block.len());
+        let taken = bytes.len().min(BLOCK_BYTES - self.block.len());
         self.block.extend_from_slice(&bytes[..taken]);
-        if self.block.len() == BLOCK {
+        if self.block.len() == BLOCK_BYTES {
             self.write_block()?;
         }
         Ok(taken)
@@ -139,25 +143,25 @@ pub(super) struct SnapshotReader<R> {
     input: R,
     block: Vec<u8>,
     used: usize,
-    body: u64,
-    seal: u32,
+    body_bytes: u64,
+    checksum: u32,
     ended: bool,
 }
 
 impl<R: Read> SnapshotReader<R> {
-    pub(super) fn new(mut input: R) -> io::Result<(Header, Self)> {
+    pub(super) fn new(mut input: R) -> io::Result<(SnapshotHeader, Self)> {
         let mut head = vec![0; 13];
         fill(&mut input, &mut head, "header")?;
         if head[..8] != MAGIC {
-            return Err(wrong("it is not a snapshot: wrong magic number"));
+            return Err(invalid_data("it is not a snapshot: wrong magic number"));
         }
         let version = head[8];
-        if ![FORMAT, PLAIN_FORMAT].contains(&version) {
-            return Err(wrong(format!("unknown format version {version}")));
+        if ![FORMAT_VERSION, LEGACY_FORMAT_VERSION].contains(&version) {
+            return Err(invalid_data(format!("unknown format version {version}")));
         }
         let length = u32_at(&head[9..]);
-        if length > MAX_HEADER {
-            return Err(wrong(format!("header of {length} bytes is too large")));
+        if length > MAX_HEADER_BYTES {
+            return Err(invalid_data(format!("header of {length} bytes is too large")));
         }
         head.resize(13 + length as usize, 0);
         fill(&mut input, &mut head[13..], "header")?;
@@ -165,14 +169,17 @@ impl<R: Read> SnapshotReader<R> {
         fill(&mut input, &mut stored, "header")?;
         let sum = crc32c::crc32c(&head);
         if u32::from_le_bytes(stored) != sum {
-            return Err(wrong("checksum of the header does not match"));
+            return Err(invalid_data("checksum of the header does not match"));
         }
         let header = match version {
-            PLAIN_FORMAT => codec::from_bytes::<PlainHeader>(&head[13..]).map(Header::from),
+            LEGACY_FORMAT_VERSION => codec::from_bytes::<LegacyHeader>(&head[13..]).map(SnapshotHeader::from),
             _ => codec::from_bytes(&head[13..]),
         };
-        let header = header.map_err(|e| wrong(format!("header: {e}")))?;
-        Ok((header, SnapshotReader { input, block: Vec::new(), used: 0, body: 0, seal: sum, ended: false }))
+        let header = header.map_err(|e| invalid_data(format!("header: {e}")))?;
+        Ok((
+            header,
+            SnapshotReader { input, block: Vec::new(), used: 0, body_bytes: 0, checksum: sum, ended: false },
+        ))
     }
 
     /// Reads the next block, or the trailer.
@@ -183,9 +190,9 @@ impl<R: Read> SnapshotReader<R> {
         if length == 0 {
             return self.read_trailer();
         }
-        let at = self.body;
-        if length as usize > BLOCK {
-            return Err(wrong(format!("oversized block of {length} bytes at byte {at} of the body")));
+        let at = self.body_bytes;
+        if length as usize > BLOCK_BYTES {
+            return Err(invalid_data(format!("oversized block of {length} bytes at byte {at} of the body")));
         }
         let mut sum = [0; 4];
         fill(&mut self.input, &mut sum, "block")?;
@@ -194,10 +201,12 @@ impl<R: Read> SnapshotReader<R> {
         fill(&mut self.input, &mut self.block, "block")?;
         if u32::from_le_bytes(sum) != crc32c::crc32c(&self.block) {
             self.block.clear();
-            return Err(wrong(format!("checksum of the block at byte {at} of the body does not match")));
+            return Err(invalid_data(format!(
+                "checksum of the block at byte {at} of the body does not match"
+            )));
         }
-        self.seal = crc32c::crc32c_append(self.seal, &sum);
-        self.body += u64::from(length);
+        self.checksum = crc32c::crc32c_append(self.checksum, &sum);
+        self.body_bytes += u64::from(length);
         Ok(())
     }
 
@@ -205,17 +214,17 @@ impl<R: Read> SnapshotReader<R> {
         let mut trailer = [0; 20];
         fill(&mut self.input, &mut trailer, "trailer")?;
         let body = u64::from_le_bytes(*trailer.first_chunk().unwrap_or(&[0; 8]));
-        if body != self.body {
-            return Err(wrong(format!("the body has {} bytes instead of {body}", self.body)));
+        if body != self.body_bytes {
+            return Err(invalid_data(format!("the body has {} bytes instead of {body}", self.body_bytes)));
         }
-        if u32_at(&trailer[8..]) != crc32c::crc32c_append(self.seal, &body.to_le_bytes()) {
-            return Err(wrong("checksum of the trailer does not match"));
+        if u32_at(&trailer[8..]) != crc32c::crc32c_append(self.checksum, &body.to_le_bytes()) {
+            return Err(invalid_data("checksum of the trailer does not match"));
         }
-        if trailer[12..] != END {
-            return Err(wrong("the end marker is missing"));
+        if trailer[12..] != END_MAGIC {
+            return Err(invalid_data("the end marker is missing"));
         }
         if self.input.read(&mut [0])? != 0 {
-            return Err(wrong("unexpected data after the end marker"));
+            return Err(invalid_data("unexpected data after the end marker"));
         }
         self.block.clear();
         self.used = 0;
@@ -238,7 +247,7 @@ impl<R: Read> Read for SnapshotReader<R> {
 
 fn fill(input: &mut impl Read, out: &mut [u8], what: &str) -> io::Result<()> {
     input.read_exact(out).map_err(|e| match e.kind() {
-        io::ErrorKind::UnexpectedEof => wrong(format!("it ends in the middle of a {what}")),
+        io::ErrorKind::UnexpectedEof => invalid_data(format!("it ends in the middle of a {what}")),
         _ => e,
     })
 }
@@ -247,7 +256,7 @@ fn u32_at(bytes: &[u8]) -> u32 {
     u32::from_le_bytes(*bytes.first_chunk().unwrap_or(&[0; 4]))
 }
 
-fn wrong(text: impl Into<String>) -> io::Error {
+fn invalid_data(text: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text.into())
 }
 
@@ -257,36 +266,36 @@ mod tests {
 
     use super::*;
     use crate::config::Peer;
-    use crate::seat::Seat;
+    use crate::seat::MemberRecord;
     use crate::types::{Membership, StoredMembership, log_id};
 
-    /// Returns a header with one member. `newest` is the highest node ID ever assigned.
-    fn header_of(newest: u64) -> Header {
+    /// Returns a header with one member. `max_node_id` is the highest node ID ever assigned.
+    fn header_with_max_id(max_node_id: u64) -> SnapshotHeader {
         let peer = Peer { peer_addr: "a:1".to_owned(), api_addr: "a:2".to_owned() };
-        let nodes = BTreeMap::from([(1, Seat { newest, ..Seat::plain(peer) })]);
+        let nodes = BTreeMap::from([(1, MemberRecord { max_node_id, ..MemberRecord::legacy(peer) })]);
         let membership = Membership::new(vec![BTreeSet::from([1])], nodes).unwrap();
-        Header {
+        SnapshotHeader {
             cluster_id: "c".to_owned(),
             last: Some(LogIdRecord { term: 2, node: 1, index: 77 }),
             membership: (&StoredMembership::new(Some(log_id(1, 1, 3)), membership)).into(),
         }
     }
 
-    fn header() -> Header {
-        header_of(4)
+    fn header() -> SnapshotHeader {
+        header_with_max_id(4)
     }
 
     fn write(body: &[u8]) -> Vec<u8> {
-        write_of(&header(), body)
+        write_with_header(&header(), body)
     }
 
-    fn write_of(header: &Header, body: &[u8]) -> Vec<u8> {
+    fn write_with_header(header: &SnapshotHeader, body: &[u8]) -> Vec<u8> {
         let mut writer = SnapshotWriter::new(Vec::new(), header).unwrap();
         writer.write_all(body).unwrap();
         writer.finish().unwrap()
     }
 
-    fn read(bytes: &[u8]) -> io::Result<(Header, Vec<u8>)> {
+    fn read(bytes: &[u8]) -> io::Result<(SnapshotHeader, Vec<u8>)> {
         let (header, mut reader) = SnapshotReader::new(bytes)?;
         let mut body = Vec::new();
         reader.read_to_end(&mut body)?;
@@ -295,7 +304,7 @@ mod tests {
 
     #[test]
     fn bodies_of_all_sizes_round_trip() {
-        for size in [0, 1, BLOCK - 1, BLOCK, BLOCK + 1, 3 * BLOCK] {
+        for size in [0, 1, BLOCK_BYTES - 1, BLOCK_BYTES, BLOCK_BYTES + 1, 3 * BLOCK_BYTES] {
             let body: Vec<u8> = (0..size).map(|i| (i % 251) as u8).collect();
             let (head, got) = read(&write(&body)).unwrap();
             assert_eq!((head, got.len()), (header(), size));
@@ -321,10 +330,10 @@ mod tests {
 
     #[test]
     fn the_legacy_format_is_written_until_members_are_bound() {
-        for (newest, format) in [(0, PLAIN_FORMAT), (1, FORMAT)] {
-            let bytes = write_of(&header_of(newest), b"state");
+        for (max_node_id, format) in [(0, LEGACY_FORMAT_VERSION), (1, FORMAT_VERSION)] {
+            let bytes = write_with_header(&header_with_max_id(max_node_id), b"state");
             assert_eq!(bytes[8], format);
-            assert_eq!(read(&bytes).unwrap(), (header_of(newest), b"state".to_vec()));
+            assert_eq!(read(&bytes).unwrap(), (header_with_max_id(max_node_id), b"state".to_vec()));
         }
     }
 

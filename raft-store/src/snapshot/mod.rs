@@ -18,26 +18,26 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::watch;
 
-pub(crate) use self::format::Header;
+pub(crate) use self::format::SnapshotHeader;
 use self::format::{SnapshotReader, SnapshotWriter};
-use self::paced::Paced;
-use self::works::Works;
+use self::paced::ThrottledWriter;
+use self::works::OperationTracker;
 use crate::codec::LogIdRecord;
 use crate::error::OpenError;
 use crate::machine::Frozen;
-use crate::space::{Floor, is_full};
+use crate::space::{SpaceFloor, is_full};
 use crate::types::{LogId, SnapshotMeta, StoredMembership};
 
-const KEEP: usize = 2;
-const BUFFER: usize = 1 << 20;
-const SUFFIX: &str = "snap";
-const TEMPORARY: &str = "tmp";
+const RETAINED_SNAPSHOTS: usize = 2;
+const WRITE_BUFFER_BYTES: usize = 1 << 20;
+const SNAPSHOT_EXTENSION: &str = "snap";
+const TEMP_EXTENSION: &str = "tmp";
 
 /// A verified snapshot on disk. Holding it keeps its bytes readable even after a newer one replaced it.
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotFile {
     pub(crate) path: PathBuf,
-    pub(crate) header: Header,
+    pub(crate) header: SnapshotHeader,
     file: Arc<File>,
 }
 
@@ -52,19 +52,19 @@ impl SnapshotFile {
 
     /// Returns a reader for the body, which verifies each block as it is read.
     pub(crate) fn body(&self) -> io::Result<impl Read + use<>> {
-        let whole = BufReader::new(FromStart { file: Arc::clone(&self.file), at: 0 });
+        let whole = BufReader::new(OffsetReader { file: Arc::clone(&self.file), offset: 0 });
         SnapshotReader::new(whole).map(|(_, body)| body)
     }
 
     /// Returns a reader for the raw file from offset `from`, for sending. Each reader has its own position.
-    pub(crate) fn raw(&self, from: u64) -> impl Read + Send + use<> {
-        FromStart { file: Arc::clone(&self.file), at: from }
+    pub(crate) fn raw_reader(&self, from: u64) -> impl Read + Send + use<> {
+        OffsetReader { file: Arc::clone(&self.file), offset: from }
     }
 
     /// Returns the trailer, whose checksum covers the whole file.
-    pub(crate) fn trailer(&self) -> io::Result<[u8; format::TRAILER]> {
-        let mut bytes = [0; format::TRAILER];
-        let at = self.size().saturating_sub(format::TRAILER as u64);
+    pub(crate) fn trailer(&self) -> io::Result<[u8; format::TRAILER_BYTES]> {
+        let mut bytes = [0; format::TRAILER_BYTES];
+        let at = self.size().saturating_sub(format::TRAILER_BYTES as u64);
         std::os::unix::fs::FileExt::read_exact_at(&*self.file, &mut bytes, at)?;
         Ok(bytes)
     }
@@ -86,9 +86,9 @@ impl SnapshotFile {
 
     /// Returns a placeholder for a snapshot that was not written, where openraft requires one. It covers no entries and
     /// is older than any real snapshot.
-    fn none(dir: &Path) -> io::Result<SnapshotFile> {
+    fn placeholder(dir: &Path) -> io::Result<SnapshotFile> {
         let membership = (&StoredMembership::default()).into();
-        let header = Header { cluster_id: String::new(), last: None, membership };
+        let header = SnapshotHeader { cluster_id: String::new(), last: None, membership };
         Ok(SnapshotFile { path: dir.to_owned(), header, file: Arc::new(File::open(dir)?) })
     }
 
@@ -98,22 +98,22 @@ impl SnapshotFile {
     }
 }
 
-struct FromStart {
+struct OffsetReader {
     file: Arc<File>,
-    at: u64,
+    offset: u64,
 }
 
-impl Read for FromStart {
+impl Read for OffsetReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let got = std::os::unix::fs::FileExt::read_at(&*self.file, out, self.at)?;
-        self.at += got as u64;
-        Ok(got)
+        let length = std::os::unix::fs::FileExt::read_at(&*self.file, out, self.offset)?;
+        self.offset += length as u64;
+        Ok(length)
     }
 }
 
 /// The snapshot store. Clones share state.
 #[derive(Clone)]
-pub(crate) struct Snapshots {
+pub(crate) struct SnapshotStore {
     shared: Arc<Shared>,
 }
 
@@ -121,31 +121,31 @@ struct Shared {
     dir: PathBuf,
     current: Mutex<Option<SnapshotFile>>,
     /// Held while the directory's contents are changed.
-    keeping: Mutex<()>,
-    temporary: AtomicU64,
-    floor: Floor,
+    dir_lock: Mutex<()>,
+    next_temp_id: AtomicU64,
+    floor: SpaceFloor,
     /// Number of snapshots skipped for lack of disk space, and the latest error.
-    refused: watch::Sender<(u64, String)>,
-    works: Works,
+    skipped: watch::Sender<(u64, String)>,
+    operations: OperationTracker,
 }
 
-impl Snapshots {
+impl SnapshotStore {
     /// Opens the directory without a free space limit.
-    pub(crate) fn open(dir: &Path) -> Result<Snapshots, OpenError> {
-        Self::open_above(dir, Floor::default())
+    pub(crate) fn open(dir: &Path) -> Result<SnapshotStore, OpenError> {
+        Self::open_with_floor(dir, SpaceFloor::default())
     }
 
     /// Opens the directory, removes temporary files and verifies the latest snapshot. Later writes leave at least
     /// `floor` free.
-    pub(crate) fn open_above(dir: &Path, floor: Floor) -> Result<Snapshots, OpenError> {
+    pub(crate) fn open_with_floor(dir: &Path, floor: SpaceFloor) -> Result<SnapshotStore, OpenError> {
         let io_error = |source| OpenError::Io { what: dir.display().to_string(), source };
         fs::create_dir_all(dir).map_err(io_error)?;
         let mut newest: Option<PathBuf> = None;
         for entry in fs::read_dir(dir).map_err(io_error)? {
             let path = entry.map_err(io_error)?.path();
             match path.extension().and_then(|e| e.to_str()) {
-                Some(TEMPORARY) => fs::remove_file(&path).map_err(io_error)?,
-                Some(SUFFIX) => newest = newest.max(Some(path)),
+                Some(TEMP_EXTENSION) => fs::remove_file(&path).map_err(io_error)?,
+                Some(SNAPSHOT_EXTENSION) => newest = newest.max(Some(path)),
                 _ => {}
             }
         }
@@ -156,22 +156,22 @@ impl Snapshots {
         let shared = Shared {
             dir: dir.to_owned(),
             current: Mutex::new(current),
-            keeping: Mutex::new(()),
-            temporary: AtomicU64::new(0),
+            dir_lock: Mutex::new(()),
+            next_temp_id: AtomicU64::new(0),
             floor,
-            refused: watch::Sender::default(),
-            works: Works::default(),
+            skipped: watch::Sender::default(),
+            operations: OperationTracker::default(),
         };
-        Ok(Snapshots { shared: Arc::new(shared) })
+        Ok(SnapshotStore { shared: Arc::new(shared) })
     }
 
     fn verify_at_start(path: &Path) -> Result<SnapshotFile, OpenError> {
-        let damaged = |reason: String| OpenError::Damaged { file: path.to_owned(), reason };
-        let file = SnapshotFile::verify(path).map_err(|e| damaged(e.to_string()))?;
+        let corrupt = |reason: String| OpenError::Damaged { file: path.to_owned(), reason };
+        let file = SnapshotFile::verify(path).map_err(|e| corrupt(e.to_string()))?;
         if path.file_name().and_then(|n| n.to_str()) != Some(&file_name(file.header.last)) {
-            return Err(damaged(format!("its name does not match its last entry {:?}", file.header.last)));
+            return Err(corrupt(format!("its name does not match its last entry {:?}", file.header.last)));
         }
-        file.meta().map_err(|e| damaged(e.to_string()))?;
+        file.meta().map_err(|e| corrupt(e.to_string()))?;
         Ok(file)
     }
 
@@ -181,39 +181,39 @@ impl Snapshots {
     }
 
     /// Returns a new temporary path for a snapshot that is being received or written.
-    pub(crate) fn temporary(&self) -> PathBuf {
-        let n = self.shared.temporary.fetch_add(1, Ordering::Relaxed);
-        self.shared.dir.join(format!("{n:06}.{TEMPORARY}"))
+    pub(crate) fn new_temp_path(&self) -> PathBuf {
+        let n = self.shared.next_temp_id.fetch_add(1, Ordering::Relaxed);
+        self.shared.dir.join(format!("{n:06}.{TEMP_EXTENSION}"))
     }
 
     /// Returns the free space that snapshots must leave.
-    pub(crate) fn floor(&self) -> &Floor {
+    pub(crate) fn floor(&self) -> &SpaceFloor {
         &self.shared.floor
     }
 
     /// Watches the number of snapshots skipped for lack of disk space, and the latest error.
-    pub(crate) fn refused(&self) -> watch::Receiver<(u64, String)> {
-        self.shared.refused.subscribe()
+    pub(crate) fn skipped(&self) -> watch::Receiver<(u64, String)> {
+        self.shared.skipped.subscribe()
     }
 
     /// Writes a frozen copy and makes it current. If disk space is short, leaves no file and returns a placeholder as
     /// the inner `Err`. Blocks.
     pub(crate) fn write_if_it_fits(
         &self,
-        header: &Header,
+        header: &SnapshotHeader,
         frozen: Frozen,
     ) -> io::Result<Result<SnapshotFile, SnapshotFile>> {
         // Assume about the size of the previous snapshot.
-        let likely = self.current().map_or(Ok(0), |last| last.bytes())?;
-        match self.shared.floor.check_for(likely).and_then(|()| self.write(header, frozen)) {
+        let estimated_bytes = self.current().map_or(Ok(0), |last| last.bytes())?;
+        match self.shared.floor.check_for(estimated_bytes).and_then(|()| self.write(header, frozen)) {
             Ok(file) => Ok(Ok(file)),
             Err(error) if is_full(&error) => {
                 tracing::warn!(%error, "not enough disk space for a snapshot; will retry later");
-                self.shared.refused.send_modify(|(count, why)| {
+                self.shared.skipped.send_modify(|(count, reason)| {
                     *count += 1;
-                    *why = error.to_string();
+                    *reason = error.to_string();
                 });
-                Ok(Err(SnapshotFile::none(&self.shared.dir)?))
+                Ok(Err(SnapshotFile::placeholder(&self.shared.dir)?))
             }
             Err(error) => Err(error),
         }
@@ -221,45 +221,47 @@ impl Snapshots {
 
     /// Aborts running writes and waits until nothing modifies the directory.
     pub(crate) async fn close(&self) {
-        self.shared.works.close().await;
+        self.shared.operations.close().await;
     }
 
     /// Writes a frozen copy and makes it current. Blocks.
-    pub(crate) fn write(&self, header: &Header, frozen: Frozen) -> io::Result<SnapshotFile> {
-        let _under_way = self.shared.works.begin()?;
-        let path = self.temporary();
+    pub(crate) fn write(&self, header: &SnapshotHeader, frozen: Frozen) -> io::Result<SnapshotFile> {
+        let _operation = self.shared.operations.begin()?;
+        let path = self.new_temp_path();
         let written = File::create_new(&path).and_then(|file| {
-            let paced = Paced::new(file, self.shared.floor.clone(), self.shared.works.clone())?;
-            let mut writer = SnapshotWriter::new(BufWriter::with_capacity(BUFFER, paced), header)?;
+            let throttled =
+                ThrottledWriter::new(file, self.shared.floor.clone(), self.shared.operations.clone())?;
+            let mut writer =
+                SnapshotWriter::new(BufWriter::with_capacity(WRITE_BUFFER_BYTES, throttled), header)?;
             frozen(&mut writer)?;
-            let paced = writer.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?;
-            paced.finish()
+            let throttled = writer.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?;
+            throttled.finish()
         });
-        let kept = written.and_then(|()| self.keep(SnapshotFile::verify(&path)?));
-        if kept.is_err() {
+        let persisted = written.and_then(|()| self.persist(SnapshotFile::verify(&path)?));
+        if persisted.is_err() {
             // If this fails, the file is removed at the next start.
             drop(fs::remove_file(&path));
         }
-        kept
+        persisted
     }
 
     /// Verifies a received file, which must be complete and synced. Blocks.
-    pub(crate) fn check(&self, path: &Path) -> io::Result<SnapshotFile> {
+    pub(crate) fn verify_received(&self, path: &Path) -> io::Result<SnapshotFile> {
         SnapshotFile::verify(path)
     }
 
     /// Gives a temporary file its final name and makes it current, unless a newer one already is. Blocks.
-    pub(crate) fn keep(&self, file: SnapshotFile) -> io::Result<SnapshotFile> {
-        let _under_way = self.shared.works.begin()?;
+    pub(crate) fn persist(&self, file: SnapshotFile) -> io::Result<SnapshotFile> {
+        let _operation = self.shared.operations.begin()?;
         let path = self.shared.dir.join(file_name(file.header.last));
         let mut source = file.path.clone();
         if source.parent() != Some(&self.shared.dir) {
             // Copy a file from another directory first, because a rename cannot cross file systems.
-            source = self.temporary();
+            source = self.new_temp_path();
             fs::copy(&file.path, &source)?;
             File::open(&source)?.sync_all()?;
         }
-        let _one_at_a_time = self.shared.keeping.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.shared.dir_lock.lock().unwrap_or_else(PoisonError::into_inner);
         fs::rename(&source, &path)?;
         File::open(&self.shared.dir)?.sync_all()?;
         let file = SnapshotFile { path, ..file };
@@ -277,12 +279,12 @@ impl Snapshots {
         let mut all: Vec<PathBuf> = Vec::new();
         for entry in fs::read_dir(&self.shared.dir)? {
             let path = entry?.path();
-            if path.extension().is_some_and(|e| e == SUFFIX) {
+            if path.extension().is_some_and(|e| e == SNAPSHOT_EXTENSION) {
                 all.push(path);
             }
         }
         all.sort();
-        let excess = all.len().saturating_sub(KEEP);
+        let excess = all.len().saturating_sub(RETAINED_SNAPSHOTS);
         all.iter().take(excess).try_for_each(fs::remove_file)
     }
 
@@ -294,5 +296,5 @@ impl Snapshots {
 /// Returns the file name of a snapshot. Names sort in log order.
 fn file_name(last: Option<LogIdRecord>) -> String {
     let last = last.unwrap_or(LogIdRecord { term: 0, node: 0, index: 0 });
-    format!("{:020}-{:020}-{:020}.{SUFFIX}", last.index, last.term, last.node)
+    format!("{:020}-{:020}-{:020}.{SNAPSHOT_EXTENSION}", last.index, last.term, last.node)
 }

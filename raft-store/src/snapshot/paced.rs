@@ -9,30 +9,34 @@ use std::io::{self, Write};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::works::Works;
-use crate::space::Floor;
+use super::works::OperationTracker;
+use crate::space::SpaceFloor;
 
 /// Bytes between syncs.
-const PORTION: u64 = 4 << 20;
+const SYNC_INTERVAL_BYTES: u64 = 4 << 20;
 /// Maximum write rate in bytes per second.
-const RATE: u64 = 150 << 20;
+const MAX_BYTES_PER_SECOND: u64 = 150 << 20;
 
 /// A rate-limited writer that syncs after every chunk.
-pub(super) struct Paced {
+pub(super) struct ThrottledWriter {
     file: File,
-    floor: Floor,
-    works: Works,
-    began: Instant,
+    floor: SpaceFloor,
+    operations: OperationTracker,
+    started_at: Instant,
     written: u64,
     synced: u64,
 }
 
-impl Paced {
+impl ThrottledWriter {
     /// # Errors
     /// Fails if there is not enough free space for the first chunk.
-    pub(super) fn new(file: File, floor: Floor, works: Works) -> io::Result<Paced> {
-        floor.check_for(PORTION)?;
-        Ok(Paced { file, floor, works, began: Instant::now(), written: 0, synced: 0 })
+    pub(super) fn new(
+        file: File,
+        floor: SpaceFloor,
+        operations: OperationTracker,
+    ) -> io::Result<ThrottledWriter> {
+        floor.check_for(SYNC_INTERVAL_BYTES)?;
+        Ok(ThrottledWriter { file, floor, operations, started_at: Instant::now(), written: 0, synced: 0 })
     }
 
     /// Syncs the whole file.
@@ -40,30 +44,31 @@ impl Paced {
         self.file.sync_all()
     }
 
-    fn rest(&mut self) -> io::Result<()> {
+    fn sync_and_throttle(&mut self) -> io::Result<()> {
         self.file.sync_data()?;
         self.synced = self.written;
-        self.floor.check_for(PORTION)?;
-        self.works.go_on()?;
-        if let Some(ahead) = due(self.written).checked_sub(self.began.elapsed()) {
-            thread::sleep(ahead);
+        self.floor.check_for(SYNC_INTERVAL_BYTES)?;
+        self.operations.ensure_open()?;
+        if let Some(delay) = min_write_time(self.written).checked_sub(self.started_at.elapsed()) {
+            thread::sleep(delay);
         }
         Ok(())
     }
 }
 
 /// Returns the minimum time that writing `bytes` may take.
-pub(crate) fn due(bytes: u64) -> Duration {
-    Duration::from_micros(bytes.saturating_mul(1_000_000) / RATE)
+pub(crate) fn min_write_time(bytes: u64) -> Duration {
+    Duration::from_micros(bytes.saturating_mul(1_000_000) / MAX_BYTES_PER_SECOND)
 }
 
-impl Write for Paced {
+impl Write for ThrottledWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let room = usize::try_from(PORTION - (self.written - self.synced)).unwrap_or(usize::MAX);
-        let taken = self.file.write(bytes.get(..room).unwrap_or(bytes))?;
+        let remaining =
+            usize::try_from(SYNC_INTERVAL_BYTES - (self.written - self.synced)).unwrap_or(usize::MAX);
+        let taken = self.file.write(bytes.get(..remaining).unwrap_or(bytes))?;
         self.written += taken as u64;
-        if self.written - self.synced >= PORTION {
-            self.rest()?;
+        if self.written - self.synced >= SYNC_INTERVAL_BYTES {
+            self.sync_and_throttle()?;
         }
         Ok(taken)
     }
@@ -77,39 +82,51 @@ impl Write for Paced {
 mod tests {
     use super::*;
     use crate::config::DiskLimits;
-    use crate::log::faults::Faults;
+    use crate::log::faults::FaultInjector;
     use crate::space::is_full;
 
     #[test]
     fn writing_fails_as_soon_as_free_space_is_too_low() {
         let dir = tempfile::tempdir().unwrap();
-        let told = dir.path().join("faults");
-        let free = |bytes: u64| std::fs::write(&told, format!("free {bytes}")).unwrap();
-        let floor = Floor::new(dir.path(), &DiskLimits::DEFAULT, Faults::told_by(Some(told.as_path())));
+        let control_file = dir.path().join("faults");
+        let free = |bytes: u64| std::fs::write(&control_file, format!("free {bytes}")).unwrap();
+        let floor = SpaceFloor::new(
+            dir.path(),
+            &DiskLimits::DEFAULT,
+            FaultInjector::from_control_file(Some(control_file.as_path())),
+        );
         let file = || File::create(dir.path().join("file")).unwrap();
-        let enough = DiskLimits::DEFAULT.full_bytes + PORTION;
+        let enough = DiskLimits::DEFAULT.full_bytes + SYNC_INTERVAL_BYTES;
         free(enough);
-        let mut paced = Paced::new(file(), floor.clone(), Works::default()).unwrap();
+        let mut writer = ThrottledWriter::new(file(), floor.clone(), OperationTracker::default()).unwrap();
         free(enough - 1);
-        paced.write_all(&[0; 9]).unwrap();
-        let refused = paced.write_all(&vec![0; 2 * PORTION as usize]).unwrap_err();
-        assert!(is_full(&refused), "{refused}");
-        assert_eq!(paced.written, PORTION, "the chunk that does not fit is not started");
-        assert!(Paced::new(file(), floor, Works::default()).is_err_and(|refused| is_full(&refused)));
+        writer.write_all(&[0; 9]).unwrap();
+        let error = writer.write_all(&vec![0; 2 * SYNC_INTERVAL_BYTES as usize]).unwrap_err();
+        assert!(is_full(&error), "{error}");
+        assert_eq!(writer.written, SYNC_INTERVAL_BYTES, "the chunk that does not fit is not started");
+        assert!(
+            ThrottledWriter::new(file(), floor, OperationTracker::default())
+                .is_err_and(|error| is_full(&error))
+        );
     }
 
     #[test]
     fn all_data_is_written_in_synced_chunks() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
-        let mut paced = Paced::new(File::create(&path).unwrap(), Floor::default(), Works::default()).unwrap();
-        let bytes: Vec<u8> = (0..3 * PORTION as usize + 5).map(|i| i as u8).collect();
-        for piece in bytes.chunks(1 << 20) {
-            paced.write_all(piece).unwrap();
+        let mut writer = ThrottledWriter::new(
+            File::create(&path).unwrap(),
+            SpaceFloor::default(),
+            OperationTracker::default(),
+        )
+        .unwrap();
+        let bytes: Vec<u8> = (0..3 * SYNC_INTERVAL_BYTES as usize + 5).map(|i| i as u8).collect();
+        for chunk in bytes.chunks(1 << 20) {
+            writer.write_all(chunk).unwrap();
         }
-        assert_eq!(paced.synced, 3 * PORTION);
-        paced.finish().unwrap();
+        assert_eq!(writer.synced, 3 * SYNC_INTERVAL_BYTES);
+        writer.finish().unwrap();
         assert!(std::fs::read(path).unwrap() == bytes);
-        assert_eq!(due(RATE), Duration::from_secs(1));
+        assert_eq!(min_write_time(MAX_BYTES_PER_SECOND), Duration::from_secs(1));
     }
 }

@@ -12,40 +12,40 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 /// Tracker of running operations. Clones share state.
 #[derive(Clone, Default)]
-pub(super) struct Works {
-    under_way: TaskTracker,
-    ended: Arc<Mutex<bool>>,
+pub(super) struct OperationTracker {
+    running: TaskTracker,
+    closing: Arc<Mutex<bool>>,
 }
 
-impl Works {
+impl OperationTracker {
     /// Registers an operation. `close` waits until the returned token is dropped.
     ///
     /// # Errors
     /// Fails if the store is closing.
     pub(super) fn begin(&self) -> io::Result<TaskTrackerToken> {
         // Take the token under the lock: either this call sees the close, or the close sees the token.
-        let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
-        if *ended { Err(closed()) } else { Ok(self.under_way.token()) }
+        let closing = self.closing.lock().unwrap_or_else(PoisonError::into_inner);
+        if *closing { Err(closed_error()) } else { Ok(self.running.token()) }
     }
 
     /// Cancellation check that long operations call periodically.
     ///
     /// # Errors
     /// Fails if the store is closing.
-    pub(super) fn go_on(&self) -> io::Result<()> {
-        let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
-        if *ended { Err(closed()) } else { Ok(()) }
+    pub(super) fn ensure_open(&self) -> io::Result<()> {
+        let closing = self.closing.lock().unwrap_or_else(PoisonError::into_inner);
+        if *closing { Err(closed_error()) } else { Ok(()) }
     }
 
     /// Rejects new operations and waits for the running ones.
     pub(super) async fn close(&self) {
-        *self.ended.lock().unwrap_or_else(PoisonError::into_inner) = true;
-        self.under_way.close();
-        self.under_way.wait().await;
+        *self.closing.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        self.running.close();
+        self.running.wait().await;
     }
 }
 
-fn closed() -> io::Error {
+fn closed_error() -> io::Error {
     io::Error::other("the snapshot store is shutting down")
 }
 
@@ -57,12 +57,12 @@ mod tests {
 
     #[tokio::test]
     async fn closing_waits_for_running_operations_and_rejects_new_ones() {
-        let works = Works::default();
-        let first = works.begin().unwrap();
-        works.go_on().unwrap();
-        let mut closing = Box::pin(works.close());
+        let operations = OperationTracker::default();
+        let first = operations.begin().unwrap();
+        operations.ensure_open().unwrap();
+        let mut closing = Box::pin(operations.close());
         assert!(closing.as_mut().now_or_never().is_none(), "an operation is still running");
-        assert!(works.begin().is_err() && works.go_on().is_err());
+        assert!(operations.begin().is_err() && operations.ensure_open().is_err());
         drop(first);
         closing.await;
     }

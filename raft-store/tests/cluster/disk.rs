@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tepui_raft_store::{Config, DiskLevel, DiskLimits, ProposeError};
 
-use crate::harness::{Cluster, PATIENCE, texts, until};
+use crate::harness::{Cluster, TIMEOUT, commands, wait_until};
 
 /// Enables fault injection through a control file next to each replica's data directory.
-fn faulty(config: &mut Config) {
-    config.faults = Some(told(config));
+fn enable_faults(config: &mut Config) {
+    config.faults = Some(control_file(config));
     config.disk = DiskLimits {
         low_bytes: 1000,
         full_bytes: 500,
@@ -24,64 +24,66 @@ fn faulty(config: &mut Config) {
     config.leader_contact_timeout = Duration::from_secs(6);
 }
 
-fn told(config: &Config) -> PathBuf {
+fn control_file(config: &Config) -> PathBuf {
     config.dir.with_extension("faults")
 }
 
-fn tell(cluster: &Cluster, id: u64, text: &str) {
-    let file = told(&cluster.config(id));
-    let draft = file.with_extension("draft");
-    std::fs::write(&draft, text).unwrap();
-    std::fs::rename(draft, file).unwrap();
+fn inject_faults(cluster: &Cluster, id: u64, text: &str) {
+    let file = control_file(&cluster.config(id));
+    let temp = file.with_extension("draft");
+    std::fs::write(&temp, text).unwrap();
+    std::fs::rename(temp, file).unwrap();
 }
 
-async fn level(cluster: &Cluster, id: u64, wanted: DiskLevel) {
-    until("the disk level", || (cluster.store(id).storage().level == wanted).then_some(())).await;
+async fn await_disk_level(cluster: &Cluster, id: u64, wanted: DiskLevel) {
+    wait_until("the disk level", || (cluster.store(id).storage().level == wanted).then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_disk_fills_up_transfers_leadership() {
-    let cluster = Cluster::started(3, faulty).await;
+    let cluster = Cluster::started(3, enable_faults).await;
     cluster.write("first").await;
     let (leader, _) = cluster.leader().await;
-    tell(&cluster, leader, "free 900");
-    level(&cluster, leader, DiskLevel::Low).await;
-    until("another leader", || cluster.leading().filter(|(id, _)| *id != leader)).await;
+    inject_faults(&cluster, leader, "free 900");
+    await_disk_level(&cluster, leader, DiskLevel::Low).await;
+    wait_until("another leader", || cluster.leading().filter(|(id, _)| *id != leader)).await;
     cluster.write("second").await;
 
     // Leadership moves only to a healthy replica, and stays put while there is none.
     let (next, _) = cluster.leader().await;
     let third = (1..=3).find(|id| ![leader, next].contains(id)).unwrap();
-    tell(&cluster, third, "free 900");
-    until("both unfit members", || (cluster.store(next).storage().unfit_members.len() == 2).then_some(()))
-        .await;
-    tell(&cluster, next, "free 900");
-    level(&cluster, next, DiskLevel::Low).await;
+    inject_faults(&cluster, third, "free 900");
+    wait_until("both unfit members", || {
+        (cluster.store(next).storage().unfit_members.len() == 2).then_some(())
+    })
+    .await;
+    inject_faults(&cluster, next, "free 900");
+    await_disk_level(&cluster, next, DiskLevel::Low).await;
     cluster.write("third").await;
     assert_eq!(cluster.leader().await.0, next);
-    tell(&cluster, leader, "");
-    until("the first leader", || cluster.leading().filter(|(id, _)| *id == leader)).await;
+    inject_faults(&cluster, leader, "");
+    wait_until("the first leader", || cluster.leading().filter(|(id, _)| *id == leader)).await;
     cluster.write("fourth").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transfer_to_a_dead_successor_ends_in_an_election() {
-    nobody_takes_over(Duration::from_millis(300)).await;
+    transfer_to_dead_successor(Duration::from_millis(300)).await;
 }
 
 /// The election does not wait for the caller's timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_long_transfer_timeout_does_not_delay_the_election() {
-    nobody_takes_over(10 * PATIENCE).await;
+    transfer_to_dead_successor(10 * TIMEOUT).await;
 }
 
-async fn nobody_takes_over(within: Duration) {
-    let mut cluster = Cluster::started(3, faulty).await;
+async fn transfer_to_dead_successor(timeout: Duration) {
+    let mut cluster = Cluster::started(3, enable_faults).await;
     cluster.write("first").await;
-    cluster.all_have(&["first".to_owned()]).await;
+    cluster.await_all_applied(&["first".to_owned()]).await;
     let (leader, lead) = cluster.leader().await;
     // All members are bound and nothing is in flight, so both followers are equally up to date and the first is chosen.
-    until("replication to be idle", || {
+    wait_until("replication to be idle", || {
         let store = cluster.store(leader);
         let bound = store.members().borrow().bound;
         let status = store.status();
@@ -93,31 +95,31 @@ async fn nobody_takes_over(within: Duration) {
     let successor = cluster.others(leader)[0];
     cluster.kill(successor);
     let store = cluster.store(leader).clone();
-    let mut handing = tokio::task::JoinSet::new();
-    handing.spawn(async move { store.hand_over(within).await });
-    until("another term", || cluster.leading().filter(|(_, now)| now.term > lead.term)).await;
+    let mut transfer = tokio::task::JoinSet::new();
+    transfer.spawn(async move { store.hand_over(timeout).await });
+    wait_until("another term", || cluster.leading().filter(|(_, now)| now.term > lead.term)).await;
     cluster.write("second").await;
-    if within < PATIENCE {
-        let refused = handing.join_next().await.unwrap().unwrap();
-        assert!(refused.is_err(), "{refused:?}");
+    if timeout < TIMEOUT {
+        let result = transfer.join_next().await.unwrap().unwrap();
+        assert!(result.is_err(), "{result:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_disks_reject_commands_until_space_is_freed() {
-    let cluster = Cluster::started(3, faulty).await;
-    let mut expected = texts(0..3);
+    let cluster = Cluster::started(3, enable_faults).await;
+    let mut expected = commands(0..3);
     for text in &expected {
         cluster.write(text).await;
     }
     for id in 1..=3 {
-        tell(&cluster, id, "free 400");
+        inject_faults(&cluster, id, "free 400");
     }
     for id in 1..=3 {
-        level(&cluster, id, DiskLevel::Full).await;
+        await_disk_level(&cluster, id, DiskLevel::Full).await;
     }
     // The first command of a leadership is accepted; later ones are not.
-    let free = until("a rejection", || {
+    let free = wait_until("a rejection", || {
         let (id, lead) = cluster.leading()?;
         let proposed = cluster.store(id).propose(&lead, Bytes::from_static(b"full"));
         match futures::FutureExt::now_or_never(proposed) {
@@ -127,7 +129,7 @@ async fn full_disks_reject_commands_until_space_is_freed() {
     })
     .await;
     assert_eq!(free, 400);
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let (id, lead) = cluster.leader().await;
         if cluster.store(id).read_barrier(&lead).await.is_ok() {
@@ -137,47 +139,47 @@ async fn full_disks_reject_commands_until_space_is_freed() {
         assert!(Instant::now() < deadline, "no leader serves reads");
     }
     for id in 1..=3 {
-        tell(&cluster, id, "");
+        inject_faults(&cluster, id, "");
     }
     for id in 1..=3 {
-        level(&cluster, id, DiskLevel::Enough).await;
+        await_disk_level(&cluster, id, DiskLevel::Enough).await;
     }
     expected.push("room again".to_owned());
     cluster.write("room again").await;
-    let last = |id| cluster.seen(id).last().map(|(_, text)| text.clone());
+    let last = |id| cluster.applied(id).last().map(|(_, text)| text.clone());
     for id in 1..=3 {
-        until("the last command", || (last(id).as_ref() == expected.last()).then_some(())).await;
+        wait_until("the last command", || (last(id).as_ref() == expected.last()).then_some(())).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_without_disk_space_stays_up_and_catches_up() {
-    let cluster = Cluster::started(3, faulty).await;
+    let cluster = Cluster::started(3, enable_faults).await;
     cluster.write("before").await;
-    cluster.all_have(&["before".to_owned()]).await;
+    cluster.await_all_applied(&["before".to_owned()]).await;
     let (leader, _) = cluster.leader().await;
-    let (poor, healthy) = (cluster.others(leader)[0], cluster.others(leader)[1]);
-    tell(&cluster, poor, "free 100");
-    level(&cluster, poor, DiskLevel::Exhausted).await;
+    let (full, healthy) = (cluster.others(leader)[0], cluster.others(leader)[1]);
+    inject_faults(&cluster, full, "free 100");
+    await_disk_level(&cluster, full, DiskLevel::Exhausted).await;
     let mut expected = vec!["before".to_owned()];
-    for text in texts(0..20) {
+    for text in commands(0..20) {
         cluster.write(&text).await;
         expected.push(text);
     }
-    cluster.has(healthy, &expected).await;
-    assert_eq!(cluster.seen(poor).len(), 1, "it accepted entries without disk space");
-    tell(&cluster, poor, "");
-    cluster.all_have(&expected).await;
-    assert!(cluster.store(poor).fatal().borrow().is_none());
+    cluster.await_applied(healthy, &expected).await;
+    assert_eq!(cluster.applied(full).len(), 1, "it accepted entries without disk space");
+    inject_faults(&cluster, full, "");
+    cluster.await_all_applied(&expected).await;
+    assert!(cluster.store(full).fatal().borrow().is_none());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_on_a_slow_disk_transfers_leadership_to_a_healthy_replica() {
-    let cluster = Cluster::started(3, faulty).await;
+    let cluster = Cluster::started(3, enable_faults).await;
     cluster.write("first").await;
     let (leader, _) = cluster.leader().await;
-    tell(&cluster, leader, "delay 300");
-    let deadline = Instant::now() + PATIENCE;
+    inject_faults(&cluster, leader, "delay 300");
+    let deadline = Instant::now() + TIMEOUT;
     let next = loop {
         let (id, lead) = cluster.leader().await;
         if id != leader {
@@ -194,22 +196,22 @@ async fn a_leader_on_a_slow_disk_transfers_leadership_to_a_healthy_replica() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_sync_stops_the_replica_but_not_the_cluster() {
-    let mut cluster = Cluster::started(3, faulty).await;
+    let mut cluster = Cluster::started(3, enable_faults).await;
     cluster.write("first").await;
     let (leader, _) = cluster.leader().await;
     let victim = cluster.others(leader)[0];
-    tell(&cluster, victim, "fail");
+    inject_faults(&cluster, victim, "fail");
     cluster.write("second").await;
     let mut fatal = cluster.store(victim).fatal();
     let text = fatal.wait_for(Option::is_some).await.unwrap().clone().unwrap();
     assert!(text.contains("injected fsync failure"), "{text}");
     // The disk works again, but its contents are unknown until a restart re-reads them.
-    tell(&cluster, victim, "");
+    inject_faults(&cluster, victim, "");
     cluster.write("third").await;
-    assert!(cluster.seen(victim).iter().all(|(_, text)| text != "third"));
+    assert!(cluster.applied(victim).iter().all(|(_, text)| text != "third"));
     cluster.shutdown(victim).await;
     cluster.start(victim).await;
-    cluster.all_have(&["first", "second", "third"].map(str::to_owned)).await;
+    cluster.await_all_applied(&["first", "second", "third"].map(str::to_owned)).await;
 }
 
 /// A small tmpfs mount.
@@ -234,21 +236,21 @@ impl Drop for SmallDisk {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_real_full_disk_rejects_commands_and_recovers() {
-    let mut cluster = Cluster::with(1, |config| {
+    let mut cluster = Cluster::new(1, |config| {
         config.disk = DiskLimits { low_bytes: 24 << 20, full_bytes: 16 << 20, ..DiskLimits::default() };
     });
-    let Some(disk) = SmallDisk::mount(cluster.folder(1), 64) else {
+    let Some(disk) = SmallDisk::mount(cluster.data_dir(1), 64) else {
         eprintln!("skipped: this process may not mount");
         return;
     };
     cluster.start(1).await;
     cluster.store(1).bootstrap(cluster.peers()).await.unwrap();
     cluster.write("first").await;
-    level(&cluster, 1, DiskLevel::Enough).await;
+    await_disk_level(&cluster, 1, DiskLevel::Enough).await;
     let ballast = disk.0.join("ballast");
     std::fs::write(&ballast, vec![1; 44 << 20]).unwrap();
-    level(&cluster, 1, DiskLevel::Full).await;
-    until("a rejection", || {
+    await_disk_level(&cluster, 1, DiskLevel::Full).await;
+    wait_until("a rejection", || {
         let (_, lead) = cluster.leading()?;
         let proposed = cluster.store(1).propose(&lead, Bytes::from_static(b"full"));
         matches!(futures::FutureExt::now_or_never(proposed), Some(Err(ProposeError::DiskFull { .. })))
@@ -256,16 +258,16 @@ async fn a_real_full_disk_rejects_commands_and_recovers() {
     })
     .await;
     std::fs::remove_file(ballast).unwrap();
-    level(&cluster, 1, DiskLevel::Enough).await;
+    await_disk_level(&cluster, 1, DiskLevel::Enough).await;
     cluster.write("second").await;
     cluster.shutdown(1).await;
     drop(disk);
 }
 
 /// Starts a replica on a 64 MiB disk that has less free space than the size of the state.
-async fn crowded(adjust: fn(&mut Config)) -> Option<(Cluster, SmallDisk)> {
-    let mut cluster = Cluster::with(1, adjust);
-    let Some(disk) = SmallDisk::mount(cluster.folder(1), 64) else {
+async fn start_on_crowded_disk(adjust: fn(&mut Config)) -> Option<(Cluster, SmallDisk)> {
+    let mut cluster = Cluster::new(1, adjust);
+    let Some(disk) = SmallDisk::mount(cluster.data_dir(1), 64) else {
         eprintln!("skipped: this process may not mount");
         return None;
     };
@@ -274,20 +276,20 @@ async fn crowded(adjust: fn(&mut Config)) -> Option<(Cluster, SmallDisk)> {
     for letter in ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"] {
         cluster.write(&letter.repeat(1 << 20)).await;
     }
-    level(&cluster, 1, DiskLevel::Enough).await;
-    let found = rustix::fs::statvfs(&disk.0).unwrap();
-    let free = found.f_bavail * found.f_frsize;
+    await_disk_level(&cluster, 1, DiskLevel::Enough).await;
+    let stats = rustix::fs::statvfs(&disk.0).unwrap();
+    let free = stats.f_bavail * stats.f_frsize;
     let ballast = usize::try_from(free).unwrap().checked_sub(10 << 20).expect("space for the state");
     std::fs::write(disk.0.join("ballast"), vec![1; ballast]).unwrap();
     Some((cluster, disk))
 }
 
 /// Asserts that a disk that fills up between two checks only fails the snapshot, until space is freed.
-async fn is_refused_until_there_is_room(cluster: &mut Cluster, disk: &SmallDisk, words: &str) {
-    let refused = cluster.store(1).trigger_snapshot().await.unwrap_err().to_string();
-    assert!(refused.contains(words), "{refused}");
+async fn assert_snapshot_needs_space(cluster: &mut Cluster, disk: &SmallDisk, expected: &str) {
+    let error = cluster.store(1).trigger_snapshot().await.unwrap_err().to_string();
+    assert!(error.contains(expected), "{error}");
     assert!(cluster.store(1).fatal().borrow().is_none());
-    let snapshots = cluster.folder(1).join("snapshots");
+    let snapshots = cluster.data_dir(1).join("snapshots");
     assert_eq!(std::fs::read_dir(&snapshots).unwrap().count(), 0, "a partial snapshot remains");
     cluster.write("in between").await;
     std::fs::remove_file(disk.0.join("ballast")).unwrap();
@@ -296,7 +298,7 @@ async fn is_refused_until_there_is_room(cluster: &mut Cluster, disk: &SmallDisk,
     cluster.write("after").await;
     cluster.shutdown(1).await;
     cluster.start(1).await;
-    until("the last command", || (cluster.seen(1).last()?.1 == "after").then_some(())).await;
+    wait_until("the last command", || (cluster.applied(1).last()?.1 == "after").then_some(())).await;
     cluster.shutdown(1).await;
 }
 
@@ -305,13 +307,13 @@ async fn a_snapshot_that_would_use_the_space_reserved_for_the_log_is_rejected() 
     let limits = |config: &mut Config| {
         config.disk = DiskLimits { low_bytes: 4 << 20, full_bytes: 4 << 20, ..DiskLimits::default() };
     };
-    let Some((mut cluster, disk)) = crowded(limits).await else { return };
-    is_refused_until_there_is_room(&mut cluster, &disk, "are reserved for the log").await;
+    let Some((mut cluster, disk)) = start_on_crowded_disk(limits).await else { return };
+    assert_snapshot_needs_space(&mut cluster, &disk, "are reserved for the log").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disk_that_fills_up_during_a_snapshot_fails_only_the_snapshot() {
-    let nobody_looks = |config: &mut Config| config.disk.low_bytes = 0;
-    let Some((mut cluster, disk)) = crowded(nobody_looks).await else { return };
-    is_refused_until_there_is_room(&mut cluster, &disk, "No space left").await;
+    let disable_monitoring = |config: &mut Config| config.disk.low_bytes = 0;
+    let Some((mut cluster, disk)) = start_on_crowded_disk(disable_monitoring).await else { return };
+    assert_snapshot_needs_space(&mut cluster, &disk, "No space left").await;
 }

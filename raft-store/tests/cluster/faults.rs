@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tepui_raft_store::{Leadership, ProposeError};
 
-use crate::harness::{Cluster, texts, until};
+use crate::harness::{Cluster, commands, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_without_a_quorum_steps_down_and_the_cluster_recovers_with_it() {
@@ -22,14 +22,14 @@ async fn a_leader_without_a_quorum_steps_down_and_the_cluster_recovers_with_it()
     let stuck = store.propose(&lead, Bytes::from_static(b"stuck"));
     let mut leadership = store.leadership();
     let following = leadership.wait_for(|l| matches!(l, Leadership::Following { .. }));
-    tokio::time::timeout(crate::harness::PATIENCE, following).await.expect("it must stop leading").unwrap();
+    tokio::time::timeout(crate::harness::TIMEOUT, following).await.expect("it must stop leading").unwrap();
     let outcome = stuck.await;
     assert!(
         matches!(outcome, Err(ProposeError::Unknown(_) | ProposeError::NotLeading { .. })),
         "resolved when the leadership ended: {outcome:?}"
     );
-    let refused = store.propose(&lead, Bytes::from_static(b"late")).await;
-    assert!(matches!(refused, Err(ProposeError::NotLeading { .. })), "{refused:?}");
+    let rejected = store.propose(&lead, Bytes::from_static(b"late")).await;
+    assert!(matches!(rejected, Err(ProposeError::NotLeading { .. })), "{rejected:?}");
     assert!(store.read_barrier(&lead).await.is_err());
 
     for id in &others {
@@ -41,9 +41,9 @@ async fn a_leader_without_a_quorum_steps_down_and_the_cluster_recovers_with_it()
     }
     let last = cluster.write("after").await;
     for id in cluster.running.keys() {
-        until("the last command", || (cluster.seen(*id).last()?.0 == last.index).then_some(())).await;
+        wait_until("the last command", || (cluster.applied(*id).last()?.0 == last.index).then_some(())).await;
     }
-    let seen = cluster.seen(leader);
+    let seen = cluster.applied(leader);
     assert!(!seen.iter().any(|(_, text)| text == "late"), "a rejected command was applied: {seen:?}");
 }
 
@@ -53,7 +53,7 @@ async fn writer(
     name: u32,
     stop: Arc<AtomicBool>,
 ) -> (Vec<String>, Vec<String>) {
-    let (mut acknowledged, mut refused) = (Vec::new(), Vec::new());
+    let (mut acknowledged, mut rejected) = (Vec::new(), Vec::new());
     let mut number = 0;
     while !stop.load(Ordering::Relaxed) {
         let text = format!("{name}/{number}");
@@ -66,12 +66,12 @@ async fn writer(
             None => tokio::time::sleep(Duration::from_millis(10)).await,
             Some(proposal) => match proposal.await {
                 Ok(_) => acknowledged.push(text),
-                Err(ProposeError::NotLeading { .. }) => refused.push(text),
+                Err(ProposeError::NotLeading { .. }) => rejected.push(text),
                 Err(_) => {}
             },
         }
     }
-    (acknowledged, refused)
+    (acknowledged, rejected)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -99,7 +99,7 @@ async fn acknowledged_commands_survive_failovers_and_rejected_ones_never_apply()
             cluster.write().await.start(leader).await;
         } else {
             let store = cluster.read().await.store(leader).clone();
-            store.hand_over(crate::harness::PATIENCE).await.unwrap();
+            store.hand_over(crate::harness::TIMEOUT).await.unwrap();
         }
     }
     stop.store(true, Ordering::Relaxed);
@@ -107,21 +107,21 @@ async fn acknowledged_commands_survive_failovers_and_rejected_ones_never_apply()
     let cluster = cluster.read().await;
     let last = cluster.write("last").await;
     for id in cluster.running.keys() {
-        until("all to catch up", || (cluster.seen(*id).last()?.0 >= last.index).then_some(())).await;
+        wait_until("all to catch up", || (cluster.applied(*id).last()?.0 >= last.index).then_some(())).await;
     }
-    let seen = cluster.seen(1);
-    assert!(cluster.running.keys().all(|id| cluster.seen(*id) == seen), "the same everywhere");
+    let seen = cluster.applied(1);
+    assert!(cluster.running.keys().all(|id| cluster.applied(*id) == seen), "the same everywhere");
     let all: std::collections::BTreeMap<&str, u32> =
         seen.iter().fold(std::collections::BTreeMap::new(), |mut counts, (_, text)| {
             *counts.entry(text.as_str()).or_default() += 1;
             counts
         });
-    for (acknowledged, refused) in &outcomes {
+    for (acknowledged, rejected) in &outcomes {
         assert!(!acknowledged.is_empty());
         for text in acknowledged {
             assert_eq!(all.get(text.as_str()), Some(&1), "{text} was acknowledged");
         }
-        for text in refused {
+        for text in rejected {
             assert_eq!(all.get(text.as_str()), None, "{text} was rejected");
         }
     }
@@ -135,11 +135,11 @@ async fn commits_never_stall_after_a_change_of_leader() {
             tepui_raft_store::Timing { heartbeat_ms: 50, election_min_ms: 250, election_max_ms: 500 };
     })
     .await;
-    let expected = texts(0..60);
+    let expected = commands(0..60);
     for text in &expected {
         cluster.write(text).await;
         let (leader, _) = cluster.leader().await;
-        cluster.store(leader).hand_over(crate::harness::PATIENCE).await.unwrap();
+        cluster.store(leader).hand_over(crate::harness::TIMEOUT).await.unwrap();
     }
-    cluster.all_have(&expected).await;
+    cluster.await_all_applied(&expected).await;
 }

@@ -4,22 +4,22 @@ use std::time::Duration;
 
 use tepui_raft_store::Leadership;
 
-use crate::harness::{Cluster, until};
+use crate::harness::{Cluster, wait_until};
 
 fn client() -> reqwest::Client {
     drop(rustls::crypto::ring::default_provider().install_default());
     reqwest::Client::builder().no_proxy().http2_prior_knowledge().tls_certs_only([]).build().unwrap()
 }
 
-struct Knock {
+struct RawRequest {
     cluster: String,
     from: String,
     to: String,
     secret: Option<&'static str>,
 }
 
-impl Knock {
-    async fn at(self, cluster: &Cluster, id: u64, path: &str, body: Vec<u8>) -> (u16, String) {
+impl RawRequest {
+    async fn send(self, cluster: &Cluster, id: u64, path: &str, body: Vec<u8>) -> (u16, String) {
         let mut request = client()
             .post(format!("http://{}{path}", cluster.store(id).peer_listen_addr()))
             .header("tepui-cluster", self.cluster)
@@ -39,28 +39,28 @@ async fn invalid_peer_requests_are_rejected_with_the_reason() {
     let cluster = Cluster::started(1, |config| config.secret = Some("s3cret".to_owned())).await;
     let (_, lead) = cluster.leader().await;
     let id = cluster.store(1).cluster_id().unwrap();
-    let knock = |cluster: &str, from: &str, to: &str, secret| Knock {
+    let request = |cluster: &str, from: &str, to: &str, secret| RawRequest {
         cluster: cluster.to_owned(),
         from: from.to_owned(),
         to: to.to_owned(),
         secret,
     };
-    for (knock, words) in [
-        (knock("another", "2", "1", Some("s3cret")), "belongs to cluster"),
-        (knock(&id, "2", "1", Some("wrong")), "secret"),
-        (knock(&id, "2", "1", None), "secret"),
-        (knock(&id, "2", "7", Some("s3cret")), "this is replica 1, not 7"),
-        (knock(&id, "1", "1", Some("s3cret")), "same node ID as this replica"),
-        (knock(&id, "two", "1", Some("s3cret")), "no sender"),
+    for (request, expected) in [
+        (request("another", "2", "1", Some("s3cret")), "belongs to cluster"),
+        (request(&id, "2", "1", Some("wrong")), "secret"),
+        (request(&id, "2", "1", None), "secret"),
+        (request(&id, "2", "7", Some("s3cret")), "this is replica 1, not 7"),
+        (request(&id, "1", "1", Some("s3cret")), "same node ID as this replica"),
+        (request(&id, "two", "1", Some("s3cret")), "no sender"),
     ] {
-        let (status, text) = knock.at(&cluster, 1, "/raft/v1/vote", Vec::new()).await;
+        let (status, text) = request.send(&cluster, 1, "/raft/v1/vote", Vec::new()).await;
         assert_eq!(status, 403, "{text}");
-        assert!(text.contains(words), "{text:?} does not contain {words:?}");
+        assert!(text.contains(expected), "{text:?} does not contain {expected:?}");
     }
     for path in ["append", "vote", "pre_vote", "transfer", "snapshot"] {
         for body in [Vec::new(), vec![1], vec![9; 40], vec![1; 100_000]] {
-            let knock = knock(&id, "2", "1", Some("s3cret"));
-            let (status, text) = knock.at(&cluster, 1, &format!("/raft/v1/{path}"), body).await;
+            let request = request(&id, "2", "1", Some("s3cret"));
+            let (status, text) = request.send(&cluster, 1, &format!("/raft/v1/{path}"), body).await;
             assert_eq!(status, 400, "{path}: {text}");
         }
     }
@@ -78,19 +78,19 @@ async fn a_replica_of_another_cluster_cannot_be_added() {
     second.shutdown(1).await;
     let mut config = second.config(1);
     config.peer_listen = peer.peer_addr.parse().unwrap();
-    let seen = crate::harness::Seen::default();
-    let journal = crate::harness::Journal::new(&seen);
-    let stranger = tepui_raft_store::RaftStore::open(config, journal).await.unwrap();
-    let taken = first.store(1).add_member(2, peer, Duration::from_secs(3)).await;
-    assert!(taken.is_err());
-    let foreign = stranger.cluster_id();
+    let applied = crate::harness::AppliedLog::default();
+    let journal = crate::harness::Journal::new(&applied);
+    let foreign_store = tepui_raft_store::RaftStore::open(config, journal).await.unwrap();
+    let added = first.store(1).add_member(2, peer, Duration::from_secs(3)).await;
+    assert!(added.is_err());
+    let foreign = foreign_store.cluster_id();
     assert_ne!(foreign, first.store(1).cluster_id());
-    assert_eq!(seen.lock().unwrap().len(), 1, "it has its own command only");
+    assert_eq!(applied.lock().unwrap().len(), 1, "it has its own command only");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_with_another_secret_does_not_join() {
-    let mut cluster = Cluster::with(3, |config| {
+    let mut cluster = Cluster::new(3, |config| {
         config.secret = Some(if config.node_id == 3 { "other" } else { "same" }.to_owned());
     });
     for id in 1..=3 {
@@ -100,8 +100,8 @@ async fn a_replica_with_another_secret_does_not_join() {
     cluster.write("x").await;
     let (leader, _) = cluster.leader().await;
     assert_ne!(leader, 3);
-    until("replica 2", || (cluster.seen(2).len() == 1).then_some(())).await;
+    wait_until("replica 2", || (cluster.applied(2).len() == 1).then_some(())).await;
     assert_eq!(cluster.store(3).cluster_id(), None, "it accepted no peer request");
-    assert!(cluster.seen(3).is_empty());
+    assert!(cluster.applied(3).is_empty());
     assert!(matches!(&*cluster.store(3).leadership().borrow(), Leadership::Following { leader: None }));
 }

@@ -15,19 +15,19 @@ use tepui_raft_store::{
 };
 
 /// Test timeout, generous enough that only a hang reaches it.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Shared view of the commands that a replica has applied.
-pub(crate) type Seen = Arc<Mutex<Vec<(u64, String)>>>;
+pub(crate) type AppliedLog = Arc<Mutex<Vec<(u64, String)>>>;
 
 /// State machine that records every command and responds with the count so far.
 pub(crate) struct Journal {
-    seen: Seen,
+    applied: AppliedLog,
 }
 
 impl Journal {
-    pub(crate) fn new(seen: &Seen) -> Journal {
-        Journal { seen: Arc::clone(seen) }
+    pub(crate) fn new(applied: &AppliedLog) -> Journal {
+        Journal { applied: Arc::clone(applied) }
     }
 }
 
@@ -35,39 +35,39 @@ impl StateMachine for Journal {
     type Frozen = Vec<(u64, String)>;
 
     fn apply(&mut self, entries: Vec<Entry>) -> Vec<Bytes> {
-        let mut seen = self.seen.lock().unwrap();
-        let mut answers = Vec::new();
+        let mut applied = self.applied.lock().unwrap();
+        let mut responses = Vec::new();
         for entry in entries {
-            seen.push((entry.index, String::from_utf8(entry.command.to_vec()).unwrap()));
-            answers.push(seen.len().to_string().into());
+            applied.push((entry.index, String::from_utf8(entry.command.to_vec()).unwrap()));
+            responses.push(applied.len().to_string().into());
         }
-        answers
+        responses
     }
 
     fn freeze(&self) -> Self::Frozen {
-        self.seen.lock().unwrap().clone()
+        self.applied.lock().unwrap().clone()
     }
 
     fn write_snapshot(frozen: &Self::Frozen, out: &mut dyn Write) -> std::io::Result<()> {
         frozen.iter().try_for_each(|(index, text)| writeln!(out, "{index} {text}"))
     }
 
-    fn answer(&self, question: &[u8]) -> Bytes {
-        format!("{} after {}", String::from_utf8_lossy(question), self.seen.lock().unwrap().len()).into()
+    fn answer(&self, query: &[u8]) -> Bytes {
+        format!("{} after {}", String::from_utf8_lossy(query), self.applied.lock().unwrap().len()).into()
     }
 
     fn install(&mut self, input: &mut dyn Read, last_index: u64) -> Result<(), anyhow::Error> {
         let mut text = String::new();
         input.read_to_string(&mut text)?;
-        let mut seen = self.seen.lock().unwrap();
-        seen.clear();
+        let mut applied = self.applied.lock().unwrap();
+        applied.clear();
         for line in text.lines() {
             let (index, command) =
                 line.split_once(' ').ok_or_else(|| anyhow::anyhow!("line without a space"))?;
-            seen.push((index.parse()?, command.to_owned()));
+            applied.push((index.parse()?, command.to_owned()));
         }
         anyhow::ensure!(
-            seen.last().is_none_or(|(index, _)| *index <= last_index),
+            applied.last().is_none_or(|(index, _)| *index <= last_index),
             "the snapshot has entries after its last index"
         );
         Ok(())
@@ -75,23 +75,23 @@ impl StateMachine for Journal {
 }
 
 /// A running replica.
-pub(crate) struct Running {
+pub(crate) struct RunningReplica {
     pub(crate) store: RaftStore,
-    pub(crate) seen: Seen,
+    pub(crate) applied: AppliedLog,
 }
 
 /// A set of replicas, running or stopped, each with a fixed data directory and address.
 pub(crate) struct Cluster {
     dir: TempDir,
     peers: BTreeMap<NodeId, Peer>,
-    pub(crate) running: BTreeMap<NodeId, Running>,
+    pub(crate) running: BTreeMap<NodeId, RunningReplica>,
     joins: BTreeMap<NodeId, Join>,
     adjust: fn(&mut Config),
 }
 
 impl Cluster {
     /// `adjust` changes the configuration of every replica.
-    pub(crate) fn with(count: u64, adjust: fn(&mut Config)) -> Cluster {
+    pub(crate) fn new(count: u64, adjust: fn(&mut Config)) -> Cluster {
         let peers = (1..=count).map(|id| (id, free_peer(id))).collect();
         Cluster {
             dir: tempfile::tempdir().unwrap(),
@@ -104,7 +104,7 @@ impl Cluster {
 
     /// Starts `count` replicas and bootstraps them as one cluster.
     pub(crate) async fn started(count: u64, adjust: fn(&mut Config)) -> Cluster {
-        let mut cluster = Cluster::with(count, adjust);
+        let mut cluster = Cluster::new(count, adjust);
         for id in 1..=count {
             cluster.start(id).await;
         }
@@ -122,14 +122,14 @@ impl Cluster {
         peer
     }
 
-    pub(crate) fn folder(&self, id: NodeId) -> PathBuf {
+    pub(crate) fn data_dir(&self, id: NodeId) -> PathBuf {
         self.dir.path().join(id.to_string())
     }
 
     pub(crate) fn config(&self, id: NodeId) -> Config {
         let peer = self.peers[&id].clone();
         let listen: SocketAddr = peer.peer_addr.parse().unwrap();
-        let mut config = Config::new(id, self.folder(id), listen, peer);
+        let mut config = Config::new(id, self.data_dir(id), listen, peer);
         config.timing = Timing { heartbeat_ms: 100, election_min_ms: 500, election_max_ms: 1000 };
         config.leader_contact_timeout = Duration::from_secs(3);
         config.join = self.joins.get(&id).cloned();
@@ -139,15 +139,15 @@ impl Cluster {
 
     pub(crate) async fn try_start(&mut self, id: NodeId) -> Result<(), OpenError> {
         let config = self.config(id);
-        let seen = Seen::default();
-        let store = RaftStore::open(config, Journal::new(&seen)).await?;
-        self.running.insert(id, Running { store, seen });
+        let applied = AppliedLog::default();
+        let store = RaftStore::open(config, Journal::new(&applied)).await?;
+        self.running.insert(id, RunningReplica { store, applied });
         Ok(())
     }
 
     /// Starts a replica, retrying until its previous instance has released the directory and the port.
     pub(crate) async fn start(&mut self, id: NodeId) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             match self.try_start(id).await {
                 Ok(()) => return,
@@ -166,12 +166,12 @@ impl Cluster {
 
     /// Starts a replica with an empty directory, which requests its node ID from replica `contact`.
     pub(crate) async fn join(&mut self, contact: NodeId, vote: bool) -> NodeId {
-        let (folder, peer) = (self.dir.path().join("joining"), free_peer(0));
+        let (dir, peer) = (self.dir.path().join("joining"), free_peer(0));
         let contacts = [self.peers[&contact].peer_addr.clone()];
-        let claim = || RaftStore::claim(&folder, peer.clone(), &contacts, None, PATIENCE);
+        let claim = || RaftStore::claim(&dir, peer.clone(), &contacts, None, TIMEOUT);
         let id = claim().await.unwrap();
         assert_eq!(claim().await.unwrap(), id, "a repeated request gets the same node ID");
-        std::fs::rename(&folder, self.folder(id)).unwrap();
+        std::fs::rename(&dir, self.data_dir(id)).unwrap();
         self.peers.insert(id, peer);
         self.joins.insert(id, Join { contacts: contacts.to_vec(), vote });
         self.start(id).await;
@@ -181,11 +181,11 @@ impl Cluster {
     /// Deletes the data directory of a stopped replica.
     pub(crate) fn wipe(&self, id: NodeId) {
         assert!(!self.running.contains_key(&id));
-        std::fs::remove_dir_all(self.folder(id)).unwrap();
+        std::fs::remove_dir_all(self.data_dir(id)).unwrap();
     }
 
     /// Assigns a new address to a stopped replica.
-    pub(crate) fn move_away(&mut self, id: NodeId) -> Peer {
+    pub(crate) fn change_address(&mut self, id: NodeId) -> Peer {
         assert!(!self.running.contains_key(&id));
         self.add_peer(id)
     }
@@ -197,9 +197,9 @@ impl Cluster {
     }
 
     /// Waits until all running replicas have committed the expected voters.
-    pub(crate) async fn all_know_voters(&self, expected: &[NodeId]) {
+    pub(crate) async fn await_voters(&self, expected: &[NodeId]) {
         for id in self.running.keys() {
-            until(&format!("replica {id} to know the voters {expected:?}"), || {
+            wait_until(&format!("replica {id} to know the voters {expected:?}"), || {
                 (self.voters(*id) == expected && !self.store(*id).status().changing).then_some(())
             })
             .await;
@@ -216,8 +216,8 @@ impl Cluster {
         &self.running[&id].store
     }
 
-    pub(crate) fn seen(&self, id: NodeId) -> Vec<(u64, String)> {
-        self.running[&id].seen.lock().unwrap().clone()
+    pub(crate) fn applied(&self, id: NodeId) -> Vec<(u64, String)> {
+        self.running[&id].applied.lock().unwrap().clone()
     }
 
     /// Returns the replica that reports itself as the leader, if any.
@@ -230,12 +230,12 @@ impl Cluster {
 
     /// Waits for a leader and returns it.
     pub(crate) async fn leader(&self) -> (NodeId, Lead) {
-        until("a leader", || self.leading()).await
+        wait_until("a leader", || self.leading()).await
     }
 
     /// Proposes a command on the current leader, retrying until it is acknowledged.
     pub(crate) async fn write(&self, text: &str) -> Applied {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
             let (id, lead) = self.leader().await;
             match self.store(id).propose(&lead, Bytes::from(text.to_owned())).await {
@@ -248,20 +248,20 @@ impl Cluster {
     }
 
     /// Waits until all running replicas have applied exactly these commands.
-    pub(crate) async fn all_have(&self, expected: &[String]) {
+    pub(crate) async fn await_all_applied(&self, expected: &[String]) {
         for id in self.running.keys() {
-            self.has(*id, expected).await;
+            self.await_applied(*id, expected).await;
         }
     }
 
-    pub(crate) async fn has(&self, id: NodeId, expected: &[String]) {
-        until(&format!("replica {id} to have {} commands", expected.len()), || {
-            let seen = self.seen(id);
-            (seen.len() >= expected.len()).then_some(())
+    pub(crate) async fn await_applied(&self, id: NodeId, expected: &[String]) {
+        wait_until(&format!("replica {id} to have {} commands", expected.len()), || {
+            let applied = self.applied(id);
+            (applied.len() >= expected.len()).then_some(())
         })
         .await;
-        let seen: Vec<String> = self.seen(id).into_iter().map(|(_, text)| text).collect();
-        assert_eq!(seen, expected, "replica {id}");
+        let applied: Vec<String> = self.applied(id).into_iter().map(|(_, text)| text).collect();
+        assert_eq!(applied, expected, "replica {id}");
     }
 
     pub(crate) fn others(&self, id: NodeId) -> Vec<NodeId> {
@@ -273,18 +273,18 @@ fn free_peer(id: NodeId) -> Peer {
     Peer { peer_addr: format!("127.0.0.1:{}", tepui_testkit::reserve_port()), api_addr: format!("api-{id}") }
 }
 
-/// Polls `look` until it returns a value. Only a hang reaches the deadline.
-pub(crate) async fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+/// Polls `poll` until it returns a value. Only a hang reaches the deadline.
+pub(crate) async fn wait_until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        if let Some(found) = look() {
-            return found;
+        if let Some(value) = poll() {
+            return value;
         }
         assert!(Instant::now() < deadline, "timed out waiting for {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-pub(crate) fn texts(range: std::ops::Range<u32>) -> Vec<String> {
+pub(crate) fn commands(range: std::ops::Range<u32>) -> Vec<String> {
     range.map(|i| format!("command-{i}")).collect()
 }

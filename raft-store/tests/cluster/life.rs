@@ -6,44 +6,44 @@ use std::time::Duration;
 use bytes::Bytes;
 use tepui_raft_store::{BootstrapError, HandOverError, Leadership, MembershipError, OpenError, ProposeError};
 
-use crate::harness::{Cluster, PATIENCE, texts, until};
+use crate::harness::{Cluster, TIMEOUT, commands, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_replicas_elect_replicate_and_survive_the_death_of_their_leader() {
     let mut cluster = Cluster::started(3, |_| {}).await;
-    let expected = texts(0..30);
+    let expected = commands(0..30);
     for (number, text) in expected.iter().enumerate() {
         let applied = cluster.write(text).await;
         assert_eq!(applied.answer, (number + 1).to_string());
     }
-    cluster.all_have(&expected).await;
+    cluster.await_all_applied(&expected).await;
     let id = cluster.store(1).cluster_id();
     assert!(id.is_some());
     assert!((2..=3).all(|other| cluster.store(other).cluster_id() == id), "one cluster id everywhere");
 
     let (old, old_lead) = cluster.leader().await;
     let followers = cluster.others(old);
-    until("followers to know the leader", || {
-        followers.iter().all(|id| knows(&cluster, *id, old)).then_some(())
+    wait_until("followers to know the leader", || {
+        followers.iter().all(|id| knows_leader(&cluster, *id, old)).then_some(())
     })
     .await;
     cluster.kill(old);
     let (new, new_lead) = cluster.leader().await;
     assert_ne!(new, old);
     assert!((new_lead.term, new) > (old_lead.term, old), "leaders are strictly ordered");
-    let expected = texts(0..31);
+    let expected = commands(0..31);
     cluster.write(&expected[30]).await;
 
     cluster.start(old).await;
-    cluster.all_have(&expected).await;
-    let places = cluster.seen(new);
+    cluster.await_all_applied(&expected).await;
+    let applied = cluster.applied(new);
     assert!(
-        cluster.running.keys().all(|id| cluster.seen(*id) == places),
+        cluster.running.keys().all(|id| cluster.applied(*id) == applied),
         "same commands at the same indexes"
     );
 }
 
-fn knows(cluster: &Cluster, id: u64, leader: u64) -> bool {
+fn knows_leader(cluster: &Cluster, id: u64, leader: u64) -> bool {
     let expected = cluster.peers()[&leader].clone();
     matches!(&*cluster.store(id).leadership().borrow(),
         Leadership::Following { leader: Some((known, peer)) } if *known == leader && *peer == expected)
@@ -52,27 +52,27 @@ fn knows(cluster: &Cluster, id: u64, leader: u64) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_replica_keeps_its_state_across_restarts() {
     let mut cluster = Cluster::started(1, |_| {}).await;
-    let mode = std::fs::metadata(cluster.folder(1)).unwrap().permissions().mode();
+    let mode = std::fs::metadata(cluster.data_dir(1)).unwrap().permissions().mode();
     assert_eq!(mode & 0o077, 0, "only the owner may access the data directory");
-    let expected = texts(0..20);
+    let expected = commands(0..20);
     for text in &expected[..10] {
         cluster.write(text).await;
     }
     cluster.kill(1);
     cluster.start(1).await;
-    cluster.all_have(&expected[..10]).await;
+    cluster.await_all_applied(&expected[..10]).await;
     for text in &expected[10..] {
         cluster.write(text).await;
     }
     cluster.shutdown(1).await;
     // A graceful shutdown releases the directory immediately.
     cluster.try_start(1).await.unwrap();
-    cluster.all_have(&expected).await;
+    cluster.await_all_applied(&expected).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_is_bootstrapped_once() {
-    let mut cluster = Cluster::with(3, |_| {});
+    let mut cluster = Cluster::new(3, |_| {});
     for id in 1..=3 {
         cluster.start(id).await;
     }
@@ -97,7 +97,7 @@ async fn a_cluster_is_bootstrapped_once() {
 async fn proposals_keep_the_order_in_which_they_were_made() {
     let cluster = Cluster::started(3, |_| {}).await;
     let (id, lead) = cluster.leader().await;
-    let expected = texts(0..3000);
+    let expected = commands(0..3000);
     let all: Vec<_> =
         expected.iter().map(|text| cluster.store(id).propose(&lead, Bytes::from(text.clone()))).collect();
     // Await in reverse, to show that the log order is the call order.
@@ -106,7 +106,7 @@ async fn proposals_keep_the_order_in_which_they_were_made() {
         indexes.push(proposal.await.unwrap().index);
     }
     assert!(indexes.windows(2).all(|pair| pair[0] > pair[1]));
-    cluster.all_have(&expected).await;
+    cluster.await_all_applied(&expected).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -125,8 +125,8 @@ async fn oversized_stale_and_follower_proposals_are_rejected() {
         Err(ProposeError::NotLeading { .. })
     ));
     for follower in cluster.others(id) {
-        let refused = cluster.store(follower).propose(&lead, Bytes::from_static(b"x")).await;
-        assert!(matches!(refused, Err(ProposeError::NotLeading { .. })), "{refused:?}");
+        let rejected = cluster.store(follower).propose(&lead, Bytes::from_static(b"x")).await;
+        assert!(matches!(rejected, Err(ProposeError::NotLeading { .. })), "{rejected:?}");
         assert!(cluster.store(follower).read_barrier(&lead).await.is_err());
     }
     let applied = cluster.write("y").await;
@@ -137,68 +137,68 @@ async fn oversized_stale_and_follower_proposals_are_rejected() {
 async fn leadership_is_transferred_without_losing_a_command() {
     let cluster = Cluster::started(3, |_| {}).await;
     let mut expected = Vec::new();
-    let mut serials = Vec::new();
+    let mut terms = Vec::new();
     for round in 0..6 {
         let text = format!("command-{round}");
         cluster.write(&text).await;
         expected.push(text);
         let (old, lead) = cluster.leader().await;
-        serials.push(lead.term);
+        terms.push(lead.term);
         for follower in cluster.others(old) {
-            let refused = cluster.store(follower).hand_over(PATIENCE).await;
-            assert!(matches!(refused, Err(HandOverError::NotLeading { .. })), "{refused:?}");
+            let rejected = cluster.store(follower).hand_over(TIMEOUT).await;
+            assert!(matches!(rejected, Err(HandOverError::NotLeading { .. })), "{rejected:?}");
         }
-        let new = cluster.store(old).hand_over(PATIENCE).await.unwrap();
+        let new = cluster.store(old).hand_over(TIMEOUT).await.unwrap();
         assert_ne!(new, old);
         let late = cluster.store(old).propose(&lead, Bytes::from_static(b"late")).await;
         assert!(matches!(late, Err(ProposeError::NotLeading { .. })), "{late:?}");
-        let (leads, _) = cluster.leader().await;
-        assert_eq!(leads, new);
+        let (leader, _) = cluster.leader().await;
+        assert_eq!(leader, new);
     }
-    cluster.all_have(&expected).await;
-    assert!(serials.windows(2).all(|pair| pair[0] < pair[1]), "{serials:?}");
+    cluster.await_all_applied(&expected).await;
+    assert!(terms.windows(2).all(|pair| pair[0] < pair[1]), "{terms:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_replica_cannot_transfer_leadership() {
     let cluster = Cluster::started(1, |_| {}).await;
     let (_, lead) = cluster.leader().await;
-    assert!(matches!(cluster.store(1).hand_over(PATIENCE).await, Err(HandOverError::NoCandidate)));
+    assert!(matches!(cluster.store(1).hand_over(TIMEOUT).await, Err(HandOverError::NoCandidate)));
     assert_eq!(cluster.leader().await.1, lead, "it did not stop leading");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_can_be_added_and_removed() {
     let mut cluster = Cluster::started(3, |_| {}).await;
-    let mut expected = texts(0..10);
+    let mut expected = commands(0..10);
     for text in &expected {
         cluster.write(text).await;
     }
     let (leader, _) = cluster.leader().await;
     let peer = cluster.add_peer(4);
     cluster.start(4).await;
-    cluster.store(leader).add_member(4, peer.clone(), PATIENCE).await.unwrap();
-    cluster.has(4, &expected).await;
-    let again = cluster.store(leader).add_member(4, peer, PATIENCE).await;
+    cluster.store(leader).add_member(4, peer.clone(), TIMEOUT).await.unwrap();
+    cluster.await_applied(4, &expected).await;
+    let again = cluster.store(leader).add_member(4, peer, TIMEOUT).await;
     assert!(matches!(again, Err(MembershipError::Refused(_))), "{again:?}");
 
     let gone = *cluster.others(leader).first().unwrap();
     let mut members = cluster.store(4).members();
     let entered = members.wait_for(|members| members.list.get(&4).is_some_and(|member| member.voter));
-    let list = tokio::time::timeout(PATIENCE, entered).await.unwrap().unwrap().list.clone();
+    let list = tokio::time::timeout(TIMEOUT, entered).await.unwrap().unwrap().list.clone();
     assert_eq!(list.keys().copied().collect::<Vec<_>>(), [1, 2, 3, 4]);
     assert_eq!(list[&2].peer, cluster.peers()[&2]);
-    cluster.store(leader).remove_member(gone, PATIENCE).await.unwrap();
+    cluster.store(leader).remove_member(gone, TIMEOUT).await.unwrap();
     let left = members.wait_for(|members| !members.list.contains_key(&gone));
-    assert!(tokio::time::timeout(PATIENCE, left).await.unwrap().unwrap().index.is_some());
+    assert!(tokio::time::timeout(TIMEOUT, left).await.unwrap().unwrap().index.is_some());
     cluster.shutdown(gone).await;
     expected.push("after".to_owned());
     cluster.write("after").await;
-    cluster.all_have(&expected).await;
+    cluster.await_all_applied(&expected).await;
     let status = cluster.store(leader).status();
     assert!(!status.members.contains_key(&gone));
     assert!(status.members[&4].1, "it votes");
-    let myself = cluster.store(leader).remove_member(leader, PATIENCE).await;
+    let myself = cluster.store(leader).remove_member(leader, TIMEOUT).await;
     assert!(matches!(myself, Err(MembershipError::Refused(_))), "{myself:?}");
 }
 
@@ -207,7 +207,7 @@ async fn the_status_reports_role_progress_and_members() {
     let cluster = Cluster::started(3, |_| {}).await;
     let applied = cluster.write("x").await;
     let (id, lead) = cluster.leader().await;
-    let status = until("the followers to catch up", || {
+    let status = wait_until("the followers to catch up", || {
         let status = cluster.store(id).status();
         let all = status.replication.values().all(|matched| *matched >= Some(applied.index));
         (all && status.replication.len() == 3 && status.applied_index >= Some(applied.index))
@@ -245,9 +245,9 @@ async fn a_closed_store_returns_errors() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn open_rejects_invalid_timers_a_locked_directory_and_a_used_port() {
-    let mut cluster = Cluster::with(2, |config| config.timing.heartbeat_ms = 400);
+    let mut cluster = Cluster::new(2, |config| config.timing.heartbeat_ms = 400);
     assert!(matches!(cluster.try_start(1).await, Err(OpenError::Config(_))));
-    let mut cluster = Cluster::with(2, |_| {});
+    let mut cluster = Cluster::new(2, |_| {});
     cluster.start(1).await;
     assert!(matches!(cluster.try_start(1).await, Err(OpenError::InUse { .. })));
     let taken = std::net::TcpListener::bind(cluster.config(2).peer_listen).unwrap();
@@ -263,42 +263,42 @@ async fn every_replica_serves_linearizable_reads_and_reports_staleness() {
     for number in 0..20 {
         let written = cluster.write(&format!("entry {number}")).await;
         for id in 1..=3 {
-            let applied = cluster.store(id).settle().await.unwrap();
+            let applied = cluster.store(id).await_read_index().await.unwrap();
             assert!(applied >= written.index, "replica {id}: {applied} of {}", written.index);
-            assert_eq!(cluster.seen(id).len(), number + 1, "replica {id}");
+            assert_eq!(cluster.applied(id).len(), number + 1, "replica {id}");
         }
     }
-    let current = |id| cluster.store(id).age().is_some_and(|age| age < PATIENCE);
-    until("all replicas to be up to date", || (1..=3).all(current).then_some(())).await;
+    let current = |id| cluster.store(id).age().is_some_and(|age| age < TIMEOUT);
+    wait_until("all replicas to be up to date", || (1..=3).all(current).then_some(())).await;
 
     let (survivor, other) = (cluster.others(leader)[0], cluster.others(leader)[1]);
     cluster.kill(leader);
     cluster.kill(other);
-    assert!(cluster.store(survivor).settle().await.is_err(), "there is no leader");
+    assert!(cluster.store(survivor).await_read_index().await.is_err(), "there is no leader");
     let age = cluster.store(survivor).age();
-    until("the staleness to grow", || (cluster.store(survivor).age() > age).then_some(())).await;
+    wait_until("the staleness to grow", || (cluster.store(survivor).age() > age).then_some(())).await;
     cluster.start(other).await;
     cluster.leader().await;
-    until("the staleness to drop", || (cluster.store(survivor).age() < age).then_some(())).await;
+    wait_until("the staleness to drop", || (cluster.store(survivor).age() < age).then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_serves_only_peer_queries_addressed_to_it() {
     let mut cluster = Cluster::started(3, |_| {}).await;
-    let expected = texts(0..3);
+    let expected = commands(0..3);
     for text in &expected {
         cluster.write(text).await;
     }
-    cluster.all_have(&expected).await;
+    cluster.await_all_applied(&expected).await;
     let peers = cluster.peers();
-    let question = Bytes::from_static(b"how many");
+    let query = Bytes::from_static(b"how many");
     for (from, to) in [(1, 2), (2, 3), (3, 1)] {
-        let asked = cluster.store(from).ask(to, peers[&to].clone(), question.clone(), PATIENCE).await;
-        assert_eq!(asked.unwrap(), "how many after 3");
+        let response = cluster.store(from).ask(to, peers[&to].clone(), query.clone(), TIMEOUT).await;
+        assert_eq!(response.unwrap(), "how many after 3");
     }
     // A query addressed to another replica is rejected, and a query to a dead replica fails.
-    let mistaken = cluster.store(1).ask(3, peers[&2].clone(), question.clone(), PATIENCE).await;
+    let mistaken = cluster.store(1).ask(3, peers[&2].clone(), query.clone(), TIMEOUT).await;
     assert!(mistaken.unwrap_err().to_string().contains("403"));
     cluster.kill(2);
-    assert!(cluster.store(1).ask(2, peers[&2].clone(), question, Duration::from_secs(2)).await.is_err());
+    assert!(cluster.store(1).ask(2, peers[&2].clone(), query, Duration::from_secs(2)).await.is_err());
 }

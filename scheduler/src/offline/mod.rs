@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use futures::future::BoxFuture;
 use sha2::{Digest, Sha256};
-use tepui_raft_store::{BackupInfo, Founding, NodeId, OpenError, Peer, Position, Survivor};
+use tepui_raft_store::{BackupInfo, NewCluster, NodeId, OfflineReplica, OpenError, Peer, Position};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::{Envelope, FEATURE_LEVEL, Operation, Outcome, Refound};
 
@@ -157,11 +157,13 @@ pub async fn survey(work_dir: &Path) -> Result<SurvivorReport, OfflineError> {
 
 // Not an `async fn`, because its body would then be compiled again in the CLI crate.
 #[inline(never)]
-fn survive(work_dir: &Path) -> BoxFuture<'_, Result<(SurvivorReport, Survivor, Registry), OfflineError>> {
+fn survive(
+    work_dir: &Path,
+) -> BoxFuture<'_, Result<(SurvivorReport, OfflineReplica, Registry), OfflineError>> {
     Box::pin(async move {
         let wrong = |reason: String| OfflineError::State { path: work_dir.to_owned(), reason };
         let dir = work_dir.join(STORE);
-        let (survivor, replay) = tepui_raft_store::survive(&dir, Replay::new(FEATURE_LEVEL)).await?;
+        let (survivor, replay) = tepui_raft_store::read_offline(&dir, Replay::new(FEATURE_LEVEL)).await?;
         let registry = replay.finish().map_err(wrong)?;
         let last = survivor.last.ok_or_else(|| wrong("the Raft log is empty".to_owned()))?;
         let cluster_id = survivor
@@ -299,10 +301,12 @@ fn found(
                 return Err(OfflineError::State { path: work_dir.to_owned(), reason });
             }
         }
-        let founding = Founding { cluster_id: cluster_id.clone(), node_id, me, after: Some(last), term };
+        let founding = NewCluster { cluster_id: cluster_id.clone(), node_id, me, after: Some(last), term };
         let contents = Contents::of(&registry);
-        tepui_raft_store::found(&work_dir.join(STORE), founding, move |out| registry.write_snapshot(out))
-            .await?;
+        tepui_raft_store::bootstrap_from_state(&work_dir.join(STORE), founding, move |out| {
+            registry.write_snapshot(out)
+        })
+        .await?;
         Ok(Founded {
             folder: work_dir.to_owned(),
             cluster_id,

@@ -20,7 +20,7 @@ pub(crate) trait Replica: Send + Sync + 'static {
     /// See [`RaftStore::read_barrier`].
     fn read_barrier(&self, lead: &Lead) -> BoxFuture<'static, Result<u64, ProposeError>>;
 
-    /// See [`RaftStore::settle`].
+    /// See [`RaftStore::await_read_index`].
     fn settle(&self) -> BoxFuture<'static, Result<u64, ReadError>>;
 
     /// See [`RaftStore::age`].
@@ -87,7 +87,7 @@ impl Replica for RaftStore {
 
     fn settle(&self) -> BoxFuture<'static, Result<u64, ReadError>> {
         let store = self.clone();
-        async move { RaftStore::settle(&store).await }.boxed()
+        async move { RaftStore::await_read_index(&store).await }.boxed()
     }
 
     fn age(&self) -> Option<Duration> {
