@@ -1,7 +1,7 @@
 //! Parsing and formatting of rate limits, in the JSON form of the Mesos `RateLimits` message. The core enforces them.
 
 use serde_json::{Map, Value, json};
-use tepui_scheduler_core::rate_limits::{Rate, RateLimits, WrongRate};
+use tepui_scheduler_core::rate_limits::{InvalidRate, Rate, RateLimits};
 
 /// Parses rate limits such as:
 ///
@@ -83,8 +83,8 @@ fn rate(object: &Map<String, Value>, at: &str, qps: &str, capacity: &str) -> Res
         Some(value) => value.as_f64().ok_or_else(wrong_qps)?,
     };
     Rate::new(calls, places).map(Some).map_err(|wrong| match wrong {
-        WrongRate::Qps => wrong_qps(),
-        WrongRate::Capacity => wrong_capacity(),
+        InvalidRate::Qps => wrong_qps(),
+        InvalidRate::Capacity => wrong_capacity(),
     })
 }
 

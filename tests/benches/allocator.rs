@@ -78,7 +78,7 @@ impl Bench {
             let plan = self.allocator.plan(0, SLICE);
             self.longest_ms = self.longest_ms.max(slice.elapsed().as_secs_f64() * 1000.0);
             self.held.extend(plan.allocations);
-            if !plan.more {
+            if !plan.has_more {
                 return began.elapsed().as_secs_f64() * 1000.0;
             }
         }
@@ -90,7 +90,13 @@ impl Bench {
             self.allocator.recover(&one.framework, &one.role, &one.agent, &one.resources);
             if refuse_ms > 0 {
                 let until_ms = refuse_ms;
-                self.allocator.refuse(&one.framework, &one.role, &one.agent, &one.resources, until_ms);
+                self.allocator.add_decline_filter(
+                    &one.framework,
+                    &one.role,
+                    &one.agent,
+                    &one.resources,
+                    until_ms,
+                );
             }
         }
     }

@@ -133,7 +133,7 @@ fn with_history(size: Size) -> Registry {
     let tasks: Vec<Arc<TaskRow>> = registry.tasks.values().cloned().collect();
     for record in tasks {
         let framework = record.key().framework;
-        let mut ended = record.read();
+        let mut ended = record.decode();
         if let Some(task) = &mut ended.task {
             task.state = Some(TaskState::TaskFinished as i32);
             task.task_id = task.task_id.as_ref().map(|id| tepui_proto::v1::TaskId {

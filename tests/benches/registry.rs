@@ -57,7 +57,7 @@ fn lookups(registry: &Registry) -> Vec<f64> {
     let keys: Vec<_> = registry.tasks.keys().step_by(499).collect();
     let timed = keys.into_iter().map(|key| {
         let began = Instant::now();
-        std::hint::black_box(registry.tasks.get(key).map(|row| row.read()));
+        std::hint::black_box(registry.tasks.get(key).map(|row| row.decode()));
         began.elapsed().as_secs_f64() * 1e6
     });
     timed.collect()
@@ -66,7 +66,7 @@ fn lookups(registry: &Registry) -> Vec<f64> {
 fn scan(registry: &Registry) -> f64 {
     let began = Instant::now();
     for row in registry.tasks.values() {
-        std::hint::black_box(row.read());
+        std::hint::black_box(row.decode());
     }
     began.elapsed().as_secs_f64() * 1e3
 }

@@ -50,7 +50,7 @@ impl Lead {
         self.phase(&mut lines, &format!("elected, until it serves, {size}"), |lead| {
             let identity = MasterIdentity { master_id: "m2".to_owned(), node_id: 2, ..Default::default() };
             lead.feed([Input::Elected { registry: lead.registry.clone(), identity, seed: [7; 32] }]);
-            assert!(lead.master.serving(), "the master must be serving, as proposals commit immediately");
+            assert!(lead.master.is_serving(), "the master must be serving, as proposals commit immediately");
         });
         self.phase(&mut lines, "a framework subscribes", |lead| lead.subscribe(0));
         self.phase(&mut lines, "what is left to do behind the election", Self::rest);

@@ -89,7 +89,7 @@ impl World {
         }
         self.offers.truncate(8);
         for agent in &mut self.agents {
-            for order in self.harness.orders(agent) {
+            for order in self.harness.agent_events(agent) {
                 let task = order.run_task.and_then(|run| run.task).and_then(|task| task.task_id);
                 self.tasks.extend(task.and_then(|id| id.value));
             }
@@ -137,7 +137,7 @@ impl World {
         self.harness.input(Input::Call { request, stream_id, call, principal: None });
         match self.harness.reply(request) {
             Some(Reply::Rejected { status, reason }) => format!("{} {status} {reason}", kind.as_str_name()),
-            Some(Reply::Warned(text)) => format!("{} warned {text}", kind.as_str_name()),
+            Some(Reply::AcceptedWithWarning(text)) => format!("{} warned {text}", kind.as_str_name()),
             Some(_) => kind.as_str_name().to_owned(),
             None => panic!("no reply to {}", kind.as_str_name()),
         }

@@ -355,8 +355,8 @@ fn constraints(constraints: &OfferConstraints) -> String {
         capabilities: vec![Capability { r#type: Some(capability::Type::MultiRole as i32) }],
         ..FrameworkInfo::default()
     };
-    match validation::framework(&info, &[], Some(constraints), None) {
-        Ok(checked) => format!("constraints of {} roles", checked.roles.len()),
+    match validation::validate_framework(&info, &[], Some(constraints), None) {
+        Ok(checked) => format!("constraints of {} roles", checked.resolve_roles.len()),
         Err(rejection) => rejection.reason,
     }
 }

@@ -188,7 +188,7 @@ impl<M: WireMessage + Debug> Target for Both<M> {
 }
 
 fn scheduler_call(call: &scheduler::Call) -> String {
-    if let Err(rejection) = validation::call(call) {
+    if let Err(rejection) = validation::validate_call(call) {
         return format!("{} {}", rejection.status, rejection.reason);
     }
     let kind = call.r#type().as_str_name();
@@ -204,8 +204,8 @@ fn scheduler_call(call: &scheduler::Call) -> String {
     };
     match framework {
         Some((Some(info), suppressed, constraints)) => {
-            match validation::framework(info, suppressed, constraints, Some("alice")) {
-                Ok(checked) => format!("{kind} with roles {:?}", checked.roles),
+            match validation::validate_framework(info, suppressed, constraints, Some("alice")) {
+                Ok(checked) => format!("{kind} with roles {:?}", checked.resolve_roles),
                 Err(rejection) => format!("{kind} {}", rejection.reason),
             }
         }
@@ -214,7 +214,7 @@ fn scheduler_call(call: &scheduler::Call) -> String {
 }
 
 fn agent_link_call(call: &agent_link::Call) -> String {
-    match validation::agent_call(call) {
+    match validation::validate_agent_call(call) {
         Ok(()) => call.r#type().as_str_name().to_owned(),
         Err(rejection) => rejection.reason,
     }
@@ -222,9 +222,9 @@ fn agent_link_call(call: &agent_link::Call) -> String {
 
 fn operator_call(call: &operator::Call) -> String {
     let driver = call.submit_driver.as_ref().and_then(|submit| submit.spec.clone());
-    let driver =
-        driver.map(|spec| validation::driver(spec).map(|_| "a driver").map_err(|error| error.reason));
+    let driver = driver
+        .map(|spec| validation::validate_driver(spec).map(|_| "a driver").map_err(|error| error.reason));
     let register =
-        call.state_cas.as_ref().map(|cas| validation::state_cas(cas).map_err(|error| error.reason));
+        call.state_cas.as_ref().map(|cas| validation::validate_state_cas(cas).map_err(|error| error.reason));
     format!("{driver:?} {register:?}")
 }

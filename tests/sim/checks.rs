@@ -8,7 +8,7 @@ use std::rc::Rc;
 use tepui_proto::tepui::agent_link;
 use tepui_proto::v1;
 use tepui_scheduler_core as core;
-use tepui_scheduler_core::registry::{Change, Checked, StateHash, unallocated};
+use tepui_scheduler_core::registry::{Change, InvariantChecker, StateHash, unallocated};
 
 use super::agenda::Micros;
 use super::agents::thousandths;
@@ -191,7 +191,8 @@ impl World {
         let found = &mut self.nodes[node];
         found.hash.advance(&found.registry);
         // Equal states have equal hashes, so computing one from scratch is enough.
-        let known = self.checks.registries.entry(entries).or_insert_with(|| StateHash::of(&found.registry));
+        let known =
+            self.checks.registries.entry(entries).or_insert_with(|| StateHash::compute(&found.registry));
         if *known.registry() != found.registry {
             return Err(format!("master {node} differs from another one after {entries} entries"));
         }
@@ -207,7 +208,7 @@ impl World {
     pub(crate) fn check_all(&mut self) {
         for node in &mut self.nodes {
             if node.up && std::mem::take(&mut node.touched) {
-                node.core.check_since(&mut node.checked);
+                node.core.check_invariants_since(&mut node.checked);
                 node.checked.check_capacity();
             }
         }
@@ -218,7 +219,7 @@ impl World {
     pub(crate) fn check_all_anew(&mut self) {
         for node in self.nodes.iter_mut().filter(|node| node.up) {
             node.core.check_invariants();
-            node.checked = Checked::default();
+            node.checked = InvariantChecker::default();
             node.checked.advance(&node.registry);
             node.checked.check_capacity();
         }
@@ -261,15 +262,16 @@ impl World {
         }
         let mut terminal_updates = BTreeSet::new();
         for row in registry.history.values().flatten().filter(|row| !row.status_uuid().is_empty()) {
-            if row.told.is_some_and(|state| state.is_terminal())
+            if row.forwarded_state.is_some_and(|state| state.is_terminal())
                 && !terminal_updates.insert((&row.key, row.status_uuid()))
             {
                 return Err(format!("task {} is listed twice as completed", row.key));
             }
         }
         (0..self.agents.len()).try_for_each(|agent| self.agent_agrees(agent))?;
-        let reserved =
-            |record: &core::registry::AgentRecord| core::conversion::made(&unallocated(record.total()));
+        let reserved = |record: &core::registry::AgentRecord| {
+            core::conversion::converted_part(&unallocated(record.total()))
+        };
         // An agent that dropped out while it was already leaving returns under a new ID, so its old reservations cannot
         // be released.
         let mut here = registry.agents.iter().filter(|(_, record)| record.unreachable_ms.is_none());

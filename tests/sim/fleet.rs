@@ -44,7 +44,7 @@ impl FleetTruth {
             (Operation::ReregisterAgent(word), Outcome::Reregistered(_)) => {
                 self.came(word.info.as_ref(), &word.ip)?;
             }
-            (Operation::AttachAgents(attach), Outcome::Attached(results)) => {
+            (Operation::FastReregisterAgents(attach), Outcome::FastReregistered(results)) => {
                 let done = attach.agents.iter().zip(results).filter(|(_, result)| result.is_ok());
                 if let Some((one, _)) = done.into_iter().find(|(one, _)| self.gone.contains(&one.agent_id)) {
                     return Err(format!("agent {}, which is gone, re-registered", one.agent_id));

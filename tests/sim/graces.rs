@@ -37,7 +37,7 @@ impl Graces {
                 let id = word.info.as_ref().and_then(|info| info.id.as_ref());
                 self.seen.extend(id.map(|id| id.value().to_owned()));
             }
-            (Some(Operation::AttachAgents(attach)), Outcome::Attached(results)) => {
+            (Some(Operation::FastReregisterAgents(attach)), Outcome::FastReregistered(results)) => {
                 let done = attach.agents.iter().zip(results).filter(|(_, result)| result.is_ok());
                 self.seen.extend(done.map(|(one, _)| one.agent_id.clone()));
             }

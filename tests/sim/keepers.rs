@@ -212,7 +212,7 @@ impl World {
             let known = &mut self.frameworks[framework].operations;
             let id = format!("o{}", known.len());
             known.insert(id.clone(), KnownOperation { agent: agent.clone(), ..KnownOperation::default() });
-            named.push(make::named(&id, operation));
+            named.push(make::with_id(&id, operation));
         }
         let refuse = if self.chance.percent(50) { 0.0 } else { 1.0 };
         let mut call = self.frameworks[framework].call(call::Type::Accept);

@@ -59,7 +59,7 @@ pub(crate) struct Node {
     /// The core has received input since its invariants were last checked.
     pub(crate) touched: bool,
     /// The state that was checked last.
-    pub(crate) checked: core::registry::Checked,
+    pub(crate) checked: core::registry::InvariantChecker,
     /// The term in which the core is the leader.
     pub(crate) leading: Option<u64>,
     elected_at: Micros,
@@ -93,7 +93,7 @@ impl Node {
             gone: false,
             core: core::Master::new(config()),
             touched: false,
-            checked: core::registry::Checked::default(),
+            checked: core::registry::InvariantChecker::default(),
             leading: None,
             elected_at: 0,
             base_cluster_ms: 0,
@@ -105,7 +105,7 @@ impl Node {
     }
 
     pub(crate) fn serves(&self) -> bool {
-        self.leading.is_some() && self.core.serving()
+        self.leading.is_some() && self.core.is_serving()
     }
 
     /// Returns this master's Raft node ID.
@@ -306,7 +306,11 @@ impl World {
             self.after(SECOND, Event::MasterTick { node, life, wish: None });
             let level = core::Input::VoterLevel(self.voters_level());
             self.master_input(node, life, level)?;
-            self.master_input(node, life, core::Input::Checkpoint(core::registry::Checkpoint::default()))?;
+            self.master_input(
+                node,
+                life,
+                core::Input::ConsistencyCheck(core::registry::ConsistencyCheck::default()),
+            )?;
         } else if wish != Some(self.nodes[node].wish) {
             return Ok(());
         }
@@ -433,7 +437,7 @@ impl World {
             ToMaster::Framework { call, .. } => call.r#type() == super::frameworks::SUBSCRIBE,
             ToMaster::Agent(call) => super::agents::opens(call),
         };
-        if self.nodes[node].leading.is_none() || !self.nodes[node].core.serving() {
+        if self.nodes[node].leading.is_none() || !self.nodes[node].core.is_serving() {
             self.break_stream(stream, true, false);
             return Ok(());
         }
@@ -457,7 +461,7 @@ impl World {
             (ToMaster::Agent(call), true) => {
                 let connection = stream;
                 match call.r#type() {
-                    Kind::Attach => core::Input::AgentAttach { connection, stream_id, call: *call },
+                    Kind::Attach => core::Input::AgentReregister { connection, stream_id, call: *call },
                     _register => core::Input::AgentRegister { connection, stream_id, call: *call },
                 }
             }
@@ -507,7 +511,7 @@ impl World {
             self.agenda.push(until, Event::Operator { node, life, from, number, call, token });
             return Ok(());
         }
-        if self.nodes[node].leading.is_none() || !self.nodes[node].core.serving() {
+        if self.nodes[node].leading.is_none() || !self.nodes[node].core.is_serving() {
             return Ok(());
         }
         self.nodes[node].next_request += 1;

@@ -64,7 +64,7 @@ impl World {
     fn operate(&mut self, node: usize) {
         let Some(agent) = self.some_agent(node) else { return };
         let record = &self.nodes[node].registry.agents[&agent];
-        let made: Vec<Resource> = conversion::made(&unallocated(record.total())).to_proto();
+        let made: Vec<Resource> = conversion::converted_part(&unallocated(record.total())).to_proto();
         let mut wish = Wish::Other;
         let operation = if made.is_empty() || self.chance.percent(40) {
             if !self.may_reserve(agent.as_str()) {

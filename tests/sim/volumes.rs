@@ -100,7 +100,7 @@ impl World {
         let Some(record) = registry.agents.get(&id) else {
             return Err(format!("agent {agent} is {id}, which is not in the registry"));
         };
-        let made = conversion::made(&unallocated(record.total()));
+        let made = conversion::converted_part(&unallocated(record.total()));
         let held = Resources::from_proto(&state.resources.made).map_err(|error| error.to_string())?;
         if state.resources.version != record.resources_version || held != made {
             return Err(format!(

@@ -5,13 +5,13 @@ use prost::Message;
 use tepui_proto::resources::Resources;
 use tepui_proto::v1::ExecutorInfo;
 
-use crate::conversion::modernise;
+use crate::conversion::upgrade_format;
 use crate::digest::sha256;
 
 /// Length of a SHA-256 digest.
 const DIGEST_BYTES: usize = 32;
 /// Maximum length of a stored `name` or `source`, in bytes.
-const MAX_TEXT: usize = 1024;
+const MAX_TEXT_BYTES: usize = 1024;
 
 /// Replaces long `data` with its digest, since it may be as large as all other fields together, and drops display-only
 /// fields that are too long. Converts reservations to the stack format. Idempotent.
@@ -22,9 +22,9 @@ pub(crate) fn abridge(executor: &mut ExecutorInfo) {
     {
         *data = sha256(data);
     }
-    executor.resources.iter_mut().for_each(modernise);
+    executor.resources.iter_mut().for_each(upgrade_format);
     for text in [&mut executor.name, &mut executor.source] {
-        *text = text.take().filter(|text| text.len() <= MAX_TEXT);
+        *text = text.take().filter(|text| text.len() <= MAX_TEXT_BYTES);
     }
 }
 
@@ -38,11 +38,11 @@ pub(crate) fn abridged(mut executor: ExecutorInfo) -> ExecutorInfo {
 ///
 /// As in Mesos, the order of resources, URIs and environment variables is ignored, and so are labels and the shutdown
 /// grace period.
-pub(crate) fn same_executor(known: &ExecutorInfo, given: &ExecutorInfo) -> bool {
+pub(crate) fn is_same_executor(known: &ExecutorInfo, given: &ExecutorInfo) -> bool {
     if known == given {
         return true;
     }
-    let (known, given) = (&in_order(known.clone()), &in_order(given.clone()));
+    let (known, given) = (&normalize(known.clone()), &normalize(given.clone()));
     let mut abridged = given.clone();
     abridge(&mut abridged);
     if known.data.is_none() {
@@ -54,7 +54,7 @@ pub(crate) fn same_executor(known: &ExecutorInfo, given: &ExecutorInfo) -> bool 
 }
 
 /// Normalizes an executor for comparison: clears the ignored fields and sorts the unordered lists.
-fn in_order(mut executor: ExecutorInfo) -> ExecutorInfo {
+fn normalize(mut executor: ExecutorInfo) -> ExecutorInfo {
     (executor.labels, executor.shutdown_grace_period) = (None, None);
     if let Ok(resources) = Resources::from_proto(&executor.resources) {
         executor.resources = resources.to_proto();
@@ -83,19 +83,19 @@ mod tests {
             ..Default::default()
         };
         let given = executor(b"abc", "n");
-        let mut kept = given.clone();
-        abridge(&mut kept);
-        assert!(same_executor(&given, &given) && same_executor(&kept, &given));
-        assert!(!same_executor(&kept, &executor(b"abd", "n")));
-        assert!(!same_executor(&kept, &executor(b"abc", "m")));
-        let told = ExecutorInfo { data: None, ..given.clone() };
-        assert!(same_executor(&told, &given));
-        assert!(!same_executor(&told, &executor(b"abc", "m")));
+        let mut stored = given.clone();
+        abridge(&mut stored);
+        assert!(is_same_executor(&given, &given) && is_same_executor(&stored, &given));
+        assert!(!is_same_executor(&stored, &executor(b"abd", "n")));
+        assert!(!is_same_executor(&stored, &executor(b"abc", "m")));
+        let reported = ExecutorInfo { data: None, ..given.clone() };
+        assert!(is_same_executor(&reported, &given));
+        assert!(!is_same_executor(&reported, &executor(b"abc", "m")));
         let long = executor(b"abc", &"x".repeat(2000));
-        let mut kept = long.clone();
-        abridge(&mut kept);
-        assert_eq!(kept.name, None);
-        assert!(same_executor(&kept, &long));
+        let mut stored = long.clone();
+        abridge(&mut stored);
+        assert_eq!(stored.name, None);
+        assert!(is_same_executor(&stored, &long));
     }
 
     #[test]
@@ -106,7 +106,7 @@ mod tests {
             ..Default::default()
         };
         let uri = |value: &str| v1::command_info::Uri { value: Some(value.to_owned()), ..Default::default() };
-        let of = |names: [&str; 2], arguments: [&str; 2]| ExecutorInfo {
+        let executor = |names: [&str; 2], arguments: [&str; 2]| ExecutorInfo {
             command: Some(v1::CommandInfo {
                 uris: names.map(uri).to_vec(),
                 environment: Some(v1::Environment { variables: names.map(variable).to_vec() }),
@@ -115,17 +115,20 @@ mod tests {
             }),
             ..Default::default()
         };
-        let known = of(["a", "b"], ["x", "y"]);
-        assert!(same_executor(&known, &of(["b", "a"], ["x", "y"])));
-        assert!(!same_executor(&known, &of(["a", "b"], ["y", "x"])));
-        assert!(!same_executor(&known, &of(["a", "c"], ["x", "y"])));
+        let known = executor(["a", "b"], ["x", "y"]);
+        assert!(is_same_executor(&known, &executor(["b", "a"], ["x", "y"])));
+        assert!(!is_same_executor(&known, &executor(["a", "b"], ["y", "x"])));
+        assert!(!is_same_executor(&known, &executor(["a", "c"], ["x", "y"])));
         let resources = |text: &str| Resources::parse(text).unwrap().to_proto();
-        let rich = |list: Vec<v1::Resource>| ExecutorInfo { resources: list, ..known.clone() };
-        let mut backwards = resources("cpus:1;mem:32");
-        backwards.reverse();
-        assert!(same_executor(&rich(resources("cpus:1;mem:32")), &rich(backwards)));
-        assert!(!same_executor(&rich(resources("cpus:1;mem:32")), &rich(resources("cpus:1;mem:33"))));
-        let labelled = ExecutorInfo { labels: Some(v1::Labels::default()), ..known.clone() };
-        assert!(same_executor(&known, &labelled));
+        let with_resources = |list: Vec<v1::Resource>| ExecutorInfo { resources: list, ..known.clone() };
+        let mut reversed = resources("cpus:1;mem:32");
+        reversed.reverse();
+        assert!(is_same_executor(&with_resources(resources("cpus:1;mem:32")), &with_resources(reversed)));
+        assert!(!is_same_executor(
+            &with_resources(resources("cpus:1;mem:32")),
+            &with_resources(resources("cpus:1;mem:33"))
+        ));
+        let labeled = ExecutorInfo { labels: Some(v1::Labels::default()), ..known.clone() };
+        assert!(is_same_executor(&known, &labeled));
     }
 }

@@ -15,18 +15,18 @@ use tepui_proto::v1::{Resource, resource};
 ///
 /// # Errors
 /// Returns the error of the first invalid resource.
-pub fn modern(list: &[Resource]) -> Result<Vec<Resource>, ResourceError> {
+pub fn to_stack_format(list: &[Resource]) -> Result<Vec<Resource>, ResourceError> {
     Resources::from_proto(list)?;
     let mut list = list.to_vec();
     for resource in &mut list {
-        modernise(resource);
+        upgrade_format(resource);
         resource.allocation_info = None;
     }
     Ok(list)
 }
 
 /// Converts the legacy `role` and `reservation` fields to a reservation stack, in place.
-pub fn modernise(resource: &mut Resource) {
+pub fn upgrade_format(resource: &mut Resource) {
     let (role, old) = (resource.role.take(), resource.reservation.take());
     let Some(role) = role.filter(|role| role != tepui_proto::role::ANY) else { return };
     if !resource.reservations.is_empty() {
@@ -41,7 +41,7 @@ pub fn modernise(resource: &mut Resource) {
 }
 
 /// Returns the resource without its last reservation.
-pub fn less_reserved(resource: &Resource) -> Resource {
+pub fn pop_reservation(resource: &Resource) -> Resource {
     let mut resource = resource.clone();
     resource.reservations.pop();
     resource
@@ -55,13 +55,13 @@ pub fn bases(resources: &Resources) -> Option<Resources> {
 
 /// Returns whether an offer operation created this resource (a dynamic reservation or a volume), in which case it must
 /// be sent to the agent.
-pub fn is_made(identity: &Identity) -> bool {
+pub fn is_converted(identity: &Identity) -> bool {
     identity.is_dynamically_reserved() || identity.persistence_id().is_some()
 }
 
 /// Returns the part of an agent's resources that offer operations created.
-pub fn made(total: &Resources) -> Resources {
-    total.filter(is_made)
+pub fn converted_part(total: &Resources) -> Resources {
+    total.filter(is_converted)
 }
 
 /// Role and persistence ID, which identify a volume on an agent.
@@ -69,7 +69,7 @@ pub type VolumeName = (String, String);
 
 /// Returns the volumes in `resources` and the number of copies of each.
 pub fn volumes(resources: &Resources) -> BTreeMap<VolumeName, u64> {
-    let mut found = BTreeMap::new();
+    let mut counts = BTreeMap::new();
     for (identity, amount) in resources.iter() {
         let Some(id) = identity.persistence_id() else { continue };
         let role = identity.reservation_role().unwrap_or(tepui_proto::role::ANY);
@@ -77,23 +77,23 @@ pub fn volumes(resources: &Resources) -> BTreeMap<VolumeName, u64> {
             Amount::Pieces(pieces) => pieces.values().sum(),
             Amount::Scalar(_) | Amount::Ranges(_) | Amount::Set(_) => 1,
         };
-        *found.entry((role.to_owned(), id.to_owned())).or_default() += count;
+        *counts.entry((role.to_owned(), id.to_owned())).or_default() += count;
     }
-    found
+    counts
 }
 
 /// Returns the role and persistence ID if the resource is a volume.
 pub fn volume_name(resource: &Resource) -> Option<VolumeName> {
     let id = resource.disk.as_ref()?.persistence.as_ref()?.id.clone()?;
-    let role = resource.reservations.last().and_then(|one| one.role.clone());
+    let role = resource.reservations.last().and_then(|reservation| reservation.role.clone());
     Some((role.unwrap_or_else(|| tepui_proto::role::ANY.to_owned()), id))
 }
 
 /// Returns the resources with their allocation info set to `role`.
-pub fn allocated(list: &[Resource], role: &str) -> Vec<Resource> {
+pub fn with_allocation_role(list: &[Resource], role: &str) -> Vec<Resource> {
     let mut list = list.to_vec();
-    for one in &mut list {
-        one.allocation_info = Some(resource::AllocationInfo { role: Some(role.to_owned()) });
+    for item in &mut list {
+        item.allocation_info = Some(resource::AllocationInfo { role: Some(role.to_owned()) });
     }
     list
 }
@@ -103,8 +103,8 @@ mod tests {
     use super::*;
 
     fn reserved(name: &str, amount: f64, roles: &[&str]) -> Resource {
-        let mut one = Resources::parse(&format!("{name}:{amount}")).unwrap().to_proto().remove(0);
-        one.reservations = roles
+        let mut resource = Resources::parse(&format!("{name}:{amount}")).unwrap().to_proto().remove(0);
+        resource.reservations = roles
             .iter()
             .map(|role| ReservationInfo {
                 r#type: Some(reservation_info::Type::Dynamic as i32),
@@ -112,7 +112,7 @@ mod tests {
                 ..Default::default()
             })
             .collect();
-        one
+        resource
     }
 
     #[test]
@@ -122,30 +122,30 @@ mod tests {
             reservation: info,
             ..reserved("cpus", 1.0, &[])
         };
-        let by = ReservationInfo { principal: Some("p".to_owned()), ..Default::default() };
-        let list = modern(&[old("*", None), old("a", None), old("a", Some(by))]).unwrap();
+        let reservation = ReservationInfo { principal: Some("p".to_owned()), ..Default::default() };
+        let list = to_stack_format(&[old("*", None), old("a", None), old("a", Some(reservation))]).unwrap();
         assert!(list[0].reservations.is_empty() && list[0].role.is_none());
         assert_eq!(list[1].reservations[0].r#type(), reservation_info::Type::Static);
         assert_eq!(list[2].reservations[0].r#type(), reservation_info::Type::Dynamic);
         assert_eq!(list[2].reservations[0].principal(), "p");
         assert_eq!(list[2].reservations[0].role(), "a");
         let both = Resource { role: Some("a".to_owned()), ..reserved("cpus", 1.0, &["a"]) };
-        assert!(modern(&[both]).is_err());
+        assert!(to_stack_format(&[both]).is_err());
     }
 
     #[test]
     fn bases_keep_static_reservations_and_conversions_apply_to_their_base() {
         let own = Resources::parse("cpus:4;cpus(a):2;disk:100").unwrap();
         let refined = {
-            let mut one = Resources::parse("cpus(a):1").unwrap().to_proto().remove(0);
-            one.reservations.extend(reserved("cpus", 1.0, &["a/b"]).reservations);
-            one
+            let mut resource = Resources::parse("cpus(a):1").unwrap().to_proto().remove(0);
+            resource.reservations.extend(reserved("cpus", 1.0, &["a/b"]).reservations);
+            resource
         };
         let list = [reserved("cpus", 3.0, &["b"]), refined, reserved("disk", 101.0, &["b"])];
-        let (total, left) = apply_dynamic(&own, &list);
-        assert_eq!(left, [list[2].clone()], "the agent does not have that much disk");
+        let (total, unapplied) = apply_dynamic(&own, &list);
+        assert_eq!(unapplied, [list[2].clone()], "the agent does not have that much disk");
         assert_eq!(bases(&total), Some(own));
-        assert_eq!(made(&total).scalar("cpus").to_f64(), 4.0);
+        assert_eq!(converted_part(&total).scalar("cpus").to_f64(), 4.0);
         assert_eq!(total.unreserved().scalar("cpus").to_f64(), 1.0);
     }
 }

@@ -38,7 +38,7 @@ pub struct ExecutorKey {
 }
 
 /// Converts a wire ID message. Returns an empty ID if the message is absent.
-pub fn of<'a, Wire, Id>(wire: Option<&'a Wire>) -> Id
+pub fn from_wire<'a, Wire, Id>(wire: Option<&'a Wire>) -> Id
 where
     Id: From<&'a Wire> + From<&'static str>,
 {

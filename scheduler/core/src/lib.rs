@@ -32,9 +32,9 @@ pub mod status;
 pub mod testing;
 pub mod validation;
 
-pub use master::{AllocationNumbers, FleetCall, FleetCounters, OperationNumbers};
+pub use master::{AllocationMetrics, FleetCall, FleetCounters, OperationMetrics};
 pub use master::{
     Config, ConnectionId, Effect, Input, LocalChange, LocalView, Master, MasterIdentity, Now, OperatorCall,
     ProposalId, Reply, RequestId,
 };
-pub use registry::{Change, Envelope, Kind, Operation, Outcome, Registry};
+pub use registry::{Change, ChangeKind, Envelope, Operation, Outcome, Registry};

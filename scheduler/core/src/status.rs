@@ -4,11 +4,11 @@
 
 use tepui_proto::v1::{self, TaskState, task_status::Reason, task_status::Source};
 
-use crate::conversion::modernise;
+use crate::conversion::upgrade_format;
 
 /// The contents of a master-generated task status.
 #[derive(Clone, Copy, Debug)]
-pub struct Verdict<'a> {
+pub struct MasterStatus<'a> {
     pub state: TaskState,
     pub reason: Reason,
     pub message: &'a str,
@@ -20,16 +20,16 @@ pub struct Verdict<'a> {
 pub fn master_status(
     task_id: Option<v1::TaskId>,
     agent_id: Option<v1::AgentId>,
-    verdict: Verdict<'_>,
+    details: MasterStatus<'_>,
 ) -> v1::TaskStatus {
     v1::TaskStatus {
         task_id,
-        state: Some(verdict.state as i32),
-        message: (!verdict.message.is_empty()).then(|| verdict.message.to_owned()),
+        state: Some(details.state as i32),
+        message: (!details.message.is_empty()).then(|| details.message.to_owned()),
         agent_id,
-        timestamp: Some(seconds(verdict.wall_ms)),
+        timestamp: Some(seconds(details.wall_ms)),
         source: Some(Source::Master as i32),
-        reason: Some(verdict.reason as i32),
+        reason: Some(details.reason as i32),
         ..Default::default()
     }
 }
@@ -48,7 +48,7 @@ pub fn time_info(wall_ms: u64) -> v1::TimeInfo {
 /// stack format.
 pub fn task_view(info: &v1::TaskInfo, framework_id: &v1::FrameworkId) -> v1::Task {
     let mut resources = info.resources.clone();
-    resources.iter_mut().for_each(modernise);
+    resources.iter_mut().for_each(upgrade_format);
     v1::Task {
         name: info.name.clone(),
         task_id: info.task_id.clone(),

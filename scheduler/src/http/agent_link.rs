@@ -39,7 +39,7 @@ pub(crate) async fn handle(app: &App, request: Request) -> Result<Response, Refu
         ));
     }
     let call: Call = wire::decode(admitted.media, &admitted.body)?;
-    validation::agent_call(&call)?;
+    validation::validate_agent_call(&call)?;
     let kind = call.r#type.and_then(|kind| Type::try_from(kind).ok()).unwrap_or(Type::Unknown);
     let kinds = std::iter::once(&call).chain(&call.more).map(|one| (one, one.r#type()));
     let kinds: Vec<Type> =

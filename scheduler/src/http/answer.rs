@@ -41,7 +41,7 @@ pub(crate) fn stream(media: MediaType, inlet: Inlet) -> Response {
 pub(crate) fn reply(media: MediaType, reply: Result<Reply, Unavailable>) -> Result<Response, Refusal> {
     match reply {
         Ok(Reply::Accepted) => Ok(empty(StatusCode::ACCEPTED)),
-        Ok(Reply::Warned(text)) => Ok(warned(&text)),
+        Ok(Reply::AcceptedWithWarning(text)) => Ok(warned(&text)),
         Ok(Reply::Ok) => Ok(empty(StatusCode::OK)),
         Ok(Reply::Operator(response)) => Ok(message(media, &response)),
         Ok(Reply::Rejected { status, reason }) => Err(Refusal::from_core(status, reason)),

@@ -84,7 +84,7 @@ fn is_driver(registry: &Registry, token: &[u8]) -> bool {
     registry
         .drivers
         .values()
-        .any(|driver| !driver.ended() && driver.token_sha256.as_ref() == digest.as_slice())
+        .any(|driver| !driver.has_ended() && driver.token_sha256.as_ref() == digest.as_slice())
 }
 
 #[cfg(test)]

@@ -60,7 +60,7 @@ impl Gate {
         }
         let now_ms = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
         let mut limiter = limiter.lock().unwrap_or_else(PoisonError::into_inner);
-        limiter.take(sender.principal.as_deref(), now_ms).map_err(|exceeded| {
+        limiter.try_acquire(sender.principal.as_deref(), now_ms).map_err(|exceeded| {
             Refusal::new(StatusCode::TOO_MANY_REQUESTS, exceeded.to_string())
                 .with_header(RETRY_AFTER, HeaderValue::from(exceeded.retry_after_secs))
         })

@@ -73,8 +73,8 @@ pub(crate) fn read(media: MediaType, body: &[u8], principal: &Principal) -> Resu
     {
         return Err(Refusal::bad_request(reason));
     }
-    validation::call(&call)?;
-    validation::principal(&call, principal.as_deref())?;
+    validation::validate_call(&call)?;
+    validation::validate_principal(&call, principal.as_deref())?;
     let kind = call.r#type.and_then(|kind| Type::try_from(kind).ok()).unwrap_or(Type::Unknown);
     Ok((call, kind))
 }

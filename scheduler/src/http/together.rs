@@ -130,7 +130,7 @@ fn refused(index: u32, refusal: &Refusal) -> Outcome {
 fn outcome(index: u32, reply: Reply) -> Option<Outcome> {
     match reply {
         Reply::Accepted | Reply::Ok | Reply::Operator(_) => None,
-        Reply::Warned(text) => {
+        Reply::AcceptedWithWarning(text) => {
             let status = Some(StatusCode::ACCEPTED.as_u16().into());
             Some(Outcome { index: Some(index), status, reason: Some(text) })
         }

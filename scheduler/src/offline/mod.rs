@@ -14,7 +14,7 @@ use futures::future::BoxFuture;
 use sha2::{Digest, Sha256};
 use tepui_raft_store::{BackupInfo, NewCluster, NodeId, OfflineReplica, OpenError, Peer, Position};
 use tepui_scheduler_core::Registry;
-use tepui_scheduler_core::registry::{Envelope, FEATURE_LEVEL, Operation, Outcome, Refound};
+use tepui_scheduler_core::registry::{Bootstrap, Envelope, FEATURE_LEVEL, Operation, Outcome};
 
 use self::state::Replay;
 use crate::runtime::timers;
@@ -284,7 +284,7 @@ fn found(
         let cluster_id = uuid::Uuid::new_v4().to_string();
         // Replay each intermediate bootstrap, so that epoch and generations jump once per cluster, as they did there.
         for id in since.iter().chain([&cluster_id]) {
-            if registry.continues(id) {
+            if registry.is_or_succeeds(id) {
                 continue;
             }
             let envelope = Envelope {
@@ -293,7 +293,7 @@ fn found(
                 wall_ms: timers::wall_ms(),
                 proposal: 0,
                 node_id,
-                operation: Some(Operation::Refound(Refound { cluster_id: id.clone() })),
+                operation: Some(Operation::Bootstrap(Bootstrap { cluster_id: id.clone() })),
             };
             let (outcome, _) = registry.apply(&envelope);
             if outcome != Outcome::Done {

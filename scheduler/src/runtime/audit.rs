@@ -6,7 +6,7 @@
 //! leader: every N entries or seconds ──► queries the voters ──► Checkpoint { words } ──► log ──► every Registrar
 //! ```
 //!
-//! Each check is one `Checkpoint` log entry. The core derives the verdict from the committed hashes alone. Nothing here
+//! Each check is one `ConsistencyCheck` log entry. The core derives the verdict from the committed hashes alone. Nothing here
 //! delays the log: if the hashing thread falls behind, this master has no hash for that check.
 
 use std::collections::BTreeMap;
@@ -18,7 +18,8 @@ use bytes::Bytes;
 use tepui_raft_store::NodeId;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::{
-    CHECKPOINTS_LEVEL, Checkpoint, HashWord, STATE_HASH_VERSION, StateDigest, StateHash, Verdict,
+    CONSISTENCY_CHECK_LEVEL, ConsistencyCheck, ConsistencyVerdict, HashReport, STATE_HASH_VERSION,
+    StateDigest, StateHash,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -113,16 +114,16 @@ impl Findings {
         word.map(|word| word.to_bytes()).unwrap_or_default()
     }
 
-    fn word(&self, node_id: NodeId, number: u64) -> Option<HashWord> {
+    fn word(&self, node_id: NodeId, number: u64) -> Option<HashReport> {
         let digest = self.digest(number)?;
-        Some(HashWord { node_id, version: STATE_HASH_VERSION, hash: Bytes::copy_from_slice(&digest.0) })
+        Some(HashReport { node_id, version: STATE_HASH_VERSION, hash: Bytes::copy_from_slice(&digest.0) })
     }
 }
 
 enum Job {
     /// The state was replaced by a snapshot.
     Reset(Registry),
-    Judge(Checkpoint),
+    Judge(ConsistencyCheck),
     Freeze(u64, Registry),
 }
 
@@ -146,12 +147,12 @@ impl Auditor {
         Auditor { jobs, findings }
     }
 
-    /// Reports that a `Checkpoint` entry was applied. `registry` is the state after it.
-    pub(crate) fn passed(&self, checkpoint: &Checkpoint, registry: &Registry) {
-        if checkpoint.of > 0 {
+    /// Reports that a `ConsistencyCheck` entry was applied. `registry` is the state after it.
+    pub(crate) fn passed(&self, checkpoint: &ConsistencyCheck, registry: &Registry) {
+        if checkpoint.check_number > 0 {
             self.send(Job::Judge(checkpoint.clone()));
         }
-        self.send(Job::Freeze(registry.checkpoint, registry.clone()));
+        self.send(Job::Freeze(registry.consistency_checks, registry.clone()));
     }
 
     pub(crate) fn reset(&self, registry: &Registry) {
@@ -178,7 +179,7 @@ impl Worker {
         while let Ok(job) = queue.recv() {
             match job {
                 Job::Reset(registry) => {
-                    self.hash = StateHash::of(&registry);
+                    self.hash = StateHash::compute(&registry);
                     self.number = 0;
                 }
                 Job::Judge(checkpoint) => self.judge(&checkpoint),
@@ -198,7 +199,7 @@ impl Worker {
 
     /// Recomputes the hash from scratch. Returns whether it matches the incrementally updated one.
     fn count_all(&mut self) -> bool {
-        let anew = StateHash::of(self.hash.registry());
+        let anew = StateHash::compute(self.hash.registry());
         let same = anew.digest() == self.hash.digest();
         if !same {
             tracing::error!(
@@ -212,22 +213,25 @@ impl Worker {
         same
     }
 
-    fn judge(&mut self, checkpoint: &Checkpoint) {
-        let own = self.findings.digest(checkpoint.of);
-        match checkpoint.judge(own, STATE_HASH_VERSION) {
-            Verdict::Sound => self.findings.lock().compared += u64::from(own.is_some()),
-            Verdict::Undecided => {
+    fn judge(&mut self, checkpoint: &ConsistencyCheck) {
+        let own = self.findings.digest(checkpoint.check_number);
+        match checkpoint.evaluate(own, STATE_HASH_VERSION) {
+            ConsistencyVerdict::Consistent => self.findings.lock().compared += u64::from(own.is_some()),
+            ConsistencyVerdict::Undecided => {
                 self.findings.lock().undecided += 1;
-                let words: Vec<String> = checkpoint.words.iter().map(in_words).collect();
+                let words: Vec<String> = checkpoint.reports.iter().map(in_words).collect();
                 tracing::error!(
-                    checkpoint = checkpoint.of,
+                    checkpoint = checkpoint.check_number,
                     words = words.join(", "),
                     "masters differ in their states, and no state hash has a majority"
                 );
             }
-            Verdict::Odd { majority } => {
+            ConsistencyVerdict::Divergent { majority } => {
                 // Only a hash recomputed from scratch may stop a master.
-                if self.number == checkpoint.of && !self.count_all() && self.hash.digest() == majority {
+                if self.number == checkpoint.check_number
+                    && !self.count_all()
+                    && self.hash.digest() == majority
+                {
                     self.findings.remember(self.number, majority);
                     return;
                 }
@@ -235,7 +239,7 @@ impl Worker {
                 let reason = format!(
                     "the state of master {} differs from that of the majority at consistency check {}: \
                      local hash {own}, majority hash {majority}",
-                    self.node_id, checkpoint.of
+                    self.node_id, checkpoint.check_number
                 );
                 // Set the fatal error first, so that its reason is visible by the time entries are skipped.
                 self.board.fail(reason.clone());
@@ -245,7 +249,7 @@ impl Worker {
     }
 }
 
-fn in_words(word: &HashWord) -> String {
+fn in_words(word: &HashReport) -> String {
     let hash = StateDigest::from_slice(&word.hash).map_or_else(|| "?".to_owned(), |hash| hash.to_string());
     format!("master {} {hash}", word.node_id)
 }
@@ -276,11 +280,11 @@ pub(crate) async fn lead(parts: Parts, stop: CancellationToken) {
         // The previous check's own entry does not count as a change.
         let entries = newest.applied_index.saturating_sub(index + 1);
         let due = entries >= ENTRIES || entries > 0 && since.elapsed() >= parts.interval;
-        let agreed = newest.registry.feature_level >= CHECKPOINTS_LEVEL;
+        let agreed = newest.registry.feature_level >= CONSISTENCY_CHECK_LEVEL;
         if !serving || !due || !agreed {
             continue;
         }
-        let checkpoint = parts.collect(newest.registry.checkpoint).await;
+        let checkpoint = parts.collect(newest.registry.consistency_checks).await;
         (index, since) = (parts.board.newest().applied_index, Instant::now());
         // Fails only if the event loop has exited.
         let _ = parts.handle.checkpoint(checkpoint).await;
@@ -289,13 +293,17 @@ pub(crate) async fn lead(parts: Parts, stop: CancellationToken) {
 
 impl Parts {
     /// Collects every voter's hash for check number `of`.
-    async fn collect(&self, of: u64) -> Checkpoint {
+    async fn collect(&self, of: u64) -> ConsistencyCheck {
         let voters: BTreeMap<NodeId, tepui_raft_store::Peer> = self.replica.voters();
-        let mut checkpoint = Checkpoint { of, words: Vec::new(), voters: voters.keys().copied().collect() };
+        let mut checkpoint = ConsistencyCheck {
+            check_number: of,
+            reports: Vec::new(),
+            voters: voters.keys().copied().collect(),
+        };
         if of == 0 {
             return checkpoint;
         }
-        checkpoint.words.extend(self.findings.word(self.node_id, of));
+        checkpoint.reports.extend(self.findings.word(self.node_id, of));
         let question = Bytes::copy_from_slice(&of.to_be_bytes());
         let others = voters.into_iter().filter(|(id, _)| *id != self.node_id);
         let answers = others.map(|(id, peer)| {
@@ -303,8 +311,8 @@ impl Parts {
             async move { (id, answer.await) }
         });
         for (id, answer) in futures::future::join_all(answers).await {
-            let word = answer.and_then(HashWord::from_bytes);
-            checkpoint.words.extend(word.filter(|word| word.node_id == id));
+            let word = answer.and_then(HashReport::from_bytes);
+            checkpoint.reports.extend(word.filter(|word| word.node_id == id));
         }
         checkpoint
     }

@@ -104,7 +104,7 @@ impl Board {
     pub(crate) fn publish_local(&self, local: Option<LocalView>) {
         let before = self.local.load();
         let same = match (before.as_ref(), &local) {
-            (Some(before), Some(now)) => before.view.shows_the_same(now),
+            (Some(before), Some(now)) => before.view.has_same_state(now),
             (None, None) => true,
             _ => false,
         };

@@ -15,7 +15,7 @@ use tepui_proto::tepui::agent_link;
 use tepui_proto::v1::scheduler;
 use tepui_proto::wire::encode_record;
 use tepui_raft_store::{Lead, ProposeError};
-use tepui_scheduler_core::master::{Level, LocalChange, Note};
+use tepui_scheduler_core::master::{LocalChange, LogEvent, LogLevel};
 use tepui_scheduler_core::registry::encode_envelope;
 use tepui_scheduler_core::{Change, Effect, ProposalId, Reply, RequestId};
 use tokio::sync::oneshot;
@@ -178,15 +178,15 @@ impl Hands {
 }
 
 /// Writes a log record from the core.
-fn log(note: &Note) {
+fn log(note: &LogEvent) {
     let mut fields = String::new();
     for (name, value) in &note.fields {
         fields.push_str(&format!(" {name}={value}"));
     }
     let fields = fields.trim_start();
     match note.level {
-        Level::Debug => tracing::debug!(fields, "{}", note.message),
-        Level::Info => tracing::info!(fields, "{}", note.message),
-        Level::Warn => tracing::warn!(fields, "{}", note.message),
+        LogLevel::Debug => tracing::debug!(fields, "{}", note.message),
+        LogLevel::Info => tracing::info!(fields, "{}", note.message),
+        LogLevel::Warn => tracing::warn!(fields, "{}", note.message),
     }
 }

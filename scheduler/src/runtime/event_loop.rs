@@ -245,7 +245,7 @@ impl EventLoop {
         let started = Instant::now();
         master.handle(now, Input::Follow { registry }, &mut self.effects);
         self.parts.metrics.standby_turn_seconds.observe(started.elapsed().as_secs_f64());
-        self.follow_at = master.behind().then(Instant::now);
+        self.follow_at = master.is_behind().then(Instant::now);
         // A standby performs no effects.
         self.effects.clear();
     }
@@ -289,7 +289,7 @@ impl EventLoop {
             self.turn(Input::Masters(masters));
             return;
         }
-        if !self.parts.master.serving() || self.session.is_none() {
+        if !self.parts.master.is_serving() || self.session.is_none() {
             return;
         }
         if let Message::VoterLevel(level) = message {
@@ -328,7 +328,7 @@ impl EventLoop {
                 let stream_id = uuid::Uuid::new_v4().to_string();
                 let _ = opened.send(Opened { stream_id: stream_id.clone(), inlet });
                 match call.r#type() {
-                    Type::Attach => Input::AgentAttach { connection, stream_id, call: *call },
+                    Type::Attach => Input::AgentReregister { connection, stream_id, call: *call },
                     _ => Input::AgentRegister { connection, stream_id, call: *call },
                 }
             }
@@ -338,7 +338,7 @@ impl EventLoop {
             Message::Operator { call, principal, driver_token, reply } => {
                 Input::Operator { request: hands.expect_reply(reply), call: *call, principal, driver_token }
             }
-            Message::Checkpoint(checkpoint) => Input::Checkpoint(checkpoint),
+            Message::Checkpoint(checkpoint) => Input::ConsistencyCheck(checkpoint),
             Message::Drain
             | Message::Whitelist(_)
             | Message::VoterLevel(_)
@@ -357,11 +357,11 @@ impl EventLoop {
         let mut cut = Vec::new();
         while let Some(input) = next.take() {
             let started = Instant::now();
-            let before = master.allocation();
+            let before = master.allocation_metrics();
             master.handle(session.clock.now(started), input, &mut self.effects);
             let took = started.elapsed();
             metrics.turn_seconds.observe(took.as_secs_f64());
-            let after = master.allocation();
+            let after = master.allocation_metrics();
             if after.slices > before.slices {
                 session.allocating += took;
             }
@@ -379,11 +379,11 @@ impl EventLoop {
     /// Publishes this master's role and updates the gauges.
     fn publish(&mut self) {
         let Some(session) = &mut self.session else { return };
-        if self.parts.master.serving() && !session.fetched {
+        if self.parts.master.is_serving() && !session.fetched {
             session.fetched = true;
             self.parts.hands.stats.fetched(session.elected_at.elapsed());
         }
-        let role = match (self.parts.master.serving(), self.draining) {
+        let role = match (self.parts.master.is_serving(), self.draining) {
             (_, true) => Role::Draining,
             (true, false) => Role::Serving { lead: session.lead.clone() },
             (false, false) => Role::Recovering,

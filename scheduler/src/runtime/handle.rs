@@ -10,7 +10,7 @@ use std::time::Duration;
 use tepui_proto::MediaType;
 use tepui_proto::tepui::agent_link;
 use tepui_proto::v1::scheduler;
-use tepui_scheduler_core::registry::Checkpoint;
+use tepui_scheduler_core::registry::ConsistencyCheck;
 use tepui_scheduler_core::{OperatorCall, Reply};
 use tokio::sync::{mpsc, oneshot};
 
@@ -75,7 +75,7 @@ pub(crate) enum Message {
     /// The feature level that every voter supports.
     VoterLevel(u32),
     /// The state hashes that the masters reported for an earlier consistency check.
-    Checkpoint(Checkpoint),
+    Checkpoint(ConsistencyCheck),
     /// `host:port` of all masters.
     Masters(Vec<String>),
     /// Stop accepting work: the process is about to exit.
@@ -213,7 +213,7 @@ impl Handle {
     }
 
     /// Submits a consistency check to be committed.
-    pub(crate) async fn checkpoint(&self, checkpoint: Checkpoint) -> Result<(), Unavailable> {
+    pub(crate) async fn checkpoint(&self, checkpoint: ConsistencyCheck) -> Result<(), Unavailable> {
         self.messages.send(Message::Checkpoint(checkpoint)).await.map_err(|_| Unavailable)
     }
 

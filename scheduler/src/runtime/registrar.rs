@@ -90,7 +90,8 @@ impl StateMachine for Registrar {
                 break;
             }
             self.go_astray();
-            if let (Some(Operation::Checkpoint(checkpoint)), Outcome::Done) = (&envelope.operation, &outcome)
+            if let (Some(Operation::ConsistencyCheck(checkpoint)), Outcome::Done) =
+                (&envelope.operation, &outcome)
             {
                 self.auditor.passed(checkpoint, &self.registry);
             }

@@ -42,7 +42,7 @@ impl Stats {
     pub(crate) fn answered(&self, kind: Type, reply: &Reply) {
         let rejected = matches!(reply, Reply::Rejected { .. });
         // As in Mesos, an acknowledgment that gets 202 but is dropped counts as invalid.
-        let dropped = matches!(reply, Reply::Warned(_))
+        let dropped = matches!(reply, Reply::AcceptedWithWarning(_))
             && matches!(kind, Type::Acknowledge | Type::AcknowledgeOperationStatus);
         let valid = !rejected && !dropped;
         let counter = match (kind, valid) {
@@ -119,8 +119,11 @@ mod tests {
         stats.call(&Call::default(), Type::Acknowledge);
         stats.answered(Type::Acknowledge, &Reply::Accepted);
         stats.answered(Type::Acknowledge, &Reply::Rejected { status: 400, reason: String::new() });
-        stats.answered(Type::AcknowledgeOperationStatus, &Reply::Warned("no such operation".to_owned()));
-        stats.answered(Type::Kill, &Reply::Warned("no such task".to_owned()));
+        stats.answered(
+            Type::AcknowledgeOperationStatus,
+            &Reply::AcceptedWithWarning("no such operation".to_owned()),
+        );
+        stats.answered(Type::Kill, &Reply::AcceptedWithWarning("no such task".to_owned()));
         stats.answered(Type::Kill, &Reply::Rejected { status: 400, reason: String::new() });
         stats.agent_call(&agent_link::Call::default(), AgentType::Update);
         stats.agent_answered(AgentType::Update, &Reply::Accepted);

@@ -32,9 +32,9 @@ pub(crate) enum Standing {
 pub(crate) fn standing(registry: &Registry, agent: &AgentRecord) -> Standing {
     if agent.unreachable_ms.is_some() {
         Standing::Unreachable
-    } else if registry.agent_connected(agent) {
+    } else if registry.is_agent_connected(agent) {
         Standing::Registered
-    } else if registry.agent_awaited(agent) {
+    } else if registry.is_agent_awaited(agent) {
         Standing::Recovered
     } else {
         Standing::Disconnected
@@ -98,7 +98,7 @@ pub(crate) fn agent(registry: &Registry, offered: &Offered, record: &Arc<AgentRe
 pub(crate) fn unallocated(registry: &Registry, offered: &Offered, record: &Arc<AgentRecord>) -> Agent {
     Agent {
         agent_info: record.info.as_deref().cloned(),
-        active: Some(registry.agent_connected(record) && !record.deactivated),
+        active: Some(registry.is_agent_connected(record) && !record.deactivated),
         version: Some(record.version.clone()),
         pid: pid(record),
         registered_time: instant(record.registered_wall_ms),

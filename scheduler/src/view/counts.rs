@@ -72,7 +72,7 @@ pub(crate) fn count(registry: &Registry) -> Counts {
     }
     hold(&numbers);
     for framework in registry.frameworks.values() {
-        if framework.internal || registry.framework_connected(framework) {
+        if framework.internal || registry.is_framework_connected(framework) {
             counts.frameworks_connected += 1;
         } else {
             counts.frameworks_disconnected += 1;

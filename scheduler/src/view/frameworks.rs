@@ -67,7 +67,7 @@ pub(crate) fn completed<'a>(registry: &'a Registry, wanted: &'a Wanted) -> impl 
 
 /// Builds the message for one framework without its resources, which would require a pass over all agents.
 pub(crate) fn framework(registry: &Registry, record: &FrameworkRecord) -> Framework {
-    let connected = registry.framework_connected(record);
+    let connected = registry.is_framework_connected(record);
     Framework {
         framework_info: record.info.clone(),
         active: Some(connected || record.internal),

@@ -5,5 +5,5 @@ use tepui_scheduler_core::Registry;
 
 /// Builds GET_OPERATIONS.
 pub(crate) fn get_operations(registry: &Registry) -> GetOperations {
-    GetOperations { operations: registry.operations.values().map(|record| record.shown()).collect() }
+    GetOperations { operations: registry.operations.values().map(|record| record.to_proto()).collect() }
 }

@@ -17,7 +17,7 @@ pub(crate) fn registry(view: &ReadView) -> Value {
         .filter(|record| record.unreachable_ms.is_none())
         .map(|record| {
             let mut slave = json!({ "info": record.info.as_deref() });
-            if record.deactivated || record.draining() {
+            if record.deactivated || record.is_draining() {
                 slave["deactivated"] = json!(true);
             }
             slave

@@ -91,7 +91,7 @@ pub(crate) fn find<'a>(registry: &'a Registry, key: &TaskKey) -> Option<&'a Arc<
 
 /// Decodes a task, including its latest status.
 pub(crate) fn task(row: &TaskRow) -> Option<Task> {
-    let record = row.read();
+    let record = row.decode();
     let mut task = record.task?;
     if task.statuses.is_empty() {
         task.statuses.extend(record.last_status);
@@ -110,7 +110,7 @@ pub(crate) struct Lying<'a> {
 
 impl<'a> Lying<'a> {
     pub(crate) fn of(row: &'a TaskRow) -> Option<Lying<'a>> {
-        let (task, last) = row.lying()?;
+        let (task, last) = row.encoded_parts()?;
         Some(Lying { task, last })
     }
 }

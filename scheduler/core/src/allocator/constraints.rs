@@ -18,8 +18,10 @@ use regex_syntax::ParserBuilder;
 use regex_syntax::hir::{Class, Hir, HirKind};
 use tepui_proto::v1::scheduler::OfferConstraints;
 use tepui_proto::v1::scheduler::attribute_constraint::selector::{PseudoattributeType, Selector as Wire};
-use tepui_proto::v1::scheduler::attribute_constraint::{self, predicate::Predicate as Told};
-use tepui_proto::v1::scheduler::{AttributeConstraint, offer_constraints::RoleConstraints as Asked};
+use tepui_proto::v1::scheduler::attribute_constraint::{self, predicate::Predicate as WirePredicate};
+use tepui_proto::v1::scheduler::{
+    AttributeConstraint, offer_constraints::RoleConstraints as WireRoleConstraints,
+};
 use tepui_proto::v1::{AgentInfo, Attribute, DomainInfo, value};
 
 use crate::ids::{self, AgentId};
@@ -30,21 +32,21 @@ const MAX_CONSTRAINTS: usize = 1_000;
 const MAX_TEXT_BYTES: usize = 4_096;
 /// Maximum length of a regular expression, in bytes, and maximum size of its program, in instructions.
 const MAX_REGEX_BYTES: usize = 1_024;
-const MAX_PROGRAM: usize = 100;
+const MAX_PROGRAM_SIZE: usize = 100;
 /// Memory limit of one compiled expression, in bytes. Unicode classes need more than their instruction count suggests.
 const MAX_COMPILED_BYTES: usize = 1 << 20;
 const MAX_NESTING: u32 = 32;
 
 /// The agent properties that constraints can select.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Place<'a> {
+pub(crate) struct AgentProperties<'a> {
     pub(crate) hostname: &'a str,
     pub(crate) domain: Option<&'a DomainInfo>,
     pub(crate) attributes: &'a [Attribute],
 }
 
 /// The constraints of one framework, by role.
-pub(crate) type Compiled = BTreeMap<Arc<str>, Arc<RoleConstraints>>;
+pub(crate) type CompiledConstraints = BTreeMap<Arc<str>, Arc<RoleConstraints>>;
 
 /// The constraints of one role. An agent matches if it satisfies every constraint of at least one group.
 #[derive(Clone, Debug)]
@@ -90,49 +92,49 @@ impl fmt::Debug for Predicate {
 }
 
 /// The value that a selector found on an agent.
-enum Found<'a> {
-    Nothing,
+enum SelectedValue<'a> {
+    Missing,
     Text(&'a str),
     /// An attribute whose type is not text.
-    Other,
+    NonText,
 }
 
 /// Validates and compiles the constraints.
 ///
 /// # Errors
 /// Returns a message fragment that identifies the first invalid constraint and the reason.
-pub(crate) fn compile(constraints: &OfferConstraints) -> Result<Compiled, String> {
+pub(crate) fn compile(constraints: &OfferConstraints) -> Result<CompiledConstraints, String> {
     let mut count = 0;
-    let mut compiled = Compiled::new();
-    for (role, asked) in &constraints.role_constraints {
-        count += asked.groups.iter().map(|group| group.attribute_constraints.len()).sum::<usize>();
+    let mut compiled = CompiledConstraints::new();
+    for (role, wire) in &constraints.role_constraints {
+        count += wire.groups.iter().map(|group| group.attribute_constraints.len()).sum::<usize>();
         if count > MAX_CONSTRAINTS {
             return Err(format!("'offer_constraints' has more than {MAX_CONSTRAINTS} constraints"));
         }
-        let of_role = role_constraints(asked)
-            .map_err(|error| format!("'offer_constraints' of role '{role}' {error}"))?;
-        compiled.insert(Arc::from(role.as_str()), Arc::new(of_role));
+        let for_role =
+            compile_role(wire).map_err(|error| format!("'offer_constraints' of role '{role}' {error}"))?;
+        compiled.insert(Arc::from(role.as_str()), Arc::new(for_role));
     }
     Ok(compiled)
 }
 
-fn role_constraints(asked: &Asked) -> Result<RoleConstraints, String> {
-    if asked.groups.is_empty() {
+fn compile_role(wire: &WireRoleConstraints) -> Result<RoleConstraints, String> {
+    if wire.groups.is_empty() {
         return Err("has no groups".to_owned());
     }
     let mut groups = Vec::new();
-    for group in &asked.groups {
+    for group in &wire.groups {
         if group.attribute_constraints.is_empty() {
             return Err("has an empty group".to_owned());
         }
-        groups.push(group.attribute_constraints.iter().map(constraint).collect::<Result<_, _>>()?);
+        groups.push(group.attribute_constraints.iter().map(compile_constraint).collect::<Result<_, _>>()?);
     }
     Ok(RoleConstraints { groups })
 }
 
-fn constraint(asked: &AttributeConstraint) -> Result<Constraint, String> {
-    let selector = match asked.selector.as_ref().and_then(|selector| selector.selector.as_ref()) {
-        Some(Wire::AttributeName(name)) => Selector::Attribute(bounded("attribute_name", name)?),
+fn compile_constraint(wire: &AttributeConstraint) -> Result<Constraint, String> {
+    let selector = match wire.selector.as_ref().and_then(|selector| selector.selector.as_ref()) {
+        Some(Wire::AttributeName(name)) => Selector::Attribute(validate_length("attribute_name", name)?),
         Some(Wire::PseudoattributeType(kind)) => match PseudoattributeType::try_from(*kind) {
             Ok(PseudoattributeType::Hostname) => Selector::Hostname,
             Ok(PseudoattributeType::Region) => Selector::Region,
@@ -146,32 +148,32 @@ fn constraint(asked: &AttributeConstraint) -> Result<Constraint, String> {
             return Err(text.to_owned());
         }
     };
-    let predicate = asked.predicate.as_ref().and_then(|predicate| predicate.predicate.as_ref());
+    let predicate = wire.predicate.as_ref().and_then(|predicate| predicate.predicate.as_ref());
     let predicate = predicate.ok_or("has a constraint without a known predicate")?;
-    Ok(Constraint { selector, predicate: compiled(predicate)? })
+    Ok(Constraint { selector, predicate: compile_predicate(predicate)? })
 }
 
-fn compiled(told: &Told) -> Result<Predicate, String> {
+fn compile_predicate(wire: &WirePredicate) -> Result<Predicate, String> {
     use attribute_constraint::predicate::{TextEquals, TextMatches, TextNotEquals, TextNotMatches};
-    Ok(match told {
-        Told::Exists(_) => Predicate::Exists,
-        Told::NotExists(_) => Predicate::NotExists,
-        Told::TextEquals(TextEquals { value }) => {
-            Predicate::Equals(bounded("text_equals", value.as_deref().unwrap_or_default())?)
+    Ok(match wire {
+        WirePredicate::Exists(_) => Predicate::Exists,
+        WirePredicate::NotExists(_) => Predicate::NotExists,
+        WirePredicate::TextEquals(TextEquals { value }) => {
+            Predicate::Equals(validate_length("text_equals", value.as_deref().unwrap_or_default())?)
         }
-        Told::TextNotEquals(TextNotEquals { value }) => {
-            Predicate::NotEquals(bounded("text_not_equals", value.as_deref().unwrap_or_default())?)
+        WirePredicate::TextNotEquals(TextNotEquals { value }) => {
+            Predicate::NotEquals(validate_length("text_not_equals", value.as_deref().unwrap_or_default())?)
         }
-        Told::TextMatches(TextMatches { regex }) => {
-            Predicate::Matches(expression(regex.as_deref().unwrap_or_default())?)
+        WirePredicate::TextMatches(TextMatches { regex }) => {
+            Predicate::Matches(compile_regex(regex.as_deref().unwrap_or_default())?)
         }
-        Told::TextNotMatches(TextNotMatches { regex }) => {
-            Predicate::NotMatches(expression(regex.as_deref().unwrap_or_default())?)
+        WirePredicate::TextNotMatches(TextNotMatches { regex }) => {
+            Predicate::NotMatches(compile_regex(regex.as_deref().unwrap_or_default())?)
         }
     })
 }
 
-fn bounded(field: &str, text: &str) -> Result<String, String> {
+fn validate_length(field: &str, text: &str) -> Result<String, String> {
     if text.len() > MAX_TEXT_BYTES {
         return Err(format!("has a '{field}' of {} bytes, more than {MAX_TEXT_BYTES}", text.len()));
     }
@@ -179,31 +181,31 @@ fn bounded(field: &str, text: &str) -> Result<String, String> {
 }
 
 /// Compiles a regular expression that must match the whole value.
-fn expression(pattern: &str) -> Result<Regex, String> {
-    let too_complex = |why: String| format!("has a regular expression that is too complex: {why}");
+fn compile_regex(pattern: &str) -> Result<Regex, String> {
+    let too_complex = |reason: String| format!("has a regular expression that is too complex: {reason}");
     if pattern.len() > MAX_REGEX_BYTES {
         return Err(too_complex(format!("{} bytes, more than {MAX_REGEX_BYTES}", pattern.len())));
     }
     let parse = |unicode: bool| {
         let mut parser = ParserBuilder::new();
         let mut parser = parser.unicode(unicode).utf8(unicode).nest_limit(MAX_NESTING).build();
-        parser.parse(pattern).map_err(|error| refused(pattern, &error))
+        parser.parse(pattern).map_err(|error| format_regex_error(pattern, &error))
     };
     // The limit applies to the byte-oriented program. A pattern that requires Unicode is measured in Unicode mode.
     let tree = parse(false).or_else(|_| parse(true))?;
     let steps = program_size(&tree);
-    if steps > MAX_PROGRAM {
-        let why = format!("'{pattern}' has {steps} steps, more than {MAX_PROGRAM}");
-        return Err(too_complex(why));
+    if steps > MAX_PROGRAM_SIZE {
+        let reason = format!("'{pattern}' has {steps} steps, more than {MAX_PROGRAM_SIZE}");
+        return Err(too_complex(reason));
     }
     RegexBuilder::new(&format!(r"\A(?:{pattern})\z"))
         .size_limit(MAX_COMPILED_BYTES)
         .nest_limit(MAX_NESTING + 1)
         .build()
-        .map_err(|error| refused(pattern, &error))
+        .map_err(|error| format_regex_error(pattern, &error))
 }
 
-fn refused(pattern: &str, error: &dyn fmt::Display) -> String {
+fn format_regex_error(pattern: &str, error: &dyn fmt::Display) -> String {
     // The parser's error spans several lines; the last one has the message.
     let text = error.to_string();
     let last = text.lines().last().unwrap_or_default().trim().to_owned();
@@ -231,7 +233,7 @@ fn program_size(tree: &Hir) -> usize {
 
 /// Returns, for each of `roles`, the agents that a framework's constraints exclude. A role without constraints excludes
 /// none.
-pub fn excluded<'a>(
+pub fn excluded_agents<'a>(
     constraints: Option<&OfferConstraints>,
     roles: &[String],
     agents: impl Iterator<Item = &'a AgentInfo> + Clone,
@@ -239,66 +241,68 @@ pub fn excluded<'a>(
     // The constraints were validated when the framework sent them.
     let compiled = constraints.and_then(|constraints| compile(constraints).ok()).unwrap_or_default();
     let excluded = |role: &String| {
-        let Some(of_role) = compiled.get(role.as_str()) else { return (role.clone(), Vec::new()) };
-        let shut_out = agents.clone().filter(|info| {
+        let Some(for_role) = compiled.get(role.as_str()) else { return (role.clone(), Vec::new()) };
+        let rejected = agents.clone().filter(|info| {
             let (hostname, domain) = (info.hostname(), info.domain.as_ref());
-            !of_role.admit(&Place { hostname, domain, attributes: &info.attributes })
+            !for_role.allows(&AgentProperties { hostname, domain, attributes: &info.attributes })
         });
-        (role.clone(), shut_out.map(|info| ids::of(info.id.as_ref())).collect())
+        (role.clone(), rejected.map(|info| ids::from_wire(info.id.as_ref())).collect())
     };
     roles.iter().map(excluded).collect()
 }
 
 impl RoleConstraints {
     /// Returns whether the agent satisfies the constraints.
-    pub(crate) fn admit(&self, place: &Place<'_>) -> bool {
-        self.groups.iter().any(|group| group.iter().all(|constraint| constraint.holds(place)))
+    pub(crate) fn allows(&self, agent: &AgentProperties<'_>) -> bool {
+        self.groups.iter().any(|group| group.iter().all(|constraint| constraint.matches(agent)))
     }
 }
 
 impl Constraint {
-    fn holds(&self, place: &Place<'_>) -> bool {
-        let fault = place.domain.and_then(|domain| domain.fault_domain.as_ref());
-        let found = match &self.selector {
-            Selector::Hostname => Found::Text(place.hostname),
-            Selector::Region => Found::of(
+    fn matches(&self, agent: &AgentProperties<'_>) -> bool {
+        let fault = agent.domain.and_then(|domain| domain.fault_domain.as_ref());
+        let selected = match &self.selector {
+            Selector::Hostname => SelectedValue::Text(agent.hostname),
+            Selector::Region => SelectedValue::from_text(
                 fault.map(|fault| fault.region.as_ref().map(|region| region.name()).unwrap_or_default()),
             ),
-            Selector::Zone => {
-                Found::of(fault.map(|fault| fault.zone.as_ref().map(|zone| zone.name()).unwrap_or_default()))
-            }
+            Selector::Zone => SelectedValue::from_text(
+                fault.map(|fault| fault.zone.as_ref().map(|zone| zone.name()).unwrap_or_default()),
+            ),
             // The first attribute with this name is used.
-            Selector::Attribute(name) => match place.attributes.iter().find(|one| one.name() == name) {
-                None => Found::Nothing,
-                Some(one) if one.r#type() == value::Type::Text => {
-                    Found::Text(one.text.as_ref().map(|text| text.value()).unwrap_or_default())
+            Selector::Attribute(name) => {
+                match agent.attributes.iter().find(|attribute| attribute.name() == name) {
+                    None => SelectedValue::Missing,
+                    Some(attribute) if attribute.r#type() == value::Type::Text => SelectedValue::Text(
+                        attribute.text.as_ref().map(|text| text.value()).unwrap_or_default(),
+                    ),
+                    Some(_) => SelectedValue::NonText,
                 }
-                Some(_) => Found::Other,
-            },
+            }
         };
-        self.predicate.holds(&found)
+        self.predicate.matches(&selected)
     }
 }
 
-impl<'a> Found<'a> {
-    fn of(text: Option<&'a str>) -> Self {
-        text.map_or(Self::Nothing, Self::Text)
+impl<'a> SelectedValue<'a> {
+    fn from_text(text: Option<&'a str>) -> Self {
+        text.map_or(Self::Missing, Self::Text)
     }
 }
 
 impl Predicate {
-    fn holds(&self, found: &Found<'_>) -> bool {
-        match (self, found) {
-            (Self::Exists, found) => !matches!(found, Found::Nothing),
-            (Self::NotExists, found) => matches!(found, Found::Nothing),
+    fn matches(&self, selected: &SelectedValue<'_>) -> bool {
+        match (self, selected) {
+            (Self::Exists, selected) => !matches!(selected, SelectedValue::Missing),
+            (Self::NotExists, selected) => matches!(selected, SelectedValue::Missing),
             // A non-text attribute satisfies every text predicate.
-            (_, Found::Other) => true,
-            (Self::Equals(_) | Self::Matches(_), Found::Nothing) => false,
-            (Self::NotEquals(_) | Self::NotMatches(_), Found::Nothing) => true,
-            (Self::Equals(wanted), Found::Text(text)) => wanted == text,
-            (Self::NotEquals(wanted), Found::Text(text)) => wanted != text,
-            (Self::Matches(regex), Found::Text(text)) => regex.is_match(text),
-            (Self::NotMatches(regex), Found::Text(text)) => !regex.is_match(text),
+            (_, SelectedValue::NonText) => true,
+            (Self::Equals(_) | Self::Matches(_), SelectedValue::Missing) => false,
+            (Self::NotEquals(_) | Self::NotMatches(_), SelectedValue::Missing) => true,
+            (Self::Equals(expected), SelectedValue::Text(text)) => expected == text,
+            (Self::NotEquals(expected), SelectedValue::Text(text)) => expected != text,
+            (Self::Matches(regex), SelectedValue::Text(text)) => regex.is_match(text),
+            (Self::NotMatches(regex), SelectedValue::Text(text)) => !regex.is_match(text),
         }
     }
 }

@@ -24,39 +24,39 @@ pub(crate) struct Step<'a> {
     pub(crate) stage: Stage,
     pub(crate) agent_id: &'a AgentId,
     /// Seed for the random sorters in this step.
-    pub(crate) lot: u64,
+    pub(crate) sorter_seed: u64,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Cycle {
+pub(crate) struct AllocationCycle {
     seed: u64,
     /// Base seed of the random sorters, and the number of cycles started.
-    lots: u64,
-    begun: u64,
+    sorter_seed: u64,
+    cycles_started: u64,
     dirty: BTreeSet<AgentId>,
     /// Every agent with free resources is dirty. Kept as a flag because every subscription and `REVIVE` sets it.
-    all: bool,
+    all_dirty: bool,
     /// The agents of this cycle. Each stage visits all of them in its own order, so that the agents visited first for
     /// guarantees are not also first in the second stage.
     order: Vec<AgentId>,
     /// Number of leading steps in `order` that belong to the guarantee stage.
-    for_guarantees: usize,
+    guarantee_steps: usize,
     /// Number of completed steps.
-    done: usize,
+    completed: usize,
 }
 
-impl Cycle {
-    pub(crate) fn new(seed: u64) -> Cycle {
-        let lots = lots::mix(!seed);
-        Cycle {
+impl AllocationCycle {
+    pub(crate) fn new(seed: u64) -> AllocationCycle {
+        let sorter_seed = lots::mix(!seed);
+        AllocationCycle {
             seed,
-            lots,
-            begun: 0,
+            sorter_seed,
+            cycles_started: 0,
             dirty: BTreeSet::new(),
-            all: false,
+            all_dirty: false,
             order: Vec::new(),
-            for_guarantees: 0,
-            done: 0,
+            guarantee_steps: 0,
+            completed: 0,
         }
     }
 
@@ -65,85 +65,85 @@ impl Cycle {
     }
 
     pub(crate) fn mark_all(&mut self) {
-        self.all = true;
+        self.all_dirty = true;
     }
 
-    pub(crate) fn forget(&mut self, agent_id: &str) {
+    pub(crate) fn unmark(&mut self, agent_id: &str) {
         self.dirty.remove(agent_id);
     }
 
     pub(crate) fn has_work(&self) -> bool {
-        self.all || !self.dirty.is_empty() || self.left() > 0
+        self.all_dirty || !self.dirty.is_empty() || self.remaining() > 0
     }
 
-    /// Returns the number of remaining steps plus the agents marked dirty since the cycle began. `everybody` is the
+    /// Returns the number of remaining steps plus the agents marked dirty since the cycle began. `agent_count` is the
     /// total number of agents.
-    pub(crate) fn waiting(&self, everybody: usize) -> usize {
-        self.left() + if self.all { everybody } else { self.dirty.len() }
+    pub(crate) fn pending_count(&self, agent_count: usize) -> usize {
+        self.remaining() + if self.all_dirty { agent_count } else { self.dirty.len() }
     }
 
     /// Returns whether the previous cycle is complete.
-    pub(crate) fn is_new(&self) -> bool {
-        self.left() == 0
+    pub(crate) fn is_complete(&self) -> bool {
+        self.remaining() == 0
     }
 
-    /// Starts a new cycle if the previous one is complete. If all agents are marked dirty, calls `everybody` with the
+    /// Starts a new cycle if the previous one is complete. If all agents are marked dirty, calls `all_agents` with the
     /// individually marked agents; it must return those and all agents with free resources, sorted.
     pub(crate) fn begin(
         &mut self,
         guarantees: bool,
-        everybody: impl FnOnce(&BTreeSet<AgentId>) -> Vec<AgentId>,
+        all_agents: impl FnOnce(&BTreeSet<AgentId>) -> Vec<AgentId>,
     ) {
-        if self.left() > 0 {
+        if self.remaining() > 0 {
             return;
         }
         let dirty = std::mem::take(&mut self.dirty);
-        let all = std::mem::take(&mut self.all);
-        let mut order = if all { everybody(&dirty) } else { dirty.into_iter().collect() };
-        self.for_guarantees = 0;
+        let all = std::mem::take(&mut self.all_dirty);
+        let mut order = if all { all_agents(&dirty) } else { dirty.into_iter().collect() };
+        self.guarantee_steps = 0;
         if guarantees {
-            self.for_guarantees = order.len();
+            self.guarantee_steps = order.len();
             order.extend_from_within(..);
-            let (first, _) = order.split_at_mut(self.for_guarantees);
+            let (first, _) = order.split_at_mut(self.guarantee_steps);
             self.shuffle(first);
         }
-        self.shuffle(&mut order[self.for_guarantees..]);
+        self.shuffle(&mut order[self.guarantee_steps..]);
         self.order = order;
-        self.done = 0;
-        self.begun += 1;
+        self.completed = 0;
+        self.cycles_started += 1;
     }
 
     /// Returns the remaining steps of this cycle.
     pub(crate) fn steps(&self) -> impl Iterator<Item = Step<'_>> {
-        let cycle = lots::mix(self.lots ^ self.begun);
-        self.order.iter().enumerate().skip(self.done).map(move |(nth, agent_id)| {
-            let stage = if nth < self.for_guarantees { Stage::Guarantees } else { Stage::All };
-            Step { stage, agent_id, lot: cycle ^ nth as u64 }
+        let cycle = lots::mix(self.sorter_seed ^ self.cycles_started);
+        self.order.iter().enumerate().skip(self.completed).map(move |(nth, agent_id)| {
+            let stage = if nth < self.guarantee_steps { Stage::Guarantees } else { Stage::All };
+            Step { stage, agent_id, sorter_seed: cycle ^ nth as u64 }
         })
     }
 
-    fn left(&self) -> usize {
-        self.order.len() - self.done
+    fn remaining(&self) -> usize {
+        self.order.len() - self.completed
     }
 
     /// Marks `count` more steps as completed.
-    pub(crate) fn done(&mut self, count: usize) {
-        self.done += count.min(self.left());
+    pub(crate) fn completed(&mut self, count: usize) {
+        self.completed += count.min(self.remaining());
     }
 
     /// Fisher-Yates shuffle: uniform, and deterministic for a given seed.
     fn shuffle(&mut self, agents: &mut [AgentId]) {
         for last in (1..agents.len()).rev() {
-            let other = self.draw() % (last as u64 + 1);
+            let other = self.next_random() % (last as u64 + 1);
             agents.swap(last, other as usize);
         }
     }
 
     /// Returns the next splitmix64 value. The generator is small and well mixed, and need not be unpredictable.
-    fn draw(&mut self) -> u64 {
-        let drawn = lots::mix(self.seed);
+    fn next_random(&mut self) -> u64 {
+        let value = lots::mix(self.seed);
         self.seed = self.seed.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        drawn
+        value
     }
 }
 
@@ -152,16 +152,21 @@ mod tests {
     use super::*;
 
     /// Takes the next steps.
-    fn next(cycle: &mut Cycle, count: usize, guarantees: bool, all: Vec<AgentId>) -> Vec<(Stage, AgentId)> {
+    fn next(
+        cycle: &mut AllocationCycle,
+        count: usize,
+        guarantees: bool,
+        all: Vec<AgentId>,
+    ) -> Vec<(Stage, AgentId)> {
         cycle.begin(guarantees, |_| all);
         let steps: Vec<_> =
             cycle.steps().take(count).map(|step| (step.stage, step.agent_id.clone())).collect();
-        cycle.done(steps.len());
+        cycle.completed(steps.len());
         steps
     }
 
     fn order(seed: u64, budget: usize, guarantees: bool) -> Vec<(Stage, String)> {
-        let mut cycle = Cycle::new(seed);
+        let mut cycle = AllocationCycle::new(seed);
         for agent in 0..20 {
             cycle.mark(&AgentId::from(format!("a{agent}")));
         }
@@ -179,7 +184,7 @@ mod tests {
         assert_eq!(order(1, 100, false), order(1, 3, false));
         assert_ne!(order(1, 100, false), order(2, 100, false));
         let mut sorted = order(1, 100, false);
-        sorted.sort_by(|one, other| one.1.cmp(&other.1));
+        sorted.sort_by(|left, right| left.1.cmp(&right.1));
         sorted.dedup();
         assert_eq!(sorted.len(), 20);
     }
@@ -201,7 +206,7 @@ mod tests {
 
     #[test]
     fn marking_all_agents_twice_plans_each_once() {
-        let mut cycle = Cycle::new(1);
+        let mut cycle = AllocationCycle::new(1);
         cycle.mark(&AgentId::from("a"));
         cycle.mark_all();
         cycle.mark_all();
@@ -213,7 +218,7 @@ mod tests {
 
     #[test]
     fn an_agent_marked_during_a_cycle_waits_for_the_next_one() {
-        let mut cycle = Cycle::new(1);
+        let mut cycle = AllocationCycle::new(1);
         cycle.mark(&AgentId::from("a"));
         cycle.mark(&AgentId::from("b"));
         let first = next(&mut cycle, 1, false, vec![]);

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::planner::{Scratch, Supply};
+use super::planner::{AgentSupply, Planner};
 use super::quantities::Quantities;
 use super::settings::Amounts;
 use super::state::Allocator;
@@ -17,7 +17,7 @@ const MAX_EXAMPLES: usize = 5;
 
 /// The reason why an agent is not offered to a framework.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reason {
+pub enum NoOfferReason {
     /// Nothing prevents an offer; the framework is waiting for its turn.
     Waiting,
     /// The framework is not known.
@@ -56,7 +56,7 @@ pub enum Reason {
     Refused,
 }
 
-impl Reason {
+impl NoOfferReason {
     /// Returns the machine-readable name.
     pub fn name(self) -> &'static str {
         match self {
@@ -82,7 +82,7 @@ impl Reason {
     }
 
     /// Returns the human-readable description.
-    pub fn text(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         match self {
             Self::Waiting => "can be offered; the framework is waiting for its turn",
             Self::UnknownFramework => "the framework is not known",
@@ -112,7 +112,7 @@ impl Reason {
 
 /// The agents to which one reason applies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Group {
+pub struct AgentGroup {
     pub agents: usize,
     /// The first few of them.
     pub examples: Vec<AgentId>,
@@ -124,13 +124,13 @@ pub struct Group {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Explanation {
     /// Reasons that apply to all agents. If there are any, `agents` is empty.
-    pub framework: Vec<Reason>,
-    pub agents: BTreeMap<Reason, Group>,
+    pub framework: Vec<NoOfferReason>,
+    pub agents: BTreeMap<NoOfferReason, AgentGroup>,
 }
 
 /// Allocation statistics of a framework in one role.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct RoleView {
+pub struct RoleStats {
     pub weight: f64,
     /// The role's dominant share of the cluster.
     pub share: f64,
@@ -153,41 +153,41 @@ impl Allocator {
         framework: &FrameworkId,
         role: &str,
         now_ms: u64,
-        inactive: impl Fn(&AgentId) -> Reason,
+        inactive: impl Fn(&AgentId) -> NoOfferReason,
     ) -> Explanation {
         let mut explanation = Explanation::default();
-        let Some(known) = self.frameworks.get(framework) else {
-            explanation.framework.push(Reason::UnknownFramework);
+        let Some(state) = self.frameworks.get(framework) else {
+            explanation.framework.push(NoOfferReason::UnknownFramework);
             return explanation;
         };
         let conditions = [
-            (known.roles.contains(role), Reason::NotSubscribed),
-            (known.active, Reason::NotConnected),
-            (!known.suppressed.contains(role), Reason::Suppressed),
+            (state.roles.contains(role), NoOfferReason::NotSubscribed),
+            (state.active, NoOfferReason::NotConnected),
+            (!state.suppressed.contains(role), NoOfferReason::Suppressed),
         ];
         explanation.framework.extend(conditions.iter().filter(|(met, _)| !met).map(|(_, reason)| *reason));
-        let scratch = Scratch::new(self, now_ms);
-        let Some(place) = self.ledger.find(framework.as_str(), role) else { return explanation };
-        let node = scratch.ledger.node(place.node);
-        let Some(client) = node.client(place.slot) else { return explanation };
+        let scratch = Planner::new(self, now_ms);
+        let Some(position) = self.ledger.find(framework.as_str(), role) else { return explanation };
+        let node = scratch.ledger.node(position.node);
+        let Some(client) = node.client(position.slot) else { return explanation };
         if !explanation.framework.is_empty() {
             return explanation;
         }
-        let allowance = scratch.allowance(place.node);
+        let allowance = scratch.allowance(position.node);
         for agent in self.agents.values() {
-            let supply = Supply::new(self, agent);
+            let supply = AgentSupply::new(self, agent);
             let reason = if !agent.active {
                 inactive(&agent.id)
             } else if !agent.listed {
-                Reason::NotListed
+                NoOfferReason::NotListed
             } else {
-                let answer = scratch.offerable(&supply, node, client, allowance.as_ref());
-                answer.err().unwrap_or(Reason::Waiting)
+                let result = scratch.offerable(&supply, node, client, allowance.as_ref());
+                result.err().unwrap_or(NoOfferReason::Waiting)
             };
             let group = explanation.agents.entry(reason).or_default();
             group.agents += 1;
-            if reason == Reason::Refused {
-                group.until_ms = group.until_ms.max(supply.refused_until(&client.traits.key, now_ms));
+            if reason == NoOfferReason::Refused {
+                group.until_ms = group.until_ms.max(supply.declined_until(&client.properties.key, now_ms));
             }
             if group.examples.len() < MAX_EXAMPLES {
                 group.examples.push(agent.id.clone());
@@ -197,22 +197,22 @@ impl Allocator {
     }
 
     /// Returns the allocation statistics of a framework in a role.
-    pub fn role_view(&self, framework: &FrameworkId, role: &str, now_ms: u64) -> RoleView {
+    pub fn role_stats(&self, framework: &FrameworkId, role: &str, now_ms: u64) -> RoleStats {
         let mut largest = Quantities::default();
-        for agent in self.agents.values().filter(|agent| agent.offerable()) {
+        for agent in self.agents.values().filter(|agent| agent.is_offerable()) {
             largest = largest.at_least(&supply::known_quantities(&agent.free, &self.kinds));
         }
         let (filters, filters_end_ms) = self.filters.summary(framework.as_str(), role, now_ms);
-        let place = self.ledger.find(framework.as_str(), role);
-        let client = place.and_then(|place| self.ledger.node(place.node).client(place.slot));
-        let minimum = client.map_or(&self.minimum, |client| &client.traits.minimum);
-        let (weight, share) = self.ledger.standing(role);
-        RoleView {
+        let position = self.ledger.find(framework.as_str(), role);
+        let client = position.and_then(|position| self.ledger.node(position.node).client(position.slot));
+        let minimum = client.map_or(&self.minimum, |client| &client.properties.minimum);
+        let (weight, share) = self.ledger.weight_and_share(role);
+        RoleStats {
             weight,
             share,
             consumed: self.consumed(role.split('/').next().unwrap_or(role)),
             minimum: minimum.to_string(),
-            largest: self.named(&largest),
+            largest: self.to_named_amounts(&largest),
             filters,
             filters_end_ms,
         }

@@ -6,20 +6,20 @@ use imbl::OrdMap;
 
 /// Number of active decline filters by role; roles without any are absent. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Active(OrdMap<Arc<str>, u64>);
+pub(crate) struct FilterCounts(OrdMap<Arc<str>, u64>);
 
-impl Active {
+impl FilterCounts {
     /// Records that the number of filters of one framework on one agent in `role` changed from `before` to `after`.
-    pub(crate) fn changed(&mut self, role: &Arc<str>, before: usize, after: usize) {
+    pub(crate) fn update(&mut self, role: &Arc<str>, before: usize, after: usize) {
         if before == after {
             return;
         }
-        let known = self.0.get(role).copied().unwrap_or_default();
-        let now = known.saturating_add(after as u64).saturating_sub(before as u64);
-        if now == 0 {
+        let current = self.0.get(role).copied().unwrap_or_default();
+        let count = current.saturating_add(after as u64).saturating_sub(before as u64);
+        if count == 0 {
             self.0.remove(role);
         } else {
-            self.0.insert(role.clone(), now);
+            self.0.insert(role.clone(), count);
         }
     }
 

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use tepui_proto::resources::Resources;
 
-use super::filter_counts::Active;
+use super::filter_counts::FilterCounts;
 use crate::ids::{AgentId, FrameworkId};
 
 /// Filter duration when `refuse_seconds` is unset or invalid, in milliseconds.
@@ -30,23 +30,23 @@ const MAX_PER_AGENT_AND_CLIENT: usize = 8;
 pub(crate) type ClientKey = (FrameworkId, Arc<str>);
 
 #[derive(Clone, Debug)]
-struct Filter {
-    refused: Resources,
+struct DeclineFilter {
+    declined: Resources,
     until_ms: u64,
 }
 
 /// All active decline filters.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Filters {
+pub(crate) struct DeclineFilters {
     by_agent: BTreeMap<AgentId, AgentFilters>,
     deadlines: BTreeSet<(u64, AgentId)>,
-    active: Active,
+    active: FilterCounts,
 }
 
 /// The filters of one agent, grouped so that the planner needs one lookup per agent.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AgentFilters {
-    by_client: BTreeMap<ClientKey, Vec<Filter>>,
+    by_client: BTreeMap<ClientKey, Vec<DeclineFilter>>,
 }
 
 /// Converts a call's `refuse_seconds` to milliseconds; zero means "no filter".
@@ -65,25 +65,25 @@ pub fn refuse_ms(refuse_seconds: Option<f64>, minimum_ms: u64) -> u64 {
     ms.max(minimum_ms)
 }
 
-impl Filters {
-    /// Hides subsets of `refused` on this agent until `until_ms`.
-    pub(crate) fn add(&mut self, client: ClientKey, agent_id: &AgentId, refused: Resources, until_ms: u64) {
+impl DeclineFilters {
+    /// Hides subsets of `declined` on this agent until `until_ms`.
+    pub(crate) fn add(&mut self, client: ClientKey, agent_id: &AgentId, declined: Resources, until_ms: u64) {
         let agent = self.by_agent.entry(agent_id.clone()).or_default();
         let role = client.1.clone();
         let filters = agent.by_client.entry(client).or_default();
         let before = filters.len();
         // Drop filters that the new one covers and outlasts.
-        filters.retain(|old| !(old.until_ms <= until_ms && refused.contains(&old.refused)));
+        filters.retain(|old| !(old.until_ms <= until_ms && declined.contains(&old.declined)));
         if filters.len() == MAX_PER_AGENT_AND_CLIENT {
             filters.sort_by_key(|old| old.until_ms);
             filters.remove(0);
         }
-        filters.push(Filter { refused, until_ms });
-        self.active.changed(&role, before, filters.len());
+        filters.push(DeclineFilter { declined, until_ms });
+        self.active.update(&role, before, filters.len());
         self.deadlines.insert((until_ms, agent_id.clone()));
     }
 
-    pub(crate) fn of_agent(&self, agent_id: &str) -> Option<&AgentFilters> {
+    pub(crate) fn for_agent(&self, agent_id: &str) -> Option<&AgentFilters> {
         self.by_agent.get(agent_id)
     }
 
@@ -115,7 +115,7 @@ impl Filters {
         if let Some(mut agent) = self.by_agent.remove(agent_id) {
             agent.retain(&mut self.active, |_| false);
         }
-        self.deadlines.retain(|(_, known)| known.as_str() != agent_id);
+        self.deadlines.retain(|(_, id)| id.as_str() != agent_id);
     }
 
     /// Removes a framework's filters in one role, or in all roles.
@@ -125,7 +125,7 @@ impl Filters {
             agent.by_client.retain(|(framework, in_role), filters| {
                 let keep = framework.as_str() != framework_id || role.is_some_and(|role| &**in_role != role);
                 if !keep {
-                    active.changed(in_role, filters.len(), 0);
+                    active.update(in_role, filters.len(), 0);
                 }
                 keep
             });
@@ -136,15 +136,15 @@ impl Filters {
     }
 
     /// Returns the number of filters per role, including expired ones that have not been removed yet.
-    pub(crate) fn active(&self) -> &Active {
+    pub(crate) fn active(&self) -> &FilterCounts {
         &self.active
     }
 
     /// Panics if the counts do not match the filters. For tests.
     pub(crate) fn check_invariants(&self) {
-        let mut counted = Active::default();
+        let mut counted = FilterCounts::default();
         for ((_, role), filters) in self.by_agent.values().flat_map(|agent| &agent.by_client) {
-            counted.changed(role, 0, filters.len());
+            counted.update(role, 0, filters.len());
         }
         assert_eq!(counted, self.active, "decline filters by role");
     }
@@ -152,34 +152,34 @@ impl Filters {
     /// Returns the number of active filters of a framework in a role, and when the last one expires.
     pub(crate) fn summary(&self, framework_id: &str, role: &str, now_ms: u64) -> (usize, Option<u64>) {
         let key = (FrameworkId::from(framework_id), Arc::from(role));
-        let mine = self.by_agent.values().filter_map(|agent| agent.by_client.get(&key)).flatten();
-        let live = mine.map(|filter| filter.until_ms).filter(|until_ms| *until_ms > now_ms);
+        let filters = self.by_agent.values().filter_map(|agent| agent.by_client.get(&key)).flatten();
+        let live = filters.map(|filter| filter.until_ms).filter(|until_ms| *until_ms > now_ms);
         live.fold((0, None), |(count, last), until_ms| (count + 1, last.max(Some(until_ms))))
     }
 }
 
 impl AgentFilters {
     /// If a filter hides `offered` from this framework in this role, returns when it stops doing so.
-    pub(crate) fn hides(&self, client: &ClientKey, offered: &Resources, now_ms: u64) -> Option<u64> {
+    pub(crate) fn hidden_until(&self, client: &ClientKey, offered: &Resources, now_ms: u64) -> Option<u64> {
         let filters = self.by_client.get(client)?;
         filters
             .iter()
-            .filter(|filter| filter.until_ms > now_ms && filter.refused.contains(offered))
+            .filter(|filter| filter.until_ms > now_ms && filter.declined.contains(offered))
             .map(|filter| filter.until_ms)
             .max()
     }
 
     /// Returns when the last active filter of this framework in this role expires.
-    pub(crate) fn last_end(&self, client: &ClientKey, now_ms: u64) -> Option<u64> {
+    pub(crate) fn last_expiry(&self, client: &ClientKey, now_ms: u64) -> Option<u64> {
         let ends = self.by_client.get(client)?.iter().map(|filter| filter.until_ms);
         ends.filter(|until_ms| *until_ms > now_ms).max()
     }
 
-    fn retain(&mut self, active: &mut Active, keep: impl Fn(&Filter) -> bool) {
+    fn retain(&mut self, active: &mut FilterCounts, keep: impl Fn(&DeclineFilter) -> bool) {
         self.by_client.retain(|(_, role), filters| {
             let before = filters.len();
             filters.retain(&keep);
-            active.changed(role, before, filters.len());
+            active.update(role, before, filters.len());
             !filters.is_empty()
         });
     }

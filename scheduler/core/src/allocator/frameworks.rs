@@ -8,8 +8,8 @@ use tepui_proto::v1::framework_info::capability::Type as Capability;
 use tepui_proto::v1::scheduler::OfferConstraints;
 use tepui_proto::v1::{self, FrameworkInfo};
 
-use super::constraints::{self, Compiled};
-use super::ledger::{Place, Traits};
+use super::constraints::{self, CompiledConstraints};
+use super::ledger::{ClientPosition, ClientProperties};
 use super::state::Allocator;
 use super::supply::Minimum;
 use crate::ids::{AgentId, FrameworkId};
@@ -28,16 +28,16 @@ pub(super) struct Framework {
     region_aware: bool,
     info: FrameworkInfo,
     /// The offer constraints as received, and compiled by role.
-    asked: Option<OfferConstraints>,
-    constraints: Compiled,
+    raw_constraints: Option<OfferConstraints>,
+    constraints: CompiledConstraints,
 }
 
 impl Framework {
     fn new(info: &FrameworkInfo, suppressed: &[String], active: bool) -> Framework {
-        let can = |capability: Capability| {
-            info.capabilities.iter().any(|one| one.r#type == Some(capability as i32))
+        let has = |capability: Capability| {
+            info.capabilities.iter().any(|entry| entry.r#type == Some(capability as i32))
         };
-        let roles: BTreeSet<Arc<str>> = if can(Capability::MultiRole) {
+        let roles: BTreeSet<Arc<str>> = if has(Capability::MultiRole) {
             info.roles.iter().map(|role| Arc::from(role.as_str())).collect()
         } else {
             BTreeSet::from([Arc::from(info.role())])
@@ -46,19 +46,19 @@ impl Framework {
             active,
             roles,
             suppressed: suppressed.iter().map(|role| Arc::from(role.as_str())).collect(),
-            gpus: can(Capability::GpuResources),
-            revocable: can(Capability::RevocableResources),
-            shared: can(Capability::SharedResources),
-            refined: can(Capability::ReservationRefinement),
-            region_aware: can(Capability::RegionAware),
+            gpus: has(Capability::GpuResources),
+            revocable: has(Capability::RevocableResources),
+            shared: has(Capability::SharedResources),
+            refined: has(Capability::ReservationRefinement),
+            region_aware: has(Capability::RegionAware),
             info: info.clone(),
-            asked: None,
-            constraints: Compiled::new(),
+            raw_constraints: None,
+            constraints: CompiledConstraints::new(),
         }
     }
 
     /// Returns whether the framework is queued for offers in this role.
-    pub(super) fn wants(&self, role: &str) -> bool {
+    pub(super) fn wants_offers(&self, role: &str) -> bool {
         self.active && self.roles.contains(role) && !self.suppressed.contains(role)
     }
 
@@ -66,18 +66,18 @@ impl Framework {
     fn own_minimum(&self, role: &str) -> Option<Minimum> {
         let filter = self.info.offer_filters.get(role)?;
         let minimums = filter.min_allocatable_resources.as_ref()?;
-        let amounts = |one: &v1::offer_filters::ResourceQuantities| {
+        let amounts = |minimum: &v1::offer_filters::ResourceQuantities| {
             let amount = |(name, scalar): (&String, &v1::value::Scalar)| {
                 (Arc::from(name.as_str()), Millis::from_f64(scalar.value()).unwrap_or(Millis(i64::MAX)))
             };
-            one.quantities.iter().map(amount).collect()
+            minimum.quantities.iter().map(amount).collect()
         };
         Some(Minimum::AnyOf(minimums.quantities.iter().map(amounts).collect()))
     }
 
-    fn traits(&self, id: &FrameworkId, role: &Arc<str>, minimum: &Minimum) -> Traits {
+    fn traits(&self, id: &FrameworkId, role: &Arc<str>, minimum: &Minimum) -> ClientProperties {
         let own_minimum = self.own_minimum(role);
-        Traits {
+        ClientProperties {
             key: (id.clone(), role.clone()),
             name: Arc::from(id.as_str()),
             gpus: self.gpus,
@@ -104,24 +104,24 @@ impl Allocator {
     ) {
         let mut new = Framework::new(info, suppressed, active);
         if let Some(old) = self.frameworks.get(id) {
-            new.asked.clone_from(&old.asked);
+            new.raw_constraints.clone_from(&old.raw_constraints);
             new.constraints.clone_from(&old.constraints);
         }
         let old = self.frameworks.insert(id.clone(), new.clone());
         if let Some(old) = &old {
             for role in &old.roles {
-                let left = !new.roles.contains(role);
+                let removed = !new.roles.contains(role);
                 let unsuppressed = old.suppressed.contains(role) && !new.suppressed.contains(role);
-                if left || unsuppressed {
+                if removed || unsuppressed {
                     self.filters.remove_framework(id.as_str(), Some(role));
                 }
-                if left {
+                if removed {
                     self.ledger.retire_client(id.as_str(), role);
                 }
             }
         }
         for role in &new.roles {
-            self.ledger.set_client(new.traits(id, role, &self.minimum), new.wants(role));
+            self.ledger.set_client(new.traits(id, role, &self.minimum), new.wants_offers(role));
         }
         if active {
             self.mark_all();
@@ -129,16 +129,17 @@ impl Allocator {
     }
 
     /// Sets the offer constraints of a known framework. Invalid constraints are treated as no constraints.
-    pub fn set_constraints(&mut self, id: &FrameworkId, asked: Option<&OfferConstraints>) {
-        let Some(framework) = self.frameworks.get_mut(id).filter(|known| known.asked.as_ref() != asked)
+    pub fn set_constraints(&mut self, id: &FrameworkId, raw: Option<&OfferConstraints>) {
+        let Some(framework) =
+            self.frameworks.get_mut(id).filter(|current| current.raw_constraints.as_ref() != raw)
         else {
             return;
         };
-        framework.asked = asked.cloned();
-        framework.constraints = asked.and_then(|asked| constraints::compile(asked).ok()).unwrap_or_default();
+        framework.raw_constraints = raw.cloned();
+        framework.constraints = raw.and_then(|raw| constraints::compile(raw).ok()).unwrap_or_default();
         let framework = framework.clone();
         for role in &framework.roles {
-            self.ledger.set_client(framework.traits(id, role, &self.minimum), framework.wants(role));
+            self.ledger.set_client(framework.traits(id, role, &self.minimum), framework.wants_offers(role));
         }
         if framework.active {
             self.mark_all();
@@ -183,17 +184,17 @@ impl Allocator {
 
     /// Adds a decline filter that lasts until `until_ms` (cluster time). The agent may be offered to other frameworks
     /// immediately.
-    pub fn refuse(
+    pub fn add_decline_filter(
         &mut self,
         id: &FrameworkId,
         role: &str,
         agent: &AgentId,
-        refused: &Resources,
+        declined: &Resources,
         until_ms: u64,
     ) {
         if self.frameworks.contains_key(id) && self.agents.contains_key(agent) {
             let client = (id.clone(), Arc::from(role));
-            self.filters.add(client, agent, refused.unallocated(), until_ms);
+            self.filters.add(client, agent, declined.unallocated(), until_ms);
             self.mark(agent);
         }
     }
@@ -201,10 +202,10 @@ impl Allocator {
     /// Removes expired decline filters and marks their agents dirty. Marks all agents dirty if quotas allow more than
     /// before.
     pub fn expire(&mut self, now_ms: u64) {
-        if self.room_grew() && now_ms >= self.room.not_before_ms() {
-            self.ledger.note_eased(false);
-            self.room.planned(self.headroom, self.ledger.required_headroom());
-            self.room.looked(now_ms);
+        if self.has_headroom_grown() && now_ms >= self.headroom_tracker.not_before_ms() {
+            self.ledger.set_consumption_fell(false);
+            self.headroom_tracker.record_plan(self.headroom, self.ledger.required_headroom());
+            self.headroom_tracker.record_full_pass(now_ms);
             self.mark_all();
         }
         for agent in self.filters.expire(now_ms) {
@@ -219,16 +220,16 @@ impl Allocator {
 
     /// Returns the cluster time at which [`Allocator::expire`] next has work to do.
     pub fn next_deadline(&self) -> Option<u64> {
-        let look_again = self.room_grew().then(|| self.room.not_before_ms());
-        look_again.into_iter().chain(self.filters.next_deadline()).min()
+        let replan_at = self.has_headroom_grown().then(|| self.headroom_tracker.not_before_ms());
+        replan_at.into_iter().chain(self.filters.next_deadline()).min()
     }
 
     /// Returns whether quotas now allow some role to take more, including from agents that are not dirty.
-    pub fn room_grew(&self) -> bool {
-        self.ledger.has_eased()
-            || self.room.has_grown()
+    pub fn has_headroom_grown(&self) -> bool {
+        self.ledger.has_consumption_fallen()
+            || self.headroom_tracker.has_grown()
             || self.ledger.has_guarantees()
-                && self.room.grew(&self.headroom, &self.ledger.required_headroom())
+                && self.headroom_tracker.has_grown_to(&self.headroom, &self.ledger.required_headroom())
     }
 
     /// Returns the number of active decline filters of a framework in a role.
@@ -238,11 +239,11 @@ impl Allocator {
 
     /// Returns the ledger position of a framework in a role, creating it if needed. An entry created here has no
     /// subscription: it can hold resources but never gets offers.
-    pub(super) fn place(&mut self, id: &FrameworkId, role: &str) -> Place {
-        if let Some(place) = self.ledger.find(id.as_str(), role) {
-            return place;
+    pub(super) fn ensure_client(&mut self, id: &FrameworkId, role: &str) -> ClientPosition {
+        if let Some(position) = self.ledger.find(id.as_str(), role) {
+            return position;
         }
-        let traits = Traits {
+        let traits = ClientProperties {
             key: (id.clone(), Arc::from(role)),
             name: Arc::from(id.as_str()),
             gpus: false,
@@ -258,7 +259,7 @@ impl Allocator {
     }
 
     /// Removes a framework's ledger entry for a role that it does not subscribe to, once it holds nothing there.
-    pub(super) fn forget_if_idle(&mut self, id: &FrameworkId, role: &str) {
+    pub(super) fn remove_client_if_idle(&mut self, id: &FrameworkId, role: &str) {
         let subscribed = self.frameworks.get(id).is_some_and(|framework| framework.roles.contains(role));
         if !subscribed {
             self.ledger.retire_client(id.as_str(), role);
@@ -273,7 +274,7 @@ impl Allocator {
         } else {
             framework.suppressed.remove(&role);
         }
-        let (traits, wants) = (framework.traits(id, &role, &self.minimum), framework.wants(&role));
+        let (traits, wants) = (framework.traits(id, &role, &self.minimum), framework.wants_offers(&role));
         self.ledger.set_client(traits, wants);
     }
 }

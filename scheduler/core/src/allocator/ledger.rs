@@ -20,11 +20,11 @@ mod visits;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use self::copies::Copies;
-pub(crate) use self::copies::{SharedAmount, Volume};
+use self::copies::VolumeRefCounts;
+pub(crate) use self::copies::{SharedAmount, SharedVolume};
 use super::constraints::RoleConstraints;
 use super::filters::ClientKey;
-use super::quantities::{Counted, Quantities};
+use super::quantities::{ChargedAmounts, Quantities};
 use super::quota::Quota;
 use super::share::{Rank, Share, Weight};
 use super::supply::Minimum;
@@ -34,14 +34,14 @@ const ROOT: usize = 0;
 
 /// Position of a framework in a role; valid until the client is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Place {
+pub(crate) struct ClientPosition {
     pub(crate) node: usize,
     pub(crate) slot: usize,
 }
 
 /// Properties of a framework in a role that the planner needs besides its allocation.
 #[derive(Clone, Debug)]
-pub(crate) struct Traits {
+pub(crate) struct ClientProperties {
     pub(crate) key: ClientKey,
     /// The framework ID, used as the final sort key.
     pub(crate) name: Arc<str>,
@@ -58,7 +58,7 @@ pub(crate) struct Traits {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
-    pub(crate) traits: Arc<Traits>,
+    pub(crate) properties: Arc<ClientProperties>,
     pub(crate) allocated: Quantities,
     allocations: u64,
     /// Sort key in the queue; `None` while the framework wants no offers.
@@ -66,7 +66,7 @@ pub(crate) struct Client {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Node {
+pub(crate) struct RoleNode {
     pub(crate) path: Arc<str>,
     /// The path with `/.` appended.
     virtual_path: Arc<str>,
@@ -94,35 +94,35 @@ pub(crate) struct Node {
     slots: BTreeMap<FrameworkId, usize>,
     queue: BTreeMap<Rank, usize>,
     /// The planner parked this role because none of its own frameworks can be served for now.
-    benched: bool,
+    parked: bool,
     /// For a top-level role: the roles of its subtree that are parked because its limit is reached.
-    spent: Vec<usize>,
+    parked_at_limit: Vec<usize>,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Ledger {
     totals: Quantities,
-    nodes: Vec<Node>,
+    nodes: Vec<RoleNode>,
     by_path: BTreeMap<Arc<str>, usize>,
     /// Free list of node indexes.
-    unused: Vec<usize>,
+    free_nodes: Vec<usize>,
     /// The totals changed since the queues were sorted.
     stale: bool,
     /// The sum of unmet guarantees, and the number of roles that have one.
     required: Quantities,
-    owing: usize,
+    unmet_count: usize,
     /// Number of roles with a guarantee.
-    guaranteed: usize,
+    guaranteed_count: usize,
     /// Number of clients with their own minimum offer size.
     own_minimums: usize,
     /// The consumption of some role with a limit has decreased.
-    eased: bool,
-    copies: Copies,
+    consumption_fell: bool,
+    copies: VolumeRefCounts,
 }
 
-impl Node {
-    fn new(path: Arc<str>, parent: Option<usize>, top: usize) -> Node {
-        Node {
+impl RoleNode {
+    fn new(path: Arc<str>, parent: Option<usize>, top: usize) -> RoleNode {
+        RoleNode {
             virtual_path: Arc::from(format!("{path}/.")),
             path,
             parent,
@@ -142,8 +142,8 @@ impl Node {
             clients: Vec::new(),
             slots: BTreeMap::new(),
             queue: BTreeMap::new(),
-            benched: false,
-            spent: Vec::new(),
+            parked: false,
+            parked_at_limit: Vec::new(),
         }
     }
 
@@ -159,11 +159,11 @@ impl Node {
     }
 
     /// Returns whether the role has a limit and consumes less of some resource than `before`.
-    fn is_eased(&self, before: &Quantities) -> bool {
+    fn has_consumption_fallen(&self, before: &Quantities) -> bool {
         self.quota.as_deref().is_some_and(Quota::is_limited) && !self.consumed().contains(before)
     }
 
-    fn owed(&self) -> Option<Quantities> {
+    fn unmet_guarantee(&self) -> Option<Quantities> {
         self.quota.as_deref().map(|quota| quota.unsatisfied(&self.consumed()))
     }
 
@@ -172,8 +172,8 @@ impl Node {
     }
 
     /// Returns whether a framework of exactly this role is queued and the role is not parked.
-    pub(crate) fn waits(&self) -> bool {
-        !self.queue.is_empty() && !self.benched
+    pub(crate) fn is_waiting(&self) -> bool {
+        !self.queue.is_empty() && !self.parked
     }
 
     /// Returns the active frameworks of exactly this role, smallest share first.
@@ -186,16 +186,16 @@ impl Ledger {
     pub(crate) fn new() -> Ledger {
         Ledger {
             totals: Quantities::default(),
-            nodes: vec![Node::new(Arc::from(""), None, ROOT)],
+            nodes: vec![RoleNode::new(Arc::from(""), None, ROOT)],
             by_path: BTreeMap::new(),
-            unused: Vec::new(),
+            free_nodes: Vec::new(),
             stale: false,
             required: Quantities::default(),
-            owing: 0,
-            guaranteed: 0,
+            unmet_count: 0,
+            guaranteed_count: 0,
             own_minimums: 0,
-            eased: false,
-            copies: Copies::default(),
+            consumption_fell: false,
+            copies: VolumeRefCounts::default(),
         }
     }
 
@@ -205,136 +205,138 @@ impl Ledger {
     }
 
     pub(crate) fn set_weight(&mut self, role: &str, weight: Weight) {
-        let node = self.ensure(role);
-        self.edit(node).weight = weight;
+        let node = self.ensure_node(role);
+        self.node_mut(node).weight = weight;
         self.resort_upwards(node);
         self.prune(node);
     }
 
     pub(crate) fn set_quota(&mut self, role: &str, quota: Option<Quota>) {
-        let node = self.ensure(role);
-        self.change_top(node, |at| at.quota = quota.map(Arc::new));
+        let node = self.ensure_node(role);
+        self.update_top_role(node, |entry| entry.quota = quota.map(Arc::new));
         self.prune(node);
     }
 
     /// Adds agent reservations for this top-level role or its descendants.
     pub(crate) fn add_reserved(&mut self, role: &str, amounts: &Quantities) {
-        let node = self.ensure(role);
-        self.change_top(node, |at| at.reserved = at.reserved.plus(amounts));
+        let node = self.ensure_node(role);
+        self.update_top_role(node, |entry| entry.reserved = entry.reserved.plus(amounts));
     }
 
     pub(crate) fn remove_reserved(&mut self, role: &str, amounts: &Quantities) {
         let Some(node) = self.by_path.get(role).copied() else { return };
-        self.change_top(node, |at| at.reserved = at.reserved.minus(amounts));
+        self.update_top_role(node, |entry| entry.reserved = entry.reserved.minus(amounts));
         self.prune(node);
     }
 
     /// Applies a quota-related change to a top-level role and updates the sum of unmet guarantees.
-    fn change_top(&mut self, node: usize, change: impl FnOnce(&mut Node)) {
-        let before = self.nodes[node].owed();
-        let guaranteed = |node: &Node| node.quota.as_ref().is_some_and(|quota| !quota.guarantees.is_zero());
-        self.guaranteed -= usize::from(guaranteed(&self.nodes[node]));
+    fn update_top_role(&mut self, node: usize, change: impl FnOnce(&mut RoleNode)) {
+        let before = self.nodes[node].unmet_guarantee();
+        let guaranteed =
+            |node: &RoleNode| node.quota.as_ref().is_some_and(|quota| !quota.guarantees.is_zero());
+        self.guaranteed_count -= usize::from(guaranteed(&self.nodes[node]));
         let consumed = self.nodes[node].consumed();
-        change(self.edit(node));
-        self.eased |= self.nodes[node].is_eased(&consumed);
-        self.guaranteed += usize::from(guaranteed(&self.nodes[node]));
-        self.owe_again(node, before);
-        self.wake(node);
+        change(self.node_mut(node));
+        self.consumption_fell |= self.nodes[node].has_consumption_fallen(&consumed);
+        self.guaranteed_count += usize::from(guaranteed(&self.nodes[node]));
+        self.update_unmet_guarantees(node, before);
+        self.unpark_subtree(node);
     }
 
-    fn owe_again(&mut self, node: usize, before: Option<Quantities>) {
-        let after = self.nodes[node].owed();
+    fn update_unmet_guarantees(&mut self, node: usize, before: Option<Quantities>) {
+        let after = self.nodes[node].unmet_guarantee();
         if let Some(before) = before {
             self.required = self.required.minus(&before);
-            self.owing -= usize::from(!before.is_zero());
+            self.unmet_count -= usize::from(!before.is_zero());
         }
         if let Some(after) = after {
             self.required = self.required.plus(&after);
-            self.owing += usize::from(!after.is_zero());
+            self.unmet_count += usize::from(!after.is_zero());
         }
     }
 
     /// Adds a framework to a role or updates its traits. Queues it if `active`.
-    pub(crate) fn set_client(&mut self, traits: Traits, active: bool) -> Place {
-        let node = self.ensure(&traits.key.1);
-        let framework_id = traits.key.0.clone();
-        let at = self.edit(node);
-        let slot = match at.slots.get(&framework_id) {
+    pub(crate) fn set_client(&mut self, properties: ClientProperties, active: bool) -> ClientPosition {
+        let node = self.ensure_node(&properties.key.1);
+        let framework_id = properties.key.0.clone();
+        let entry = self.node_mut(node);
+        let slot = match entry.slots.get(&framework_id) {
             Some(slot) => *slot,
             None => {
-                let slot = at.clients.iter().position(Option::is_none).unwrap_or(at.clients.len());
-                at.slots.insert(framework_id, slot);
-                if slot == at.clients.len() {
-                    at.clients.push(None);
+                let slot = entry.clients.iter().position(Option::is_none).unwrap_or(entry.clients.len());
+                entry.slots.insert(framework_id, slot);
+                if slot == entry.clients.len() {
+                    entry.clients.push(None);
                 }
                 slot
             }
         };
-        let mut own_minimums = usize::from(traits.own_minimum);
+        let mut own_minimums = usize::from(properties.own_minimum);
         let mut old_minimums = 0;
-        let (allocated, allocations) = match &mut at.clients[slot] {
+        let (allocated, allocations) = match &mut entry.clients[slot] {
             Some(old) => {
-                old_minimums = usize::from(old.traits.own_minimum);
+                old_minimums = usize::from(old.properties.own_minimum);
                 if let Some(rank) = old.rank.take() {
-                    at.queue.remove(&rank);
+                    entry.queue.remove(&rank);
                 }
                 (old.allocated, old.allocations)
             }
             None => (Quantities::default(), 0),
         };
-        at.clients[slot] = Some(Client { traits: Arc::new(traits), allocated, allocations, rank: None });
+        entry.clients[slot] =
+            Some(Client { properties: Arc::new(properties), allocated, allocations, rank: None });
         own_minimums += self.own_minimums;
         self.own_minimums = own_minimums - old_minimums;
-        let place = Place { node, slot };
+        let position = ClientPosition { node, slot };
         if active {
-            self.enqueue(place);
+            self.enqueue(position);
         }
         self.resort_upwards(node);
-        self.wake(self.nodes[node].top);
-        place
+        self.unpark_subtree(self.nodes[node].top);
+        position
     }
 
     /// Removes a framework from a role's queue. Its allocation there stays counted until it is released.
     pub(crate) fn retire_client(&mut self, framework_id: &str, role: &str) {
-        let Some(place) = self.find(framework_id, role) else { return };
-        let at = self.edit(place.node);
-        let Some(client) = &mut at.clients[place.slot] else { return };
+        let Some(position) = self.find(framework_id, role) else { return };
+        let entry = self.node_mut(position.node);
+        let Some(client) = &mut entry.clients[position.slot] else { return };
         if let Some(rank) = client.rank.take() {
-            at.queue.remove(&rank);
+            entry.queue.remove(&rank);
         }
         if client.allocated.is_zero() {
-            let own_minimum = client.traits.own_minimum;
-            at.clients[place.slot] = None;
-            at.slots.remove(framework_id);
+            let own_minimum = client.properties.own_minimum;
+            entry.clients[position.slot] = None;
+            entry.slots.remove(framework_id);
             self.own_minimums -= usize::from(own_minimum);
         }
-        self.resort_upwards(place.node);
-        self.prune(place.node);
+        self.resort_upwards(position.node);
+        self.prune(position.node);
     }
 
-    pub(crate) fn find(&self, framework_id: &str, role: &str) -> Option<Place> {
+    pub(crate) fn find(&self, framework_id: &str, role: &str) -> Option<ClientPosition> {
         let node = *self.by_path.get(role)?;
         let slot = *self.nodes[node].slots.get(framework_id)?;
-        Some(Place { node, slot })
+        Some(ClientPosition { node, slot })
     }
 
-    pub(crate) fn node(&self, node: usize) -> &Node {
+    pub(crate) fn node(&self, node: usize) -> &RoleNode {
         &self.nodes[node]
     }
 
     /// Returns the top-level node of a role and its quota, if any. Only top-level roles have quotas.
-    pub(crate) fn quota_of(&self, node: usize) -> Option<(&Node, &Quota)> {
+    pub(crate) fn quota_of(&self, node: usize) -> Option<(&RoleNode, &Quota)> {
         let top = self.top(node);
         top.quota.as_deref().map(|quota| (top, quota))
     }
 
     /// Returns the top-level ancestor of a role, or the role itself.
-    pub(crate) fn top(&self, node: usize) -> &Node {
+    pub(crate) fn top(&self, node: usize) -> &RoleNode {
         &self.nodes[self.nodes[node].top]
     }
 
     /// Returns a role's weight and its unweighted dominant share.
-    pub(crate) fn standing(&self, role: &str) -> (f64, f64) {
+    pub(crate) fn weight_and_share(&self, role: &str) -> (f64, f64) {
         match self.by_path.get(role).map(|node| &self.nodes[*node]) {
             Some(node) => {
                 let share = Share::dominant(&node.allocated, &self.totals, Weight::ONE);
@@ -345,13 +347,13 @@ impl Ledger {
     }
 
     /// Returns the node of a role, or that of its nearest known ancestor.
-    pub(crate) fn top_of(&self, role: &str) -> Option<usize> {
+    pub(crate) fn nearest_node(&self, role: &str) -> Option<usize> {
         let mut role = Some(role);
-        while let Some(at) = role {
-            if let Some(node) = self.by_path.get(at) {
+        while let Some(path) = role {
+            if let Some(node) = self.by_path.get(path) {
                 return Some(*node);
             }
-            role = tepui_proto::role::parent(at);
+            role = tepui_proto::role::parent(path);
         }
         None
     }
@@ -362,21 +364,21 @@ impl Ledger {
     }
 
     pub(crate) fn has_guarantees(&self) -> bool {
-        self.guaranteed > 0
+        self.guaranteed_count > 0
     }
 
     /// Returns whether the consumption of a role with a limit has decreased since the flag was last cleared.
-    pub(crate) fn has_eased(&self) -> bool {
-        self.eased
+    pub(crate) fn has_consumption_fallen(&self) -> bool {
+        self.consumption_fell
     }
 
-    pub(crate) fn note_eased(&mut self, eased: bool) {
-        self.eased = eased;
+    pub(crate) fn set_consumption_fell(&mut self, fell: bool) {
+        self.consumption_fell = fell;
     }
 
     /// Returns whether any guarantee is unmet.
-    pub(crate) fn owes(&self) -> bool {
-        self.owing > 0
+    pub(crate) fn has_unmet_guarantees(&self) -> bool {
+        self.unmet_count > 0
     }
 
     /// Returns whether any client overrides the cluster's minimum offer size.
@@ -385,58 +387,58 @@ impl Ledger {
     }
 
     /// Adds resources to a client's allocation, and `allocations` to its allocation count.
-    pub(crate) fn charge(&mut self, place: Place, counted: &Counted, allocations: u64) {
-        self.charge_shared(place, &counted.shared);
+    pub(crate) fn charge(&mut self, position: ClientPosition, counted: &ChargedAmounts, allocations: u64) {
+        self.charge_shared(position, &counted.shared);
         let amounts = &counted.all;
-        let at = self.edit(place.node);
-        if let Some(client) = &mut at.clients[place.slot] {
+        let entry = self.node_mut(position.node);
+        if let Some(client) = &mut entry.clients[position.slot] {
             client.allocated = client.allocated.plus(amounts);
             client.allocations += allocations;
         }
-        at.own_allocated = at.own_allocated.plus(amounts);
-        at.own_allocations += allocations;
-        let mut node = Some(place.node);
+        entry.own_allocated = entry.own_allocated.plus(amounts);
+        entry.own_allocations += allocations;
+        let mut node = Some(position.node);
         while let Some(index) = node {
-            let before = self.nodes[index].owed();
-            let at = self.edit(index);
-            at.allocated = at.allocated.plus(amounts);
-            at.unreserved = at.unreserved.plus(&counted.unreserved);
-            at.allocations += allocations;
-            node = at.parent;
+            let before = self.nodes[index].unmet_guarantee();
+            let entry = self.node_mut(index);
+            entry.allocated = entry.allocated.plus(amounts);
+            entry.unreserved = entry.unreserved.plus(&counted.unreserved);
+            entry.allocations += allocations;
+            node = entry.parent;
             if before.is_some() {
-                self.owe_again(index, before);
+                self.update_unmet_guarantees(index, before);
             }
         }
-        self.requeue(place);
-        self.resort_upwards(place.node);
+        self.requeue(position);
+        self.resort_upwards(position.node);
     }
 
     /// Subtracts resources from a client's allocation.
-    pub(crate) fn release(&mut self, place: Place, counted: &Counted) {
-        self.release_shared(place, &counted.shared);
+    pub(crate) fn release(&mut self, position: ClientPosition, counted: &ChargedAmounts) {
+        self.release_shared(position, &counted.shared);
         let amounts = &counted.all;
-        let at = self.edit(place.node);
-        if let Some(client) = &mut at.clients[place.slot] {
+        let entry = self.node_mut(position.node);
+        if let Some(client) = &mut entry.clients[position.slot] {
             client.allocated = client.allocated.minus(amounts);
         }
-        at.own_allocated = at.own_allocated.minus(amounts);
-        let mut node = Some(place.node);
+        entry.own_allocated = entry.own_allocated.minus(amounts);
+        let mut node = Some(position.node);
         while let Some(index) = node {
-            let before = self.nodes[index].owed();
-            let at = self.edit(index);
-            at.allocated = at.allocated.minus(amounts);
-            let consumed = at.consumed();
-            at.unreserved = at.unreserved.minus(&counted.unreserved);
-            let eased = at.is_eased(&consumed);
-            node = at.parent;
-            self.eased |= eased;
+            let before = self.nodes[index].unmet_guarantee();
+            let entry = self.node_mut(index);
+            entry.allocated = entry.allocated.minus(amounts);
+            let consumed = entry.consumed();
+            entry.unreserved = entry.unreserved.minus(&counted.unreserved);
+            let fell = entry.has_consumption_fallen(&consumed);
+            node = entry.parent;
+            self.consumption_fell |= fell;
             if before.is_some() {
-                self.owe_again(index, before);
+                self.update_unmet_guarantees(index, before);
             }
         }
-        self.requeue(place);
-        self.resort_upwards(place.node);
-        self.wake(self.nodes[place.node].top);
+        self.requeue(position);
+        self.resort_upwards(position.node);
+        self.unpark_subtree(self.nodes[position.node].top);
     }
 
     /// Re-sorts all queues if the cluster's totals changed.
@@ -447,19 +449,19 @@ impl Ledger {
         for node in 1..self.nodes.len() {
             let slots: Vec<usize> = self.nodes[node].queue.values().copied().collect();
             for slot in slots {
-                self.requeue(Place { node, slot });
+                self.requeue(ClientPosition { node, slot });
             }
             self.resort_own(node);
             self.resort_in_parent(node);
         }
     }
 
-    fn edit(&mut self, node: usize) -> &mut Node {
+    fn node_mut(&mut self, node: usize) -> &mut RoleNode {
         &mut self.nodes[node]
     }
 
     /// Returns the node of a role, adding it and its ancestors if needed.
-    fn ensure(&mut self, role: &str) -> usize {
+    fn ensure_node(&mut self, role: &str) -> usize {
         if let Some(node) = self.by_path.get(role) {
             return *node;
         }
@@ -468,24 +470,24 @@ impl Ledger {
         for end in ends {
             let path = &role[..end];
             node = match self.by_path.get(path) {
-                Some(known) => *known,
-                None => self.add(path, node),
+                Some(existing) => *existing,
+                None => self.add_node(path, node),
             };
         }
         node
     }
 
-    fn add(&mut self, path: &str, parent: usize) -> usize {
+    fn add_node(&mut self, path: &str, parent: usize) -> usize {
         let path: Arc<str> = Arc::from(path);
-        let index = self.unused.pop().unwrap_or(self.nodes.len());
+        let index = self.free_nodes.pop().unwrap_or(self.nodes.len());
         let top = if parent == ROOT { index } else { self.nodes[parent].top };
-        let node = Node::new(path.clone(), Some(parent), top);
+        let node = RoleNode::new(path.clone(), Some(parent), top);
         if index == self.nodes.len() {
             self.nodes.push(node);
         } else {
             self.nodes[index] = node;
         }
-        self.edit(parent).children += 1;
+        self.node_mut(parent).children += 1;
         self.by_path.insert(path, index);
         index
     }
@@ -494,87 +496,87 @@ impl Ledger {
     fn prune(&mut self, node: usize) {
         let mut index = node;
         loop {
-            let at = &self.nodes[index];
-            let Some(parent) = at.parent else { return };
-            let used = at.children > 0 || !at.slots.is_empty();
-            if used || at.quota.is_some() || at.weight != Weight::ONE || at.has_reservations() {
+            let entry = &self.nodes[index];
+            let Some(parent) = entry.parent else { return };
+            let used = entry.children > 0 || !entry.slots.is_empty();
+            if used || entry.quota.is_some() || entry.weight != Weight::ONE || entry.has_reservations() {
                 return;
             }
-            let path = at.path.clone();
+            let path = entry.path.clone();
             self.by_path.remove(&path);
-            self.nodes[index] = Node::new(Arc::from(""), None, ROOT);
-            self.unused.push(index);
-            self.edit(parent).children -= 1;
+            self.nodes[index] = RoleNode::new(Arc::from(""), None, ROOT);
+            self.free_nodes.push(index);
+            self.node_mut(parent).children -= 1;
             index = parent;
         }
     }
 
-    fn enqueue(&mut self, place: Place) {
+    fn enqueue(&mut self, position: ClientPosition) {
         let totals = self.totals;
-        let at = self.edit(place.node);
-        let Some(client) = &mut at.clients[place.slot] else { return };
+        let entry = self.node_mut(position.node);
+        let Some(client) = &mut entry.clients[position.slot] else { return };
         let rank = Rank {
             share: Share::dominant(&client.allocated, &totals, Weight::ONE),
             allocations: client.allocations,
-            name: client.traits.name.clone(),
+            name: client.properties.name.clone(),
         };
         client.rank = Some(rank.clone());
-        at.queue.insert(rank, place.slot);
+        entry.queue.insert(rank, position.slot);
     }
 
-    fn requeue(&mut self, place: Place) {
-        let at = self.edit(place.node);
-        let Some(client) = &mut at.clients[place.slot] else { return };
+    fn requeue(&mut self, position: ClientPosition) {
+        let entry = self.node_mut(position.node);
+        let Some(client) = &mut entry.clients[position.slot] else { return };
         if let Some(rank) = client.rank.take() {
-            at.queue.remove(&rank);
-            self.enqueue(place);
+            entry.queue.remove(&rank);
+            self.enqueue(position);
         }
     }
 
     fn resort_upwards(&mut self, node: usize) {
         self.resort_own(node);
-        let mut at = Some(node);
-        while let Some(index) = at {
+        let mut next = Some(node);
+        while let Some(index) = next {
             self.resort_in_parent(index);
-            at = self.nodes[index].parent;
+            next = self.nodes[index].parent;
         }
     }
 
     /// Re-sorts the virtual leaf among the node's children, or removes it if no framework is waiting in it.
     fn resort_own(&mut self, node: usize) {
         let totals = self.totals;
-        let at = self.edit(node);
-        if let Some(rank) = at.own_rank.take() {
-            at.order.remove(&rank);
+        let entry = self.node_mut(node);
+        if let Some(rank) = entry.own_rank.take() {
+            entry.order.remove(&rank);
         }
-        if at.waits() {
-            let share = Share::dominant(&at.own_allocated, &totals, Weight::ONE);
-            let rank = Rank { share, allocations: at.own_allocations, name: at.virtual_path.clone() };
-            at.own_rank = Some(rank.clone());
-            at.order.insert(rank, node);
+        if entry.is_waiting() {
+            let share = Share::dominant(&entry.own_allocated, &totals, Weight::ONE);
+            let rank = Rank { share, allocations: entry.own_allocations, name: entry.virtual_path.clone() };
+            entry.own_rank = Some(rank.clone());
+            entry.order.insert(rank, node);
         }
     }
 
     /// Re-sorts a node among its siblings, or removes it if no framework is waiting in its subtree.
     fn resort_in_parent(&mut self, node: usize) {
         let totals = self.totals;
-        let at = self.edit(node);
-        let Some(parent) = at.parent else { return };
-        let old = at.rank.take();
-        if !at.order.is_empty() {
-            at.rank = Some(Rank {
-                share: Share::dominant(&at.allocated, &totals, at.weight),
-                allocations: at.allocations,
-                name: at.path.clone(),
+        let entry = self.node_mut(node);
+        let Some(parent) = entry.parent else { return };
+        let old = entry.rank.take();
+        if !entry.order.is_empty() {
+            entry.rank = Some(Rank {
+                share: Share::dominant(&entry.allocated, &totals, entry.weight),
+                allocations: entry.allocations,
+                name: entry.path.clone(),
             });
         }
-        let new = at.rank.clone();
-        let above = self.edit(parent);
+        let new = entry.rank.clone();
+        let parent_node = self.node_mut(parent);
         if let Some(rank) = old {
-            above.order.remove(&rank);
+            parent_node.order.remove(&rank);
         }
         if let Some(rank) = new {
-            above.order.insert(rank, node);
+            parent_node.order.insert(rank, node);
         }
     }
 }

@@ -43,11 +43,11 @@ use std::sync::Arc;
 
 use tepui_proto::resources::Resources;
 
-pub use constraints::excluded as excluded_by_constraints;
-pub use explain::{Explanation, Group, Reason, RoleView};
+pub use constraints::excluded_agents as excluded_by_constraints;
+pub use explain::{AgentGroup, Explanation, NoOfferReason, RoleStats};
 pub use filters::{DEFAULT_REFUSE_MS, MAX_REFUSE_MS, refuse_ms};
 pub use options::{Minimums, Options, Sorter};
-pub use settings::{Amounts, BadSetting};
+pub use settings::{Amounts, InvalidSetting};
 pub use state::Allocator;
 
 use crate::ids::{AgentId, FrameworkId};
@@ -74,7 +74,7 @@ pub struct Demand {
     /// The resources, without allocation info.
     pub resources: Resources,
     /// An agent to exclude.
-    pub elsewhere: Option<AgentId>,
+    pub excluded_agent: Option<AgentId>,
 }
 
 /// The result of planning one slice.
@@ -82,5 +82,5 @@ pub struct Demand {
 pub struct Plan {
     pub allocations: Vec<Allocation>,
     /// Dirty agents remain; the caller should plan again.
-    pub more: bool,
+    pub has_more: bool,
 }

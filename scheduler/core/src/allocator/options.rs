@@ -32,7 +32,7 @@ impl std::str::FromStr for Sorter {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let all = [Self::Drf, Self::Random];
-        let found = all.into_iter().find(|one| one.name() == text);
+        let found = all.into_iter().find(|sorter| sorter.name() == text);
         found.ok_or_else(|| format!("unknown sorter {text:?}: expected 'drf' or 'random'"))
     }
 }
@@ -84,11 +84,12 @@ impl Minimums {
     /// Returns a message that names the invalid alternative.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut alternatives = Vec::new();
-        for one in text.split('|').map(str::trim).filter(|one| !one.is_empty()) {
-            let amounts = Resources::parse(one).map_err(|error| format!("{one:?}: {error}"))?;
+        for alternative in text.split('|').map(str::trim).filter(|alternative| !alternative.is_empty()) {
+            let amounts =
+                Resources::parse(alternative).map_err(|error| format!("{alternative:?}: {error}"))?;
             let scalars = amounts.scalars();
             if scalars.len() != amounts.iter().count() {
-                return Err(format!("{one:?}: only unreserved scalars can be a minimum"));
+                return Err(format!("{alternative:?}: only unreserved scalars can be a minimum"));
             }
             alternatives.push(scalars.into_iter().collect());
         }

@@ -14,48 +14,48 @@ use tepui_proto::resources::Resources;
 
 use super::constraints;
 use super::cycle::{Stage, Step};
-use super::explain::Reason;
+use super::explain::NoOfferReason;
 use super::filters::{AgentFilters, ClientKey};
-use super::ledger::{Client, Ledger, Node, Place, Traits};
+use super::ledger::{Client, ClientPosition, ClientProperties, Ledger, RoleNode};
 use super::lots;
 use super::options::Sorter;
-use super::quantities::{GPUS, MAX_KINDS, Quantities};
+use super::quantities::{GPUS_INDEX, MAX_KINDS, Quantities};
 use super::state::{Agent, Allocator};
-use super::supply::{self, Eligible};
+use super::supply::{self, Eligibility};
 use super::{Allocation, Demand};
 use crate::ids::AgentId;
 
 /// Estimated costs, in units of about 50 nanoseconds: visiting an agent, checking one framework, parking and unparking
 /// a role, and making an offer (including all the master's work for it). A slice ends when its budget is used up.
 const AGENT_COST: usize = 4;
-const QUESTION_COST: usize = 2;
-const ASIDE_COST: usize = 20;
+const CHECK_COST: usize = 2;
+const PARK_COST: usize = 20;
 const OFFER_COST: usize = 240;
 
 /// Working state of one plan.
-pub(super) struct Scratch<'a> {
-    base: &'a Allocator,
+pub(super) struct Planner<'a> {
+    allocator: &'a Allocator,
     pub(super) ledger: Cow<'a, Ledger>,
     headroom: Quantities,
     /// Whether any role has a guarantee, in which case headroom must be preserved.
-    guarded: bool,
+    has_guarantees: bool,
     demands: Vec<&'a Demand>,
     now_ms: u64,
     /// Roles parked for the guarantee stage, and roles parked until the plan ends.
-    not_owed: Vec<usize>,
-    aside: Vec<usize>,
+    parked_for_stage: Vec<usize>,
+    parked: Vec<usize>,
     /// With the random role sorter: the probability of each role.
-    chances: Vec<(usize, f64)>,
+    probabilities: Vec<(usize, f64)>,
     /// The random seed of the current step, and the role order drawn from it.
-    lot: u64,
-    drawn: Option<Vec<usize>>,
-    spent: usize,
+    sorter_seed: u64,
+    role_order: Option<Vec<usize>>,
+    cost: usize,
 }
 
 /// The agent being planned and its remaining resources.
-pub(super) struct Supply<'a> {
+pub(super) struct AgentSupply<'a> {
     pub(super) agent: &'a Agent,
-    pub(super) left: Resources,
+    pub(super) remaining: Resources,
     plain: bool,
     /// The agent is in a different region from the masters.
     remote: bool,
@@ -63,8 +63,8 @@ pub(super) struct Supply<'a> {
 }
 
 struct Grant {
-    place: Place,
-    traits: Arc<Traits>,
+    position: ClientPosition,
+    properties: Arc<ClientProperties>,
     resources: Resources,
 }
 
@@ -80,125 +80,127 @@ impl Allocator {
         now_ms: u64,
         budget: usize,
     ) -> (Ledger, usize, Vec<Allocation>) {
-        let mut scratch = Scratch::with(self, Cow::Owned(ledger), now_ms);
+        let mut planner = Planner::with_ledger(self, Cow::Owned(ledger), now_ms);
         if self.options.role_sorter == Sorter::Random {
-            scratch.chances = scratch.ledger.chances();
+            planner.probabilities = planner.ledger.probabilities();
         }
         let mut allocations = Vec::new();
         // The resources that the guarantee stage leaves on each agent, for the second stage.
-        let mut left: BTreeMap<&AgentId, Resources> = BTreeMap::new();
+        let mut remaining: BTreeMap<&AgentId, Resources> = BTreeMap::new();
         let mut done = 0;
         for step in steps {
             done += 1;
-            scratch.spent = scratch.spent.saturating_add(AGENT_COST);
-            if let Some(agent) = self.agents.get(step.agent_id).filter(|agent| agent.offerable()) {
-                let mut supply = Supply::new(self, agent);
-                if let Some(rest) = left.remove(&agent.id) {
-                    supply.left = rest;
+            planner.cost = planner.cost.saturating_add(AGENT_COST);
+            if let Some(agent) = self.agents.get(step.agent_id).filter(|agent| agent.is_offerable()) {
+                let mut supply = AgentSupply::new(self, agent);
+                if let Some(rest) = remaining.remove(&agent.id) {
+                    supply.remaining = rest;
                 }
                 let before = allocations.len();
-                (scratch.lot, scratch.drawn) = (step.lot, None);
-                scratch.plan_agent(&mut supply, step.stage, &mut allocations);
+                (planner.sorter_seed, planner.role_order) = (step.sorter_seed, None);
+                planner.plan_agent(&mut supply, step.stage, &mut allocations);
                 if step.stage == Stage::Guarantees && allocations.len() > before {
-                    left.insert(&agent.id, supply.left);
+                    remaining.insert(&agent.id, supply.remaining);
                 }
             }
-            if scratch.spent >= budget {
+            if planner.cost >= budget {
                 break;
             }
         }
-        (scratch.finish(), done, allocations)
+        (planner.finish(), done, allocations)
     }
 
     /// Returns whether this demand would fit on this agent if the `offered` resources were rescinded.
-    pub fn would_meet(&self, demand: &Demand, agent: &AgentId, offered: &Resources) -> bool {
-        let Some(agent) = self.agents.get(agent).filter(|agent| agent.offerable()) else { return false };
-        let mut supply = Supply::new(self, agent);
-        supply.left += offered;
+    pub fn would_fit(&self, demand: &Demand, agent: &AgentId, offered: &Resources) -> bool {
+        let Some(agent) = self.agents.get(agent).filter(|agent| agent.is_offerable()) else { return false };
+        let mut supply = AgentSupply::new(self, agent);
+        supply.remaining += offered;
         supply.plain = false;
-        Scratch::new(self, 0).fits(&supply, demand)
+        Planner::new(self, 0).fits(&supply, demand)
     }
 }
 
-impl<'a> Supply<'a> {
-    pub(super) fn new(base: &'a Allocator, agent: &'a Agent) -> Supply<'a> {
-        Supply {
+impl<'a> AgentSupply<'a> {
+    pub(super) fn new(allocator: &'a Allocator, agent: &'a Agent) -> AgentSupply<'a> {
+        AgentSupply {
             agent,
-            left: agent.free.clone(),
+            remaining: agent.free.clone(),
             plain: agent.plain,
-            remote: agent.is_remote(base.options.region.as_deref()),
-            filters: base.filters.of_agent(agent.id.as_str()),
+            remote: agent.is_remote(allocator.options.region.as_deref()),
+            filters: allocator.filters.for_agent(agent.id.as_str()),
         }
     }
 
     /// Returns when the framework's last active decline filter on this agent expires.
-    pub(super) fn refused_until(&self, client: &ClientKey, now_ms: u64) -> Option<u64> {
-        self.filters.and_then(|filters| filters.last_end(client, now_ms))
+    pub(super) fn declined_until(&self, client: &ClientKey, now_ms: u64) -> Option<u64> {
+        self.filters.and_then(|filters| filters.last_expiry(client, now_ms))
     }
 
-    fn eligible(&self, to: Eligible<'_>) -> Resources {
-        if self.plain { self.left.clone() } else { supply::eligible(&self.left, to) }
+    fn eligible(&self, eligibility: Eligibility<'_>) -> Resources {
+        if self.plain { self.remaining.clone() } else { supply::eligible(&self.remaining, eligibility) }
     }
 }
 
-impl<'a> Scratch<'a> {
+impl<'a> Planner<'a> {
     /// Creates a scratch state for read-only queries.
-    pub(super) fn new(base: &'a Allocator, now_ms: u64) -> Scratch<'a> {
-        Scratch::with(base, Cow::Borrowed(&base.ledger), now_ms)
+    pub(super) fn new(allocator: &'a Allocator, now_ms: u64) -> Planner<'a> {
+        Planner::with_ledger(allocator, Cow::Borrowed(&allocator.ledger), now_ms)
     }
 
-    fn with(base: &'a Allocator, ledger: Cow<'a, Ledger>, now_ms: u64) -> Scratch<'a> {
-        Scratch {
-            base,
-            headroom: base.headroom,
-            guarded: ledger.has_guarantees(),
+    fn with_ledger(allocator: &'a Allocator, ledger: Cow<'a, Ledger>, now_ms: u64) -> Planner<'a> {
+        Planner {
+            allocator,
+            headroom: allocator.headroom,
+            has_guarantees: ledger.has_guarantees(),
             ledger,
-            demands: base.demands.iter().collect(),
+            demands: allocator.demands.iter().collect(),
             now_ms,
-            not_owed: Vec::new(),
-            aside: Vec::new(),
-            chances: Vec::new(),
-            lot: 0,
-            drawn: None,
-            spent: 0,
+            parked_for_stage: Vec::new(),
+            parked: Vec::new(),
+            probabilities: Vec::new(),
+            sorter_seed: 0,
+            role_order: None,
+            cost: 0,
         }
     }
 
     /// Unparks the roles that were parked for this plan only, and returns the ledger.
     fn finish(self) -> Ledger {
         let mut ledger = self.ledger.into_owned();
-        for role in self.not_owed.into_iter().chain(self.aside) {
-            ledger.bench(role, false);
+        for role in self.parked_for_stage.into_iter().chain(self.parked) {
+            ledger.set_parked(role, false);
         }
         ledger
     }
 
-    fn plan_agent(&mut self, supply: &mut Supply<'_>, stage: Stage, allocations: &mut Vec<Allocation>) {
+    fn plan_agent(&mut self, supply: &mut AgentSupply<'_>, stage: Stage, allocations: &mut Vec<Allocation>) {
         if stage == Stage::All {
-            for role in std::mem::take(&mut self.not_owed) {
-                self.ledger.to_mut().bench(role, false);
+            for role in std::mem::take(&mut self.parked_for_stage) {
+                self.ledger.to_mut().set_parked(role, false);
             }
         }
         self.meet_demands(supply, allocations);
-        while self.is_worth_asking(supply) {
+        while self.has_usable_resources(supply) {
             let Some(grant) = self.next_grant(supply, stage) else { return };
-            self.take(supply, &grant);
-            self.spent = self.spent.saturating_add(OFFER_COST);
-            let (framework, role) = grant.traits.key.clone();
+            self.apply_grant(supply, &grant);
+            self.cost = self.cost.saturating_add(OFFER_COST);
+            let (framework, role) = grant.properties.key.clone();
             let agent = supply.agent.id.clone();
             allocations.push(Allocation { agent, framework, role, resources: grant.resources, driver: None });
         }
     }
 
     /// Returns whether any framework could use the remaining resources. Avoids walking the roles for small leftovers.
-    fn is_worth_asking(&self, supply: &Supply<'_>) -> bool {
-        !supply.left.is_empty()
-            && (!supply.plain || self.ledger.has_own_minimums() || self.base.minimum.met_by(&supply.left))
+    fn has_usable_resources(&self, supply: &AgentSupply<'_>) -> bool {
+        !supply.remaining.is_empty()
+            && (!supply.plain
+                || self.ledger.has_own_minimums()
+                || self.allocator.minimum.is_met_by(&supply.remaining))
     }
 
     /// Serves drivers before frameworks. Drivers are few and request only what they need, and they would starve behind
     /// frameworks that are offered whole agents.
-    fn meet_demands(&mut self, supply: &mut Supply<'_>, allocations: &mut Vec<Allocation>) {
+    fn meet_demands(&mut self, supply: &mut AgentSupply<'_>, allocations: &mut Vec<Allocation>) {
         let mut next = 0;
         while let Some(demand) = self.demands.get(next).copied() {
             if !self.fits(supply, demand) {
@@ -206,12 +208,12 @@ impl<'a> Scratch<'a> {
                 continue;
             }
             self.demands.remove(next);
-            let counted = supply::counted(&demand.resources, &self.base.kinds, &supply.agent.id);
+            let counted = supply::charged_amounts(&demand.resources, &self.allocator.kinds, &supply.agent.id);
             self.headroom = self.headroom.minus(&counted.unreserved);
-            if let Some(place) = self.ledger.find(demand.framework.as_str(), &demand.role) {
-                self.ledger.to_mut().charge(place, &counted, 0);
+            if let Some(position) = self.ledger.find(demand.framework.as_str(), &demand.role) {
+                self.ledger.to_mut().charge(position, &counted, 0);
             }
-            supply.left = supply.left.less(&demand.resources);
+            supply.remaining = supply.remaining.less(&demand.resources);
             allocations.push(Allocation {
                 agent: supply.agent.id.clone(),
                 framework: demand.framework.clone(),
@@ -222,75 +224,79 @@ impl<'a> Scratch<'a> {
         }
     }
 
-    fn fits(&self, supply: &Supply<'_>, demand: &Demand) -> bool {
-        if demand.elsewhere.as_ref() == Some(&supply.agent.id) {
+    fn fits(&self, supply: &AgentSupply<'_>, demand: &Demand) -> bool {
+        if demand.excluded_agent.as_ref() == Some(&supply.agent.id) {
             return false;
         }
-        let to = Eligible { role: &demand.role, revocable: false, shared: false, refined: true };
-        if !supply.eligible(to).contains(&demand.resources) {
+        let eligibility = Eligibility { role: &demand.role, revocable: false, shared: false, refined: true };
+        if !supply.eligible(eligibility).contains(&demand.resources) {
             return false;
         }
-        let Some(node) = self.ledger.top_of(&demand.role) else { return true };
+        let Some(node) = self.ledger.nearest_node(&demand.role) else { return true };
         let Some((top, quota)) = self.ledger.quota_of(node) else { return true };
-        let wanted = supply::headroom(&demand.resources, &self.base.kinds);
-        quota.below_limit(&top.consumed()).contains(&wanted)
+        let required = supply::headroom(&demand.resources, &self.allocator.kinds);
+        quota.below_limit(&top.consumed()).contains(&required)
     }
 
     /// Finds the first framework in sorter order that is eligible for resources of this agent and has not filtered them
     /// out.
-    fn next_grant(&mut self, supply: &Supply<'_>, stage: Stage) -> Option<Grant> {
+    fn next_grant(&mut self, supply: &AgentSupply<'_>, stage: Stage) -> Option<Grant> {
         self.draw_roles();
-        let (mut questions, mut aside) = (0, Vec::new());
-        let here = match stage {
-            Stage::Guarantees => supply::headroom(&supply.left, &self.base.kinds),
+        let (mut checks, mut to_park) = (0, Vec::new());
+        let available = match stage {
+            Stage::Guarantees => supply::headroom(&supply.remaining, &self.allocator.kinds),
             Stage::All => Quantities::default(),
         };
-        let visit = |index: usize, node: &Node| {
-            questions += 1;
+        let visit = |index: usize, node: &RoleNode| {
+            checks += 1;
             if stage == Stage::Guarantees {
-                let owed = self.owed(index);
-                if owed.is_zero() {
-                    aside.push(index);
+                let unmet = self.unmet_guarantee(index);
+                if unmet.is_zero() {
+                    to_park.push(index);
                 }
-                if owed.at_most(&here).is_zero() {
+                if unmet.at_most(&available).is_zero() {
                     return ControlFlow::Continue(());
                 }
             }
             let allowance = self.allowance(index);
-            let mut ask = |(slot, client): (usize, &Client)| {
-                questions += 1;
+            let mut try_grant = |(slot, client): (usize, &Client)| {
+                checks += 1;
                 let resources = self.offerable(supply, node, client, allowance.as_ref()).ok()?;
-                Some(Grant { place: Place { node: index, slot }, traits: client.traits.clone(), resources })
+                Some(Grant {
+                    position: ClientPosition { node: index, slot },
+                    properties: client.properties.clone(),
+                    resources,
+                })
             };
-            let grant = match self.base.options.framework_sorter {
-                Sorter::Drf => node.queue().find_map(&mut ask),
+            let grant = match self.allocator.options.framework_sorter {
+                Sorter::Drf => node.queue().find_map(&mut try_grant),
                 Sorter::Random => {
-                    let seed = lots::mix(self.lot ^ lots::mix(index as u64));
-                    lots::equal(seed, node.queue()).into_iter().find_map(&mut ask)
+                    let seed = lots::mix(self.sorter_seed ^ lots::mix(index as u64));
+                    lots::uniform_order(seed, node.queue()).into_iter().find_map(&mut try_grant)
                 }
             };
             if let Some(grant) = grant {
                 return ControlFlow::Break(grant);
             }
-            if allowance.is_some_and(|most| self.is_spent(index, node, &most)) {
-                aside.push(index);
+            if allowance.is_some_and(|max| self.is_exhausted(index, node, &max)) {
+                to_park.push(index);
             }
             ControlFlow::Continue(())
         };
-        let grant = match &self.drawn {
+        let grant = match &self.role_order {
             None => self.ledger.walk(visit),
-            Some(roles) => self.ledger.visit(roles, visit),
+            Some(roles) => self.ledger.visit_in_order(roles, visit),
         };
-        self.spent = self.spent.saturating_add(questions * QUESTION_COST + aside.len() * ASIDE_COST);
-        for role in aside {
+        self.cost = self.cost.saturating_add(checks * CHECK_COST + to_park.len() * PARK_COST);
+        for role in to_park {
             if self.is_at_limit(role) {
-                self.ledger.to_mut().bench_spent(role);
+                self.ledger.to_mut().park_at_limit(role);
                 continue;
             }
-            self.ledger.to_mut().bench(role, true);
+            self.ledger.to_mut().set_parked(role, true);
             match stage {
-                Stage::Guarantees => self.not_owed.push(role),
-                Stage::All => self.aside.push(role),
+                Stage::Guarantees => self.parked_for_stage.push(role),
+                Stage::All => self.parked.push(role),
             }
         }
         grant
@@ -298,59 +304,67 @@ impl<'a> Scratch<'a> {
 
     /// Draws the role order for the current agent, if the role sorter is random and the order has not been drawn yet.
     fn draw_roles(&mut self) {
-        if self.base.options.role_sorter == Sorter::Random && self.drawn.is_none() {
-            self.drawn = Some(lots::weighted(self.lot, &self.chances));
-            self.spent = self.spent.saturating_add(self.chances.len() * QUESTION_COST);
+        if self.allocator.options.role_sorter == Sorter::Random && self.role_order.is_none() {
+            self.role_order = Some(lots::weighted_order(self.sorter_seed, &self.probabilities));
+            self.cost = self.cost.saturating_add(self.probabilities.len() * CHECK_COST);
         }
     }
 
-    /// Returns the resources of the agent that this framework would be offered now, or the reason for no offer. `most`
+    /// Returns the resources of the agent that this framework would be offered now, or the reason for no offer. `allowance`
     /// is the allowance of its role.
     pub(super) fn offerable(
         &self,
-        supply: &Supply<'_>,
-        node: &Node,
+        supply: &AgentSupply<'_>,
+        node: &RoleNode,
         client: &Client,
-        most: Option<&Quantities>,
-    ) -> Result<Resources, Reason> {
-        let traits = &*client.traits;
-        if !traits.gpus && self.base.options.filter_gpus && supply.agent.total_amounts.get(GPUS) > 0 {
-            return Err(Reason::GpuAgent);
+        allowance: Option<&Quantities>,
+    ) -> Result<Resources, NoOfferReason> {
+        let properties = &*client.properties;
+        if !properties.gpus
+            && self.allocator.options.filter_gpus
+            && supply.agent.total_amounts.get(GPUS_INDEX) > 0
+        {
+            return Err(NoOfferReason::GpuAgent);
         }
-        if supply.remote && !traits.region_aware {
-            return Err(Reason::OtherRegion);
+        if supply.remote && !properties.region_aware {
+            return Err(NoOfferReason::OtherRegion);
         }
-        if supply.left.is_empty() {
-            return Err(Reason::NothingFree);
+        if supply.remaining.is_empty() {
+            return Err(NoOfferReason::NothingFree);
         }
-        let to = Eligible {
+        let eligibility = Eligibility {
             role: &node.path,
-            revocable: traits.revocable,
-            shared: traits.shared,
-            refined: traits.refined,
+            revocable: properties.revocable,
+            shared: properties.shared,
+            refined: properties.refined,
         };
-        let mut resources = supply.eligible(to);
+        let mut resources = supply.eligible(eligibility);
         if resources.is_empty() {
-            return Err(Reason::ReservedForOthers);
+            return Err(NoOfferReason::ReservedForOthers);
         }
         // Shared resources are never used up, so an offer of only those would repeat forever.
         let only_shared =
             |part: &Resources| !supply.plain && part.iter().all(|(identity, _)| identity.is_shared());
-        if only_shared(&resources) || !traits.minimum.met_by(&resources) {
-            return Err(Reason::TooSmall);
+        if only_shared(&resources) || !properties.minimum.is_met_by(&resources) {
+            return Err(NoOfferReason::TooSmall);
         }
-        if let Some(most) = most {
-            resources = supply::cut(&resources, most, &self.base.kinds);
-            if only_shared(&resources) || !traits.minimum.met_by(&resources) {
-                return Err(Reason::Quota);
+        if let Some(allowance) = allowance {
+            resources = supply::shrink(&resources, allowance, &self.allocator.kinds);
+            if only_shared(&resources) || !properties.minimum.is_met_by(&resources) {
+                return Err(NoOfferReason::Quota);
             }
         }
-        if traits.constraints.as_ref().is_some_and(|wanted| !wanted.admit(&supply.agent.place())) {
-            return Err(Reason::Constraints);
+        if properties
+            .constraints
+            .as_ref()
+            .is_some_and(|constraints| !constraints.allows(&supply.agent.properties()))
+        {
+            return Err(NoOfferReason::Constraints);
         }
-        let hidden = supply.filters.and_then(|filters| filters.hides(&traits.key, &resources, self.now_ms));
+        let hidden =
+            supply.filters.and_then(|filters| filters.hidden_until(&properties.key, &resources, self.now_ms));
         match hidden {
-            Some(_) => Err(Reason::Refused),
+            Some(_) => Err(NoOfferReason::Refused),
             None => Ok(resources),
         }
     }
@@ -358,64 +372,66 @@ impl<'a> Scratch<'a> {
     /// Returns the amount of unreserved scalars that a role may take, or `None` if no quota restricts it.
     pub(super) fn allowance(&self, index: usize) -> Option<Quantities> {
         let quota = self.ledger.quota_of(index);
-        if quota.is_none() && !self.guarded {
+        if quota.is_none() && !self.has_guarantees {
             return None;
         }
-        let mut most = Quantities([u64::MAX; MAX_KINDS]);
-        if self.guarded {
+        let mut max = Quantities([u64::MAX; MAX_KINDS]);
+        if self.has_guarantees {
             let required = self.ledger.required_headroom();
-            let surplus = self.headroom.minus(&required).plus(&self.owed(index));
+            let surplus = self.headroom.minus(&required).plus(&self.unmet_guarantee(index));
             for kind in (0..MAX_KINDS).filter(|kind| required.get(*kind) > 0) {
-                most.0[kind] = surplus.get(kind);
+                max.0[kind] = surplus.get(kind);
             }
         }
         if let Some((top, quota)) = quota {
-            most = most.at_most(&quota.below_limit(&top.consumed()));
+            max = max.at_most(&quota.below_limit(&top.consumed()));
         }
-        Some(most)
+        Some(max)
     }
 
     /// Returns the unmet part of the role's guarantee.
-    fn owed(&self, index: usize) -> Quantities {
+    fn unmet_guarantee(&self, index: usize) -> Quantities {
         let quota = self.ledger.quota_of(index);
         quota.map(|(top, quota)| quota.unsatisfied(&top.consumed())).unwrap_or_default()
     }
 
-    /// Returns whether no agent can serve any framework of this role while its allowance is `most`. This requires that
+    /// Returns whether no agent can serve any framework of this role while its allowance is `allowance`. This requires that
     /// nothing is reserved for the role and nothing is revocable, so that everything it could take counts against the
     /// allowance.
-    fn is_spent(&self, index: usize, node: &Node, most: &Quantities) -> bool {
-        self.base.revocables == 0
+    fn is_exhausted(&self, index: usize, node: &RoleNode, allowance: &Quantities) -> bool {
+        self.allocator.revocable_agents == 0
             && !self.ledger.top(index).has_reservations()
-            && node.queue().all(|(_, client)| !client.traits.minimum.within(most, &self.base.kinds))
+            && node
+                .queue()
+                .all(|(_, client)| !client.properties.minimum.fits_within(allowance, &self.allocator.kinds))
     }
 
     /// Returns whether the role's limit alone prevents every agent from serving any of its frameworks.
     pub(super) fn is_at_limit(&self, index: usize) -> bool {
         self.ledger.quota_of(index).is_some_and(|(top, quota)| {
-            self.is_spent(index, self.ledger.node(index), &quota.below_limit(&top.consumed()))
+            self.is_exhausted(index, self.ledger.node(index), &quota.below_limit(&top.consumed()))
         })
     }
 
-    fn take(&mut self, supply: &mut Supply<'_>, grant: &Grant) {
-        let counted = supply::counted(&grant.resources, &self.base.kinds, &supply.agent.id);
-        self.ledger.to_mut().charge(grant.place, &counted, 1);
+    fn apply_grant(&mut self, supply: &mut AgentSupply<'_>, grant: &Grant) {
+        let counted = supply::charged_amounts(&grant.resources, &self.allocator.kinds, &supply.agent.id);
+        self.ledger.to_mut().charge(grant.position, &counted, 1);
         self.headroom = self.headroom.minus(&counted.unreserved);
         // Shared resources stay available, as they do while the offer is outstanding, because a slice may end here.
-        supply.left = supply.left.less(&grant.resources);
+        supply.remaining = supply.remaining.less(&grant.resources);
     }
 }
 
 impl Agent {
     /// Returns the agent properties that constraints can select.
-    fn place(&self) -> constraints::Place<'_> {
+    fn properties(&self) -> constraints::AgentProperties<'_> {
         let (hostname, domain) = (self.hostname.as_str(), self.domain.as_ref());
-        constraints::Place { hostname, domain, attributes: &self.attributes }
+        constraints::AgentProperties { hostname, domain, attributes: &self.attributes }
     }
 
-    fn is_remote(&self, here: Option<&str>) -> bool {
-        let Some(here) = here else { return false };
+    fn is_remote(&self, local_region: Option<&str>) -> bool {
+        let Some(local_region) = local_region else { return false };
         let fault = self.domain.as_ref().and_then(|domain| domain.fault_domain.as_ref());
-        fault.and_then(|fault| fault.region.as_ref()).is_some_and(|region| region.name() != here)
+        fault.and_then(|fault| fault.region.as_ref()).is_some_and(|region| region.name() != local_region)
     }
 }

@@ -10,20 +10,20 @@ use crate::registry::MAX_OTHER_KINDS;
 /// is needed. Further kinds are still offered but do not count.
 pub(crate) const MAX_KINDS: usize = 16;
 
-const WELL_KNOWN: [&str; 4] = crate::registry::USUAL_KINDS;
+const WELL_KNOWN_KINDS: [&str; 4] = crate::registry::STANDARD_KINDS;
 
 /// The index of "gpus", for the filter that hides GPU agents.
-pub(crate) const GPUS: usize = 3;
+pub(crate) const GPUS_INDEX: usize = 3;
 
 /// Maps scalar resource names to indexes, in order of first appearance.
 #[derive(Clone, Debug)]
-pub(crate) struct Kinds {
+pub(crate) struct ResourceKinds {
     names: Vec<String>,
 }
 
-impl Kinds {
-    pub(crate) fn new() -> Kinds {
-        Kinds { names: WELL_KNOWN.iter().map(|name| (*name).to_owned()).collect() }
+impl ResourceKinds {
+    pub(crate) fn new() -> ResourceKinds {
+        ResourceKinds { names: WELL_KNOWN_KINDS.iter().map(|name| (*name).to_owned()).collect() }
     }
 
     /// Returns the index of `name`, adding it if needed. Returns `None` if only the slots reserved for quotas are left.
@@ -31,16 +31,16 @@ impl Kinds {
         self.intern_up_to(name, MAX_KINDS - MAX_OTHER_KINDS)
     }
 
-    /// Like [`Kinds::intern`], but may use the slots reserved for quotas. Quotas name few kinds, so they always fit.
+    /// Like [`ResourceKinds::intern`], but may use the slots reserved for quotas. Quotas name few kinds, so they always fit.
     pub(crate) fn intern_for_quota(&mut self, name: &str) -> Option<usize> {
         self.intern_up_to(name, MAX_KINDS)
     }
 
-    fn intern_up_to(&mut self, name: &str, room: usize) -> Option<usize> {
+    fn intern_up_to(&mut self, name: &str, capacity: usize) -> Option<usize> {
         if let Some(index) = self.index_of(name) {
             return Some(index);
         }
-        if self.names.len() >= room {
+        if self.names.len() >= capacity {
             return None;
         }
         self.names.push(name.to_owned());
@@ -66,7 +66,7 @@ impl Kinds {
         sum
     }
 
-    /// Read-only variant of [`Kinds::quantities`]: skips unknown names.
+    /// Read-only variant of [`ResourceKinds::quantities`]: skips unknown names.
     pub(crate) fn known_quantities<'a>(
         &self,
         amounts: impl IntoIterator<Item = (&'a str, u64)>,
@@ -83,7 +83,7 @@ impl Kinds {
 
 /// The contribution of some resources to shares and quotas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Counted {
+pub(crate) struct ChargedAmounts {
     /// All scalars except shared volumes.
     pub(crate) all: Quantities,
     pub(crate) shared: Vec<SharedAmount>,
@@ -127,13 +127,13 @@ impl Quantities {
 
     /// Returns whether there is at least as much of every kind as in `other`.
     pub(crate) fn contains(&self, other: &Quantities) -> bool {
-        self.0.iter().zip(&other.0).all(|(mine, theirs)| mine >= theirs)
+        self.0.iter().zip(&other.0).all(|(left, right)| left >= right)
     }
 
     fn zip(&self, other: &Quantities, combine: fn(u64, u64) -> u64) -> Quantities {
         let mut result = *self;
-        for (mine, theirs) in result.0.iter_mut().zip(&other.0) {
-            *mine = combine(*mine, *theirs);
+        for (left, right) in result.0.iter_mut().zip(&other.0) {
+            *left = combine(*left, *right);
         }
         result
     }
@@ -145,8 +145,8 @@ mod tests {
 
     #[test]
     fn kinds_are_indexed_in_order_of_first_appearance_and_bounded() {
-        let mut kinds = Kinds::new();
-        assert_eq!(kinds.index_of("gpus"), Some(GPUS));
+        let mut kinds = ResourceKinds::new();
+        assert_eq!(kinds.index_of("gpus"), Some(GPUS_INDEX));
         assert_eq!(kinds.intern("bandwidth"), Some(4));
         assert_eq!(kinds.intern("bandwidth"), Some(4));
         for extra in 5..MAX_KINDS - MAX_OTHER_KINDS {

@@ -24,13 +24,13 @@ impl Quota {
         if mutant!("no-limit") {
             return Self::UNLIMITED;
         }
-        let mut room = self.limits;
-        for (kind, left) in room.0.iter_mut().enumerate() {
+        let mut remaining = self.limits;
+        for (kind, left) in remaining.0.iter_mut().enumerate() {
             if *left != u64::MAX {
                 *left = left.saturating_sub(held.get(kind));
             }
         }
-        room
+        remaining
     }
 
     /// Returns the unmet part of the guarantees.

@@ -8,11 +8,11 @@
 use super::quantities::{MAX_KINDS, Quantities};
 
 /// Minimum interval between two quota-triggered passes over all agents, in milliseconds.
-const PAUSE_MS: u64 = 1_000;
+const MIN_REPLAN_INTERVAL_MS: u64 = 1_000;
 
 /// The available and required headroom after the last complete plan.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Room {
+pub(super) struct HeadroomTracker {
     headroom: Quantities,
     required: Quantities,
     not_before_ms: u64,
@@ -20,22 +20,22 @@ pub(super) struct Room {
     grown: bool,
 }
 
-impl Room {
+impl HeadroomTracker {
     /// Records the available and required headroom after a complete plan. Both are independent of the slice size.
-    pub(super) fn planned(&mut self, headroom: Quantities, required: Quantities) {
+    pub(super) fn record_plan(&mut self, headroom: Quantities, required: Quantities) {
         (self.headroom, self.required) = (headroom, required);
     }
 
     /// Returns whether more can now be allocated of a kind that the last plan held back: more of it is free, less is
     /// required, or a role whose guarantee was met has dropped below it.
-    pub(super) fn grew(&self, headroom: &Quantities, required: &Quantities) -> bool {
+    pub(super) fn has_grown_to(&self, headroom: &Quantities, required: &Quantities) -> bool {
         (0..MAX_KINDS).filter(|kind| self.required.get(*kind) > 0).any(|kind| {
             headroom.get(kind) > self.headroom.get(kind) || required.get(kind) != self.required.get(kind)
         })
     }
 
     /// Remembers that more can be allocated, because the next plan visits only some agents.
-    pub(super) fn note_grown(&mut self) {
+    pub(super) fn mark_grown(&mut self) {
         self.grown = true;
     }
 
@@ -49,8 +49,8 @@ impl Room {
     }
 
     /// Records that a pass over all agents starts now.
-    pub(super) fn looked(&mut self, now_ms: u64) {
+    pub(super) fn record_full_pass(&mut self, now_ms: u64) {
         self.grown = false;
-        self.not_before_ms = now_ms.saturating_add(PAUSE_MS);
+        self.not_before_ms = now_ms.saturating_add(MIN_REPLAN_INTERVAL_MS);
     }
 }

@@ -11,7 +11,7 @@ use super::state::Allocator;
 
 /// An invalid weight or quota.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadSetting {
+pub enum InvalidSetting {
     #[error("weight is not a number between 0.000001 and 1000000000")]
     Weight,
     #[error("cannot set a quota on '{0}': too many resource kinds")]
@@ -27,9 +27,9 @@ impl Allocator {
     /// Sets a role's weight: its fair share relative to its siblings.
     ///
     /// # Errors
-    /// See [`BadSetting`].
-    pub fn set_weight(&mut self, role: &str, weight: f64) -> Result<(), BadSetting> {
-        let weight = Weight::from_f64(weight).ok_or(BadSetting::Weight)?;
+    /// See [`InvalidSetting`].
+    pub fn set_weight(&mut self, role: &str, weight: f64) -> Result<(), InvalidSetting> {
+        let weight = Weight::from_f64(weight).ok_or(InvalidSetting::Weight)?;
         self.ledger.set_weight(role, weight);
         self.mark_all();
         Ok(())
@@ -38,25 +38,25 @@ impl Allocator {
     /// Sets a role's quota. Removes the quota if both `guarantees` and `limits` are empty.
     ///
     /// # Errors
-    /// See [`BadSetting`].
+    /// See [`InvalidSetting`].
     pub fn set_quota(
         &mut self,
         role: &str,
         guarantees: &Amounts,
         limits: &Amounts,
-    ) -> Result<(), BadSetting> {
+    ) -> Result<(), InvalidSetting> {
         if role.contains('/') {
-            return Err(BadSetting::NestedQuota);
+            return Err(InvalidSetting::NestedQuota);
         }
         let mut quota = Quota { guarantees: Quantities::default(), limits: Quota::UNLIMITED };
         for (given, amounts) in [(guarantees, &mut quota.guarantees), (limits, &mut quota.limits)] {
             for (name, milli) in given {
                 let kind = self.kinds.intern_for_quota(name);
-                amounts.0[kind.ok_or_else(|| BadSetting::Quota(name.clone()))?] = *milli;
+                amounts.0[kind.ok_or_else(|| InvalidSetting::Quota(name.clone()))?] = *milli;
             }
         }
-        let none = guarantees.is_empty() && limits.is_empty();
-        self.ledger.set_quota(role, (!none).then_some(quota));
+        let is_empty = guarantees.is_empty() && limits.is_empty();
+        self.ledger.set_quota(role, (!is_empty).then_some(quota));
         self.mark_all();
         Ok(())
     }
@@ -68,7 +68,7 @@ impl Allocator {
             return;
         }
         self.whitelist = hosts;
-        self.relist();
+        self.apply_whitelist();
         self.mark_all();
     }
 
@@ -79,22 +79,22 @@ impl Allocator {
 
     /// Returns the quota consumption of a top-level role, in thousandths. Zero amounts are omitted.
     pub fn consumed(&self, role: &str) -> Amounts {
-        let consumed = self.ledger.top_of(role).map(|node| self.ledger.top(node).consumed());
-        self.named(&consumed.unwrap_or_default())
+        let consumed = self.ledger.nearest_node(role).map(|node| self.ledger.top(node).consumed());
+        self.to_named_amounts(&consumed.unwrap_or_default())
     }
 
     /// Returns the total resources of all agents, in thousandths.
-    pub fn cluster(&self) -> Amounts {
-        self.named(&self.totals)
+    pub fn cluster_totals(&self) -> Amounts {
+        self.to_named_amounts(&self.totals)
     }
 
     /// Returns the free unreserved, non-revocable resources on offerable agents, in thousandths.
-    pub fn free_for_all(&self) -> Amounts {
-        self.named(&self.headroom)
+    pub fn free_unreserved(&self) -> Amounts {
+        self.to_named_amounts(&self.headroom)
     }
 
-    pub(super) fn named(&self, amounts: &Quantities) -> Amounts {
-        let of = |kind: usize| Some((self.kinds.name(kind)?.to_owned(), amounts.get(kind)));
-        (0..MAX_KINDS).filter_map(of).filter(|(_, milli)| *milli > 0).collect()
+    pub(super) fn to_named_amounts(&self, amounts: &Quantities) -> Amounts {
+        let entry = |kind: usize| Some((self.kinds.name(kind)?.to_owned(), amounts.get(kind)));
+        (0..MAX_KINDS).filter_map(entry).filter(|(_, milli)| *milli > 0).collect()
     }
 }

@@ -66,42 +66,43 @@ pub(crate) struct Rank {
 
 #[cfg(test)]
 mod tests {
-    use super::super::quantities::Kinds;
+    use super::super::quantities::ResourceKinds;
     use super::*;
 
-    fn of(amounts: &[(&str, u64)]) -> Quantities {
-        Kinds::new().quantities(amounts.iter().copied())
+    fn quantities(amounts: &[(&str, u64)]) -> Quantities {
+        ResourceKinds::new().quantities(amounts.iter().copied())
     }
 
     #[test]
     fn the_share_is_that_of_the_dominant_resource() {
-        let total = of(&[("cpus", 9_000), ("mem", 18_000)]);
-        let by_mem = Share::dominant(&of(&[("cpus", 1_000), ("mem", 4_000)]), &total, Weight::ONE);
-        let by_cpus = Share::dominant(&of(&[("cpus", 3_000), ("mem", 1_000)]), &total, Weight::ONE);
+        let total = quantities(&[("cpus", 9_000), ("mem", 18_000)]);
+        let by_mem = Share::dominant(&quantities(&[("cpus", 1_000), ("mem", 4_000)]), &total, Weight::ONE);
+        let by_cpus = Share::dominant(&quantities(&[("cpus", 3_000), ("mem", 1_000)]), &total, Weight::ONE);
         assert!(by_mem < by_cpus);
-        assert_eq!(by_mem, Share::dominant(&of(&[("cpus", 2_000)]), &total, Weight::ONE));
+        assert_eq!(by_mem, Share::dominant(&quantities(&[("cpus", 2_000)]), &total, Weight::ONE));
     }
 
     #[test]
     fn a_weight_divides_the_share() {
-        let total = of(&[("cpus", 8_000)]);
+        let total = quantities(&[("cpus", 8_000)]);
         let two = Weight::from_f64(2.0).unwrap();
-        let heavy = Share::dominant(&of(&[("cpus", 4_000)]), &total, two);
-        assert_eq!(heavy, Share::dominant(&of(&[("cpus", 2_000)]), &total, Weight::ONE));
+        let heavy = Share::dominant(&quantities(&[("cpus", 4_000)]), &total, two);
+        assert_eq!(heavy, Share::dominant(&quantities(&[("cpus", 2_000)]), &total, Weight::ONE));
     }
 
     #[test]
     fn kinds_that_the_cluster_lacks_do_not_count() {
-        let total = of(&[("cpus", 8_000)]);
-        assert_eq!(Share::dominant(&of(&[("gpus", 4_000)]), &total, Weight::ONE), Share::default());
+        let total = quantities(&[("cpus", 8_000)]);
+        assert_eq!(Share::dominant(&quantities(&[("gpus", 4_000)]), &total, Weight::ONE), Share::default());
     }
 
     #[test]
     fn extremes_neither_overflow_nor_divide_by_zero() {
-        let share = Share::dominant(&of(&[("cpus", u64::MAX)]), &of(&[("cpus", 1)]), Weight(1));
+        let share =
+            Share::dominant(&quantities(&[("cpus", u64::MAX)]), &quantities(&[("cpus", 1)]), Weight(1));
         assert_eq!(share, Share(u64::MAX));
-        for refused in [0.0, -1.0, f64::NAN, f64::INFINITY, 1e12, 1e-7] {
-            assert_eq!(Weight::from_f64(refused), None, "{refused}");
+        for invalid in [0.0, -1.0, f64::NAN, f64::INFINITY, 1e12, 1e-7] {
+            assert_eq!(Weight::from_f64(invalid), None, "{invalid}");
         }
     }
 }

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use tepui_proto::resources::{Resources, ValueKind};
 use tepui_proto::v1;
 
-use super::cycle::Cycle;
-use super::filters::Filters;
+use super::cycle::AllocationCycle;
+use super::filters::DeclineFilters;
 use super::frameworks::Framework;
 use super::ledger::Ledger;
 use super::options::Options;
-use super::planner::Scratch;
-use super::quantities::{Kinds, Quantities};
-use super::room::Room;
+use super::planner::Planner;
+use super::quantities::{Quantities, ResourceKinds};
+use super::room::HeadroomTracker;
 use super::supply::Minimum;
 use super::{Allocation, Demand, Plan, supply};
 use crate::ids::{AgentId, FrameworkId};
@@ -51,11 +51,11 @@ pub(super) struct Agent {
 /// The allocator's indexes. They exist only on the leading master and are dropped when it loses leadership.
 #[derive(Clone, Debug)]
 pub struct Allocator {
-    pub(super) kinds: Kinds,
+    pub(super) kinds: ResourceKinds,
     pub(super) agents: BTreeMap<AgentId, Agent>,
     pub(super) frameworks: BTreeMap<FrameworkId, Framework>,
     pub(super) ledger: Ledger,
-    pub(super) filters: Filters,
+    pub(super) filters: DeclineFilters,
     pub(super) demands: Arc<[Demand]>,
     /// Total free resources that can satisfy guarantees.
     pub(super) headroom: Quantities,
@@ -65,35 +65,35 @@ pub struct Allocator {
     pub(super) minimum: Minimum,
     pub(super) whitelist: Option<Arc<BTreeSet<String>>>,
     /// Number of agents with revocable resources.
-    pub(super) revocables: usize,
-    pub(super) room: Room,
-    cycle: Cycle,
+    pub(super) revocable_agents: usize,
+    pub(super) headroom_tracker: HeadroomTracker,
+    cycle: AllocationCycle,
 }
 
 impl Allocator {
     /// Creates an allocator with default options. `seed` determines the order in which agents are visited.
     pub fn new(seed: u64) -> Allocator {
-        Allocator::with(seed, Options::default())
+        Allocator::with_options(seed, Options::default())
     }
 
     /// Like [`Allocator::new`], with the given options.
-    pub fn with(seed: u64, options: Options) -> Allocator {
+    pub fn with_options(seed: u64, options: Options) -> Allocator {
         let minimum = options.minimum.minimum();
         Allocator {
-            kinds: Kinds::new(),
+            kinds: ResourceKinds::new(),
             agents: BTreeMap::new(),
             frameworks: BTreeMap::new(),
             ledger: Ledger::new(),
-            filters: Filters::default(),
+            filters: DeclineFilters::default(),
             demands: Arc::from([]),
             headroom: Quantities::default(),
             totals: Quantities::default(),
             options,
             minimum,
             whitelist: None,
-            revocables: 0,
-            room: Room::default(),
-            cycle: Cycle::new(seed),
+            revocable_agents: 0,
+            headroom_tracker: HeadroomTracker::default(),
+            cycle: AllocationCycle::new(seed),
         }
     }
 
@@ -106,7 +106,7 @@ impl Allocator {
             Some(old) => {
                 self.totals = self.totals.minus(&old.total_amounts);
                 self.headroom = self.headroom.minus(&old.headroom);
-                self.revocables -= usize::from(old.revocable);
+                self.revocable_agents -= usize::from(old.revocable);
                 if old.total != total || old.attributes != info.attributes {
                     self.filters.remove_agent(id.as_str());
                 }
@@ -135,10 +135,10 @@ impl Allocator {
         info.hostname().clone_into(&mut agent.hostname);
         agent.domain.clone_from(&info.domain);
         agent.revocable = total.iter().any(|(identity, _)| identity.is_revocable());
-        self.revocables += usize::from(agent.revocable);
-        if agent.revocable && self.revocables == 1 {
+        self.revocable_agents += usize::from(agent.revocable);
+        if agent.revocable && self.revocable_agents == 1 {
             // Revocable resources do not count toward limits.
-            self.ledger.wake_all();
+            self.ledger.unpark_all();
         }
         let reserved = supply::reservations(&total, &mut self.kinds);
         for (role, amounts) in &reserved {
@@ -150,10 +150,10 @@ impl Allocator {
         agent.total = total;
         agent.total_amounts = total_amounts;
         agent.attributes.clone_from(&info.attributes);
-        agent.recount(&self.kinds);
+        agent.recompute_free(&self.kinds);
         self.totals = self.totals.plus(&agent.total_amounts);
         self.headroom = self.headroom.plus(&agent.headroom);
-        self.tell_totals();
+        self.sync_totals();
         self.agents.insert(id.clone(), agent);
         self.cycle.mark(id);
     }
@@ -172,8 +172,8 @@ impl Allocator {
         }
         let before = std::mem::replace(&mut agent.total_amounts, total_amounts);
         self.totals = self.totals.minus(&before).plus(&total_amounts);
-        self.tell_totals();
-        self.edit_agent(id, |agent| agent.total = total);
+        self.sync_totals();
+        self.update_agent(id, |agent| agent.total = total);
         self.cycle.mark(id);
     }
 
@@ -183,13 +183,13 @@ impl Allocator {
             agent.active = false;
             self.headroom = self.headroom.minus(&agent.headroom);
             agent.headroom = Quantities::default();
-            self.cycle.forget(id.as_str());
+            self.cycle.unmark(id.as_str());
         }
     }
 
     /// Resumes offering an agent, with its state unchanged.
     pub fn activate_agent(&mut self, id: &AgentId) {
-        self.edit_agent(id, |agent| agent.active = true);
+        self.update_agent(id, |agent| agent.active = true);
         self.cycle.mark(id);
     }
 
@@ -197,17 +197,17 @@ impl Allocator {
     pub fn remove_agent(&mut self, id: &AgentId) {
         let Some(agent) = self.agents.remove(id) else { return };
         for ((framework, role), resources) in &agent.holders {
-            self.give_back(framework, role, id, resources);
+            self.release(framework, role, id, resources);
         }
         self.totals = self.totals.minus(&agent.total_amounts);
         self.headroom = self.headroom.minus(&agent.headroom);
-        self.revocables -= usize::from(agent.revocable);
+        self.revocable_agents -= usize::from(agent.revocable);
         for (role, amounts) in &agent.reserved {
             self.ledger.remove_reserved(role, amounts);
         }
-        self.tell_totals();
+        self.sync_totals();
         self.filters.remove_agent(id.as_str());
-        self.cycle.forget(id.as_str());
+        self.cycle.unmark(id.as_str());
     }
 
     /// Charges resources held by a task, an executor, an offer or a pending launch. Ignores an unknown agent.
@@ -216,34 +216,34 @@ impl Allocator {
         if amounts.is_empty() || !self.agents.contains_key(agent) {
             return;
         }
-        let place = self.place(framework, role);
-        let counted = supply::counted(&amounts, &self.kinds, agent);
-        self.ledger.charge(place, &counted, 0);
+        let position = self.ensure_client(framework, role);
+        let counted = supply::charged_amounts(&amounts, &self.kinds, agent);
+        self.ledger.charge(position, &counted, 0);
         self.hold(framework, &Arc::from(role), agent, &amounts);
     }
 
     /// Frees charged resources. Ignores any excess over what was charged.
     pub fn recover(&mut self, framework: &FrameworkId, role: &str, agent: &AgentId, amounts: &Resources) {
         let amounts = amounts.unallocated();
-        let Some(at) = self.agents.get_mut(agent) else { return };
+        let Some(entry) = self.agents.get_mut(agent) else { return };
         let key = (framework.clone(), Arc::from(role));
-        let Some(held) = at.holders.get_mut(&key) else { return };
+        let Some(held) = entry.holders.get_mut(&key) else { return };
         let left = held.saturating_sub(&amounts);
         let returned = held.saturating_sub(&left);
         if left.is_empty() {
-            at.holders.remove(&key);
+            entry.holders.remove(&key);
         } else {
             *held = left;
         }
-        let numbered = returned.iter().any(|(identity, _)| identity.kind() != ValueKind::Scalar);
-        self.edit_agent(agent, |at| {
-            at.held = at.held.saturating_sub(&returned);
+        let has_non_scalars = returned.iter().any(|(identity, _)| identity.kind() != ValueKind::Scalar);
+        self.update_agent(agent, |entry| {
+            entry.held = entry.held.saturating_sub(&returned);
             // Two holders may have the same port; it stays allocated while either holds it.
-            for other in at.holders.values().filter(|_| numbered) {
-                at.held += &other.filter(|identity| identity.kind() != ValueKind::Scalar);
+            for other in entry.holders.values().filter(|_| has_non_scalars) {
+                entry.held += &other.filter(|identity| identity.kind() != ValueKind::Scalar);
             }
         });
-        self.give_back(framework, role, agent, &returned);
+        self.release(framework, role, agent, &returned);
         self.cycle.mark(agent);
     }
 
@@ -261,13 +261,13 @@ impl Allocator {
     }
 
     /// Returns whether there is anything to plan.
-    pub fn dirty(&self) -> bool {
+    pub fn has_work(&self) -> bool {
         self.cycle.has_work()
     }
 
     /// Returns the approximate number of agents waiting to be planned.
-    pub fn waiting(&self) -> usize {
-        self.cycle.waiting(self.agents.len())
+    pub fn pending_agents(&self) -> usize {
+        self.cycle.pending_count(self.agents.len())
     }
 
     /// Plans the next dirty agents, at least one, until about `budget` units of 50 nanoseconds are used up. The
@@ -275,38 +275,38 @@ impl Allocator {
     pub fn plan(&mut self, now_ms: u64, budget: usize) -> Plan {
         for Demand { framework, role, .. } in self.demands.clone().iter() {
             // Create the ledger entry now, so that a driver's allocation counts toward its role immediately.
-            self.place(framework, role);
+            self.ensure_client(framework, role);
         }
         self.ledger.refresh();
-        if self.cycle.is_new() && self.room_grew() {
-            self.room.note_grown();
+        if self.cycle.is_complete() && self.has_headroom_grown() {
+            self.headroom_tracker.mark_grown();
         }
-        let giving = |dirty: &BTreeSet<AgentId>| {
-            let gives = |agent: &&Agent| agent.offerable() && !agent.free.is_empty();
-            let agents = self.agents.values().filter(|agent| gives(agent) || dirty.contains(&agent.id));
+        let candidates = |dirty: &BTreeSet<AgentId>| {
+            let has_free = |agent: &&Agent| agent.is_offerable() && !agent.free.is_empty();
+            let agents = self.agents.values().filter(|agent| has_free(agent) || dirty.contains(&agent.id));
             agents.map(|agent| agent.id.clone()).collect()
         };
-        self.cycle.begin(self.ledger.owes(), giving);
+        self.cycle.begin(self.ledger.has_unmet_guarantees(), candidates);
         let ledger = std::mem::replace(&mut self.ledger, Ledger::new());
         let (ledger, done, allocations) = self.plan_steps(ledger, self.cycle.steps(), now_ms, budget);
         self.ledger = ledger;
-        self.cycle.done(done);
+        self.cycle.completed(done);
         for Allocation { agent, framework, role, resources, .. } in &allocations {
             self.hold(framework, role, agent, resources);
         }
         if !self.cycle.has_work() {
-            self.room.planned(self.headroom, self.ledger.required_headroom());
+            self.headroom_tracker.record_plan(self.headroom, self.ledger.required_headroom());
         }
-        Plan { allocations, more: self.cycle.has_work() }
+        Plan { allocations, has_more: self.cycle.has_work() }
     }
 
     /// Returns the resources of an agent that are neither in use nor offered.
     pub fn free(&self, agent: &AgentId) -> Resources {
-        self.agents.get(agent).map(|at| at.free.clone()).unwrap_or_default()
+        self.agents.get(agent).map(|entry| entry.free.clone()).unwrap_or_default()
     }
 
     /// Passes the cluster totals, the denominator of all shares, to the ledger. Excluded kinds are set to zero.
-    fn tell_totals(&mut self) {
+    fn sync_totals(&mut self) {
         let mut totals = self.totals;
         for name in &self.options.excluded_from_shares {
             if let Some(kind) = self.kinds.index_of(name) {
@@ -317,11 +317,11 @@ impl Allocator {
     }
 
     /// Re-evaluates the whitelist for all agents.
-    pub(super) fn relist(&mut self) {
+    pub(super) fn apply_whitelist(&mut self) {
         let mut headroom = Quantities::default();
         for agent in self.agents.values_mut() {
             agent.listed = self.whitelist.as_ref().is_none_or(|hosts| hosts.contains(&agent.hostname));
-            agent.recount(&self.kinds);
+            agent.recompute_free(&self.kinds);
             headroom = headroom.plus(&agent.headroom);
         }
         self.headroom = headroom;
@@ -339,26 +339,26 @@ impl Allocator {
     }
 
     fn hold(&mut self, framework: &FrameworkId, role: &Arc<str>, agent: &AgentId, amounts: &Resources) {
-        self.edit_agent(agent, |at| {
-            *at.holders.entry((framework.clone(), role.clone())).or_default() += amounts;
-            at.held += amounts;
+        self.update_agent(agent, |entry| {
+            *entry.holders.entry((framework.clone(), role.clone())).or_default() += amounts;
+            entry.held += amounts;
         });
     }
 
-    fn edit_agent(&mut self, id: &AgentId, edit: impl FnOnce(&mut Agent)) {
+    fn update_agent(&mut self, id: &AgentId, update: impl FnOnce(&mut Agent)) {
         if let Some(agent) = self.agents.get_mut(id) {
             self.headroom = self.headroom.minus(&agent.headroom);
-            edit(agent);
-            agent.recount(&self.kinds);
+            update(agent);
+            agent.recompute_free(&self.kinds);
             self.headroom = self.headroom.plus(&agent.headroom);
         }
     }
 
-    fn give_back(&mut self, framework: &FrameworkId, role: &str, agent: &AgentId, resources: &Resources) {
-        let counted = supply::counted(resources, &self.kinds, agent);
-        if let Some(place) = self.ledger.find(framework.as_str(), role) {
-            self.ledger.release(place, &counted);
-            self.forget_if_idle(framework, role);
+    fn release(&mut self, framework: &FrameworkId, role: &str, agent: &AgentId, resources: &Resources) {
+        let counted = supply::charged_amounts(resources, &self.kinds, agent);
+        if let Some(position) = self.ledger.find(framework.as_str(), role) {
+            self.ledger.release(position, &counted);
+            self.remove_client_if_idle(framework, role);
         }
     }
 
@@ -382,21 +382,24 @@ impl Allocator {
         assert_eq!(totals, self.totals, "totals");
         assert_eq!(headroom, self.headroom, "headroom");
         for (client, amounts) in &by_client {
-            let Some(place) = self.ledger.find(client.0.as_str(), &client.1) else {
+            let Some(position) = self.ledger.find(client.0.as_str(), &client.1) else {
                 // A framework that left a role holding only ports, which do not count toward shares, needs no ledger
                 // entry.
                 assert!(amounts.is_zero(), "{client:?} holds {amounts:?} and is not known");
                 continue;
             };
-            let known =
-                self.ledger.node(place.node).client(place.slot).expect("a ledger position has a client");
-            assert_eq!(known.allocated, *amounts, "{client:?}");
+            let recorded = self
+                .ledger
+                .node(position.node)
+                .client(position.slot)
+                .expect("a ledger position has a client");
+            assert_eq!(recorded.allocated, *amounts, "{client:?}");
         }
         self.ledger.check_invariants();
-        let scratch = Scratch::new(self, 0);
-        for role in self.ledger.benched() {
+        let planner = Planner::new(self, 0);
+        for role in self.ledger.parked_roles() {
             assert!(
-                scratch.is_at_limit(role),
+                planner.is_at_limit(role),
                 "'{}' is parked but not at its limit",
                 self.ledger.node(role).path
             );
@@ -407,14 +410,14 @@ impl Allocator {
 
 impl Agent {
     /// Returns whether the agent may be offered at all.
-    pub(super) fn offerable(&self) -> bool {
+    pub(super) fn is_offerable(&self) -> bool {
         self.active && self.listed
     }
 
-    fn recount(&mut self, kinds: &Kinds) {
+    fn recompute_free(&mut self, kinds: &ResourceKinds) {
         self.free = self.total.less(&self.held);
         self.plain = supply::is_plain(&self.free);
         self.headroom =
-            if self.offerable() { supply::headroom(&self.free, kinds) } else { Quantities::default() };
+            if self.is_offerable() { supply::headroom(&self.free, kinds) } else { Quantities::default() };
     }
 }

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use tepui_proto::resources::{Amount, Identity, Millis, Resources, ValueKind};
 
-use super::ledger::{SharedAmount, Volume};
-use super::quantities::{Counted, Kinds, Quantities};
+use super::ledger::{SharedAmount, SharedVolume};
+use super::quantities::{ChargedAmounts, Quantities, ResourceKinds};
 use crate::ids::AgentId;
 
 /// Default minimum offer size. Either amount suffices.
@@ -28,7 +28,7 @@ pub(crate) enum Minimum {
 }
 
 impl Minimum {
-    pub(crate) fn met_by(&self, resources: &Resources) -> bool {
+    pub(crate) fn is_met_by(&self, resources: &Resources) -> bool {
         if resources.is_empty() {
             return false;
         }
@@ -47,7 +47,7 @@ impl Minimum {
             }
             Minimum::AnyOf(sets) => {
                 sets.is_empty()
-                    || sets.iter().any(|set| set.iter().all(|(name, least)| resources.scalar(name) >= *least))
+                    || sets.iter().any(|set| set.iter().all(|(name, min)| resources.scalar(name) >= *min))
             }
         }
     }
@@ -60,9 +60,9 @@ impl std::fmt::Display for Minimum {
             if nth > 0 {
                 f.write_str("|")?;
             }
-            for (place, (name, least)) in set.iter().enumerate() {
-                let gap = if place > 0 { ";" } else { "" };
-                write!(f, "{gap}{name}:{}", least.to_f64())?;
+            for (index, (name, min)) in set.iter().enumerate() {
+                let separator = if index > 0 { ";" } else { "" };
+                write!(f, "{separator}{name}:{}", min.to_f64())?;
             }
         }
         Ok(())
@@ -70,15 +70,14 @@ impl std::fmt::Display for Minimum {
 }
 
 impl Minimum {
-    /// Returns whether `most` of unreserved scalars could meet the minimum.
-    pub(crate) fn within(&self, most: &Quantities, kinds: &Kinds) -> bool {
-        let enough = |name: &str, least: Millis| {
-            kinds.index_of(name).is_none_or(|kind| most.get(kind) >= milli(least))
-        };
+    /// Returns whether `max` of unreserved scalars could meet the minimum.
+    pub(crate) fn fits_within(&self, max: &Quantities, kinds: &ResourceKinds) -> bool {
+        let enough =
+            |name: &str, min: Millis| kinds.index_of(name).is_none_or(|kind| max.get(kind) >= milli(min));
         match self {
             Minimum::Default => enough("cpus", MIN_CPUS) || enough("mem", MIN_MEM),
             Minimum::AnyOf(sets) => {
-                sets.is_empty() || sets.iter().any(|set| set.iter().all(|(name, least)| enough(name, *least)))
+                sets.is_empty() || sets.iter().any(|set| set.iter().all(|(name, min)| enough(name, *min)))
             }
         }
     }
@@ -86,7 +85,7 @@ impl Minimum {
 
 /// The role and capabilities that determine which resources a framework is eligible for.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Eligible<'a> {
+pub(crate) struct Eligibility<'a> {
     pub(crate) role: &'a str,
     pub(crate) revocable: bool,
     pub(crate) shared: bool,
@@ -96,12 +95,12 @@ pub(crate) struct Eligible<'a> {
 
 /// Returns the resources that are unreserved or reserved for this role or an ancestor, and that the framework's
 /// capabilities allow.
-pub(crate) fn eligible(free: &Resources, to: Eligible<'_>) -> Resources {
+pub(crate) fn eligible(free: &Resources, target: Eligibility<'_>) -> Resources {
     free.filter(|identity| {
-        identity.is_allocatable_to(to.role)
-            && (to.revocable || !identity.is_revocable())
-            && (to.shared || !identity.is_shared())
-            && (to.refined || identity.reservations().len() <= 1)
+        identity.is_allocatable_to(target.role)
+            && (target.revocable || !identity.is_revocable())
+            && (target.shared || !identity.is_shared())
+            && (target.refined || identity.reservations().len() <= 1)
     })
 }
 
@@ -113,19 +112,23 @@ pub(crate) fn is_plain(resources: &Resources) -> bool {
 }
 
 /// Sums all scalars by kind.
-pub(crate) fn quantities(resources: &Resources, kinds: &mut Kinds) -> Quantities {
+pub(crate) fn quantities(resources: &Resources, kinds: &mut ResourceKinds) -> Quantities {
     kinds.quantities(scalars(resources, |_| true))
 }
 
 /// Sums all scalars by kind, without adding new kinds.
-pub(crate) fn known_quantities(resources: &Resources, kinds: &Kinds) -> Quantities {
+pub(crate) fn known_quantities(resources: &Resources, kinds: &ResourceKinds) -> Quantities {
     kinds.known_quantities(scalars(resources, |_| true))
 }
 
 /// Returns the contribution of `resources` to shares and quotas, without adding new kinds. Shared resources are
 /// attributed to `agent` as volumes.
-pub(crate) fn counted(resources: &Resources, kinds: &Kinds, agent: &AgentId) -> Counted {
-    let mut counted = Counted::default();
+pub(crate) fn charged_amounts(
+    resources: &Resources,
+    kinds: &ResourceKinds,
+    agent: &AgentId,
+) -> ChargedAmounts {
+    let mut counted = ChargedAmounts::default();
     for (identity, amount) in resources.iter() {
         if identity.kind() != ValueKind::Scalar {
             continue;
@@ -135,7 +138,7 @@ pub(crate) fn counted(resources: &Resources, kinds: &Kinds, agent: &AgentId) -> 
             for (size, copies) in pieces {
                 let mut amounts = Quantities::default();
                 amounts.add(kind, milli(*size));
-                let volume = Volume { agent: agent.clone(), identity: identity.clone(), size: *size };
+                let volume = SharedVolume { agent: agent.clone(), identity: identity.clone(), size: *size };
                 counted.shared.push(SharedAmount { volume: volume.into(), copies: *copies, amounts });
             }
             continue;
@@ -150,7 +153,7 @@ pub(crate) fn counted(resources: &Resources, kinds: &Kinds, agent: &AgentId) -> 
 }
 
 /// Sums all scalars of one holder by kind, without adding new kinds. Counts each shared volume once.
-pub(crate) fn held_quantities(resources: &Resources, kinds: &Kinds) -> Quantities {
+pub(crate) fn held_quantities(resources: &Resources, kinds: &ResourceKinds) -> Quantities {
     let once = |amount: &Amount| match amount {
         Amount::Pieces(pieces) => pieces.keys().map(|size| milli(*size)).sum(),
         _ => milli(amount.total()),
@@ -162,12 +165,12 @@ pub(crate) fn held_quantities(resources: &Resources, kinds: &Kinds) -> Quantitie
 }
 
 /// Returns the resources that can satisfy guarantees: unreserved, non-revocable scalars.
-pub(crate) fn headroom(resources: &Resources, kinds: &Kinds) -> Quantities {
+pub(crate) fn headroom(resources: &Resources, kinds: &ResourceKinds) -> Quantities {
     kinds.known_quantities(scalars(resources, counts_for_quota))
 }
 
 /// Returns the reservations in `total` that count toward quotas, by top-level role.
-pub(crate) fn reservations(total: &Resources, kinds: &mut Kinds) -> Vec<(Arc<str>, Quantities)> {
+pub(crate) fn reservations(total: &Resources, kinds: &mut ResourceKinds) -> Vec<(Arc<str>, Quantities)> {
     let mut by_role: std::collections::BTreeMap<&str, Quantities> = std::collections::BTreeMap::new();
     for (identity, amount) in total.iter() {
         let Some(role) = identity.reservation_role() else { continue };
@@ -175,17 +178,17 @@ pub(crate) fn reservations(total: &Resources, kinds: &mut Kinds) -> Vec<(Arc<str
             continue;
         }
         let top = role.split('/').next().unwrap_or(role);
-        let one = kinds.quantities([(identity.name(), milli(amount.total()))]);
+        let amounts = kinds.quantities([(identity.name(), milli(amount.total()))]);
         let sum = by_role.entry(top).or_default();
-        *sum = sum.plus(&one);
+        *sum = sum.plus(&amounts);
     }
     by_role.into_iter().map(|(role, amounts)| (Arc::from(role), amounts)).collect()
 }
 
-/// Shrinks unreserved scalars to at most `most`, and drops indivisible resources that are too large. Keeps all other
+/// Shrinks unreserved scalars to at most `max`, and drops indivisible resources that are too large. Keeps all other
 /// resources.
-pub(crate) fn cut(resources: &Resources, most: &Quantities, kinds: &Kinds) -> Resources {
-    let mut left = *most;
+pub(crate) fn shrink(resources: &Resources, max: &Quantities, kinds: &ResourceKinds) -> Resources {
+    let mut left = *max;
     let mut kept = Resources::new();
     for (identity, amount) in resources.iter() {
         let kind = kinds.index_of(identity.name()).filter(|_| counts_for_quota(identity));
@@ -193,8 +196,8 @@ pub(crate) fn cut(resources: &Resources, most: &Quantities, kinds: &Kinds) -> Re
             kept.insert(identity.clone(), amount.clone());
             continue;
         };
-        let wanted = milli(amount.total());
-        if wanted <= left.0[kind] {
+        let requested = milli(amount.total());
+        if requested <= left.0[kind] {
             kept.insert(identity.clone(), amount.clone());
         } else if matches!(amount, Amount::Scalar(_)) {
             // GPUs are allocated in whole units.
@@ -203,7 +206,7 @@ pub(crate) fn cut(resources: &Resources, most: &Quantities, kinds: &Kinds) -> Re
         } else {
             continue;
         }
-        left.0[kind] = left.0[kind].saturating_sub(wanted);
+        left.0[kind] = left.0[kind].saturating_sub(requested);
     }
     kept
 }
@@ -239,25 +242,25 @@ mod tests {
             ("cpus:0.009;mem:31.9", false),
             ("disk:1000;ports:[1-9]", false),
         ];
-        for (text, worth) in table {
-            assert_eq!(Minimum::Default.met_by(&parse(text)), worth, "{text}");
+        for (text, expected) in table {
+            assert_eq!(Minimum::Default.is_met_by(&parse(text)), expected, "{text}");
         }
-        assert!(Minimum::AnyOf(Arc::new([])).met_by(&parse("ports:[1-1]")));
-        assert!(!Minimum::AnyOf(Arc::new([])).met_by(&Resources::new()));
+        assert!(Minimum::AnyOf(Arc::new([])).is_met_by(&parse("ports:[1-1]")));
+        assert!(!Minimum::AnyOf(Arc::new([])).is_met_by(&Resources::new()));
         let both = vec![("cpus".into(), Millis(1_000)), ("gpus".into(), Millis(1_000))];
         let either = Minimum::AnyOf(Arc::new([both, vec![("disk".into(), Millis(5_000))]]));
-        assert!(!either.met_by(&parse("cpus:8")));
-        assert!(either.met_by(&parse("cpus:8;gpus:1")) && either.met_by(&parse("disk:5")));
+        assert!(!either.is_met_by(&parse("cpus:8")));
+        assert!(either.is_met_by(&parse("cpus:8;gpus:1")) && either.is_met_by(&parse("disk:5")));
     }
 
     #[test]
     fn shrinking_affects_only_unreserved_scalars() {
-        let kinds = Kinds::new();
-        let mut most = Quantities([u64::MAX; super::super::quantities::MAX_KINDS]);
-        most.0[0] = 1_500;
-        most.0[3] = 1_900;
+        let kinds = ResourceKinds::new();
+        let mut max = Quantities([u64::MAX; super::super::quantities::MAX_KINDS]);
+        max.0[0] = 1_500;
+        max.0[3] = 1_900;
         let whole = parse("cpus:4;cpus(a):2;mem:64;gpus:3;ports:[1-2]");
-        assert_eq!(cut(&whole, &most, &kinds), parse("cpus:1.5;cpus(a):2;mem:64;gpus:1;ports:[1-2]"));
+        assert_eq!(shrink(&whole, &max, &kinds), parse("cpus:1.5;cpus(a):2;mem:64;gpus:1;ports:[1-2]"));
         assert_eq!(headroom(&whole, &kinds).get(0), 4_000);
         assert_eq!(known_quantities(&whole, &kinds).get(0), 6_000);
     }
@@ -265,11 +268,12 @@ mod tests {
     #[test]
     fn reservations_are_available_to_the_role_and_its_descendants() {
         let free = parse("cpus:1;cpus(a):2;cpus(b):4");
-        let of = |role| {
-            eligible(&free, Eligible { role, revocable: false, shared: false, refined: true }).scalar("cpus")
+        let cpus_for = |role| {
+            eligible(&free, Eligibility { role, revocable: false, shared: false, refined: true })
+                .scalar("cpus")
         };
         assert_eq!(
-            (of("a"), of("a/x"), of("b"), of("c")),
+            (cpus_for("a"), cpus_for("a/x"), cpus_for("b"), cpus_for("c")),
             (Millis(3_000), Millis(3_000), Millis(5_000), Millis(1_000))
         );
         assert!(!is_plain(&free) && is_plain(&parse("cpus:1;ports:[1-2]")));

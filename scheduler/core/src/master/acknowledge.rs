@@ -13,17 +13,17 @@ use crate::ids::{self, AgentId, FrameworkId, TaskKey};
 
 impl Master {
     pub(super) fn on_acknowledge(&mut self, id: &FrameworkId, call: call::Acknowledge) {
-        let agent: AgentId = ids::of(call.agent_id.as_ref());
-        let key = TaskKey { framework: id.clone(), task: ids::of(call.task_id.as_ref()) };
+        let agent: AgentId = ids::from_wire(call.agent_id.as_ref());
+        let key = TaskKey { framework: id.clone(), task: ids::from_wire(call.task_id.as_ref()) };
         let uuid = call.uuid.unwrap_or_default();
-        let passed_on = self.acknowledge(&agent, &key, uuid.clone());
-        let stream = passed_on.as_ref().ok().copied();
+        let forwarded = self.acknowledge(&agent, &key, uuid.clone());
+        let stream = forwarded.as_ref().ok().copied();
         if let Some(session) = self.frameworks.get_mut(id)
-            && session.unread.acknowledged(self.now.cluster_ms, &key.task, &uuid, stream)
+            && session.deduplicator.record_ack(self.now.cluster_ms, &key.task, &uuid, stream)
         {
-            self.will_not_hear_again(&agent, &key);
+            self.cancel_expected_resend(&agent, &key);
         }
-        if let Err(reason) = passed_on {
+        if let Err(reason) = forwarded {
             self.warn(format!("'acknowledge' of task '{}' is dropped: {reason}", key.task));
         }
     }
@@ -52,29 +52,29 @@ impl Master {
         {
             return Err(format!("'agent_id' is '{agent}' but the task is on agent '{}'", record.agent_id()));
         }
-        let last = self.last_uuid(key).is_some_and(|last| last == uuid);
-        if known.is_some() && !last {
-            if self.told_state(key).is_none() {
+        let is_last = self.last_uuid(key).is_some_and(|is_last| is_last == uuid);
+        if known.is_some() && !is_last {
+            if self.last_sent_state(key).is_none() {
                 return Err("no update of the task was forwarded by this master".to_owned());
             }
-            if self.newest_state(key).is_some_and(TaskState::is_terminal) {
+            if self.latest_state(key).is_some_and(TaskState::is_terminal) {
                 // This may acknowledge a terminal update that an earlier leader forwarded and this one has not seen.
                 // That update would be lost if the agent forgot it now. The agent retries unacknowledged updates.
                 return Err("'uuid' is not that of the last update that was forwarded".to_owned());
             }
         }
-        if last && known.is_some() && self.told_state(key).is_some_and(TaskState::is_terminal) {
+        if is_last && known.is_some() && self.last_sent_state(key).is_some_and(TaskState::is_terminal) {
             self.report_acknowledgement(acknowledgement);
         } else {
-            self.pass_on(acknowledgement);
+            self.forward_ack(acknowledgement);
         }
         Ok(stream)
     }
 
     /// Returns the latest state that the agent reported, whether or not the framework has received it yet.
-    fn newest_state(&self, key: &TaskKey) -> Option<TaskState> {
-        match self.reports.seen(key) {
-            Some(seen) => Some(seen.latest),
+    fn latest_state(&self, key: &TaskKey) -> Option<TaskState> {
+        match self.reports.pending(key) {
+            Some(report) => Some(report.latest),
             None => self.registry.tasks.get(key).map(|record| record.state()),
         }
     }

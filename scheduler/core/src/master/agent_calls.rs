@@ -15,7 +15,7 @@ use crate::validation;
 
 impl Master {
     pub(super) fn on_agent_call(&mut self, request: RequestId, stream_id: Option<&str>, mut call: Call) {
-        if !self.serving() {
+        if !self.is_serving() {
             self.reject(request, 503, "this master is not the leader");
             return;
         }
@@ -24,13 +24,13 @@ impl Master {
             Ok(id) => {
                 self.reply(request, Reply::Accepted);
                 if let Some(session) = self.agents.get_mut(&id) {
-                    session.heard();
+                    session.record_activity();
                 }
-                self.spare(&id);
+                self.cancel_removal(&id);
                 let more = std::mem::take(&mut call.more);
                 for call in std::iter::once(call).chain(more) {
                     if let Some(launch_seq) = call.accepted_launch_seq {
-                        self.note_accepted(&id, launch_seq);
+                        self.report_accepted_launches(&id, launch_seq);
                     }
                     self.dispatch_agent_call(&id, call);
                 }
@@ -40,12 +40,12 @@ impl Master {
 
     /// Validates a call and returns the ID of its agent. A 400 response makes the agent re-register.
     fn admit_agent_call(&self, stream_id: Option<&str>, call: &Call) -> Result<AgentId, (u16, String)> {
-        validation::agent_call(call).map_err(|rejection| (rejection.status, rejection.reason))?;
+        validation::validate_agent_call(call).map_err(|rejection| (rejection.status, rejection.reason))?;
         if matches!(call.r#type(), Type::Register | Type::Attach) {
             let kind = call.r#type().as_str_name();
             return Err((400, format!("{kind} is only valid as the call that opens a stream")));
         }
-        let id: AgentId = ids::of(call.agent_id.as_ref());
+        let id: AgentId = ids::from_wire(call.agent_id.as_ref());
         let Some(session) = self.agents.get(&id) else {
             return Err((400, format!("agent {id} is not registered with this master")));
         };
@@ -53,7 +53,7 @@ impl Master {
             return Err((400, format!("stream id is not that of agent {id}'s stream")));
         }
         if call.r#type() == Type::Tell {
-            let expected = session.has_to_tell.then_some(id);
+            let expected = session.awaits_full_state.then_some(id);
             return expected
                 .ok_or_else(|| (400, "unexpected TELL: the master has not sent TELL_ALL".to_owned()));
         }
@@ -68,22 +68,22 @@ impl Master {
             Type::Update => {
                 let update = call.update.unwrap_or_default();
                 let latest = update.latest_state.and_then(|state| v1::TaskState::try_from(state).ok());
-                let framework = ids::of(update.framework_id.as_ref());
+                let framework = ids::from_wire(update.framework_id.as_ref());
                 if let Some(status) = update.status {
                     self.on_status(id, &framework, status, latest);
                 }
             }
             Type::ExecutorExited => {
                 let exited = call.executor_exited.unwrap_or_default();
-                let framework = ids::of(exited.framework_id.as_ref());
+                let framework = ids::from_wire(exited.framework_id.as_ref());
                 let accepted = call.accepted_launch_seq.unwrap_or_default();
                 let status = exited.status.unwrap_or_default();
-                self.executor_exited(id, &framework, exited.executor_id, status, accepted);
+                self.on_executor_exited(id, &framework, exited.executor_id, status, accepted);
             }
             Type::Message => {
                 let message = call.message.unwrap_or_default();
-                let framework: FrameworkId = ids::of(message.framework_id.as_ref());
-                if let Some(connection) = self.live(&framework) {
+                let framework: FrameworkId = ids::from_wire(message.framework_id.as_ref());
+                if let Some(connection) = self.framework_stream(&framework) {
                     let event = scheduler::Event {
                         r#type: Some(scheduler::event::Type::Message as i32),
                         message: Some(scheduler::event::Message {
@@ -100,15 +100,15 @@ impl Master {
             Type::ResourcesAccepted => {
                 self.on_resources_accepted(id, call.resources_version.unwrap_or_default())
             }
-            Type::Tell => self.on_agent_tells(id, call),
+            Type::Tell => self.on_agent_full_state(id, call),
             Type::Pong | Type::Accepted | Type::Register | Type::Attach | Type::Unknown => {}
         }
     }
 
     /// Forwards a framework's MESSAGE to the agent. Delivery is best effort.
     pub(super) fn on_framework_message(&mut self, id: &FrameworkId, message: scheduler::call::Message) {
-        let agent: AgentId = ids::of(message.agent_id.as_ref());
-        self.warn_of_absence("message", id, &agent, message.executor_id.as_ref());
+        let agent: AgentId = ids::from_wire(message.agent_id.as_ref());
+        self.warn_if_unknown_target("message", id, &agent, message.executor_id.as_ref());
         self.send_to_agent(
             &agent,
             Event {
@@ -125,7 +125,7 @@ impl Master {
 
     /// Warns the framework if the agent is not registered or the executor is unknown. A call for an unknown executor is
     /// still forwarded, because the agent is the authority on what runs there.
-    fn warn_of_absence(
+    fn warn_if_unknown_target(
         &mut self,
         call: &str,
         framework: &FrameworkId,
@@ -136,21 +136,23 @@ impl Master {
             self.warn(format!("'{call}.agent_id' names '{agent}', which is not registered now: ignored"));
             return;
         }
-        let wanted = executor.map_or("", v1::ExecutorId::value);
+        let executor_id = executor.map_or("", v1::ExecutorId::value);
         // A command task runs under an executor whose ID is the task ID.
-        let is_it = |row: &TaskRow| match row.executor_key() {
-            Some(key) => key.executor.as_str() == wanted,
-            None => row.key.task.as_str() == wanted,
+        let uses_executor = |row: &TaskRow| match row.executor_key() {
+            Some(key) => key.executor.as_str() == executor_id,
+            None => row.key.task.as_str() == executor_id,
         };
-        if !self.registry.tasks_between(framework, agent).any(|record| is_it(record)) {
-            self.warn(format!("'{call}.executor_id' names '{wanted}', which is unknown on agent '{agent}'"));
+        if !self.registry.tasks_between(framework, agent).any(|record| uses_executor(record)) {
+            self.warn(format!(
+                "'{call}.executor_id' names '{executor_id}', which is unknown on agent '{agent}'"
+            ));
         }
     }
 
     /// Forwards a framework's SHUTDOWN of one executor to its agent. Has no effect if the agent is unknown.
     pub(super) fn on_shutdown_executor(&mut self, id: &FrameworkId, shutdown: scheduler::call::Shutdown) {
-        let agent: AgentId = ids::of(shutdown.agent_id.as_ref());
-        self.warn_of_absence("shutdown", id, &agent, shutdown.executor_id.as_ref());
+        let agent: AgentId = ids::from_wire(shutdown.agent_id.as_ref());
+        self.warn_if_unknown_target("shutdown", id, &agent, shutdown.executor_id.as_ref());
         self.send_to_agent(
             &agent,
             Event {

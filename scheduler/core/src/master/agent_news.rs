@@ -3,7 +3,7 @@
 //!
 //! The registry is the source of both. A re-registering agent receives the full state, regardless of what any master
 //! sent it before, and only changes after that. An agent therefore shows what the registry holds, except for changes in
-//! flight and operations beyond `RESET_BYTES`.
+//! flight and operations beyond `MAX_RESET_BYTES`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,25 +19,25 @@ use crate::ids::AgentId;
 use crate::registry::{DrainRecord, OperationKey, OperationRecord};
 
 /// Maximum bytes of operations in one event, unless a single operation is larger.
-const EVENT_BYTES: usize = 1 << 20;
+const MAX_EVENT_BYTES: usize = 1 << 20;
 /// Maximum bytes of operations sent to a re-registering agent. The rest of its list is omitted.
-const RESET_BYTES: usize = 16 << 20;
+const MAX_RESET_BYTES: usize = 16 << 20;
 
 /// Index of the registry's operations by agent, and the changes not yet sent to agents.
 #[derive(Debug, Default)]
-pub(super) struct News {
-    seen: OrdMap<OperationKey, Arc<OperationRecord>>,
+pub(super) struct OperationIndex {
+    indexed: OrdMap<OperationKey, Arc<OperationRecord>>,
     by_agent: BTreeMap<AgentId, BTreeSet<OperationKey>>,
     /// Changed operations not yet sent. Covers only registered agents.
-    untold: BTreeMap<AgentId, BTreeSet<OperationKey>>,
+    unsent: BTreeMap<AgentId, BTreeSet<OperationKey>>,
 }
 
-impl News {
+impl OperationIndex {
     /// Updates the index from a new version of the operations table and returns the changed entries.
-    fn see(&mut self, now: &OrdMap<OperationKey, Arc<OperationRecord>>) -> Vec<(AgentId, OperationKey)> {
+    fn update(&mut self, table: &OrdMap<OperationKey, Arc<OperationRecord>>) -> Vec<(AgentId, OperationKey)> {
         let mut changed = Vec::new();
-        let before = std::mem::replace(&mut self.seen, now.clone());
-        for item in before.diff(now) {
+        let before = std::mem::replace(&mut self.indexed, table.clone());
+        for item in before.diff(table) {
             let (old, new) = match item {
                 DiffItem::Add(key, record) => (None, Some((key, record))),
                 DiffItem::Remove(key, record) => (Some((key, record)), None),
@@ -65,62 +65,62 @@ impl News {
 
 impl Master {
     /// Records which operations a committed batch changed.
-    pub(super) fn see_operations(&mut self) {
-        if self.news.seen.ptr_eq(&self.registry.operations) {
+    pub(super) fn index_operations(&mut self) {
+        if self.operation_index.indexed.ptr_eq(&self.registry.operations) {
             return;
         }
-        for (agent, key) in self.news.see(&self.registry.operations) {
+        for (agent, key) in self.operation_index.update(&self.registry.operations) {
             if self.agents.get(&agent).is_some_and(|session| session.registered().is_some()) {
-                self.news.untold.entry(agent).or_default().insert(key);
+                self.operation_index.unsent.entry(agent).or_default().insert(key);
             }
         }
     }
 
-    /// Sends agents the changes that [`Self::see_operations`] recorded.
-    pub(super) fn tell_agents_of_operations(&mut self) {
-        for (agent, keys) in std::mem::take(&mut self.news.untold) {
-            let mut events = Events::default();
+    /// Sends agents the changes that [`Self::index_operations`] recorded.
+    pub(super) fn send_operation_changes(&mut self) {
+        for (agent, keys) in std::mem::take(&mut self.operation_index.unsent) {
+            let mut events = EventBuilder::default();
             for key in keys {
-                let here = |record: &&Arc<OperationRecord>| record.agent_id == agent.as_str();
-                match self.registry.operations.get(&key).filter(here) {
-                    Some(record) => events.add(record.shown()),
-                    None => events.settle(&key),
+                let is_on_agent = |record: &&Arc<OperationRecord>| record.agent_id == agent.as_str();
+                match self.registry.operations.get(&key).filter(is_on_agent) {
+                    Some(record) => events.add(record.to_proto()),
+                    None => events.add_settled(&key),
                 }
             }
-            for update in events.done {
+            for update in events.updates {
                 self.send_operations(&agent, update);
             }
         }
     }
 
     /// Sends the full display state to an agent that has re-registered.
-    pub(super) fn tell_agent_everything(&mut self, id: &AgentId) {
-        self.news.untold.remove(id);
+    pub(super) fn send_display_state(&mut self, id: &AgentId) {
+        self.operation_index.unsent.remove(id);
         let drain = self.unfinished_drain(id);
         self.send_drain(id, drain);
-        let mut events = Events::default();
-        let mut room = RESET_BYTES;
-        for key in self.news.by_agent.get(id).into_iter().flatten() {
+        let mut events = EventBuilder::default();
+        let mut budget = MAX_RESET_BYTES;
+        for key in self.operation_index.by_agent.get(id).into_iter().flatten() {
             let Some(record) = self.registry.operations.get(key) else { continue };
-            let shown = record.shown();
-            let Some(left) = room.checked_sub(shown.encoded_len()) else { break };
-            room = left;
-            events.add(shown);
+            let operation = record.to_proto();
+            let Some(remaining) = budget.checked_sub(operation.encoded_len()) else { break };
+            budget = remaining;
+            events.add(operation);
         }
-        if events.done.is_empty() {
-            events.done.push(event::UpdateOperations::default());
+        if events.updates.is_empty() {
+            events.updates.push(event::UpdateOperations::default());
         }
-        for (number, update) in events.done.into_iter().enumerate() {
-            let reset = (number == 0).then_some(true);
+        for (index, update) in events.updates.into_iter().enumerate() {
+            let reset = (index == 0).then_some(true);
             self.send_operations(id, event::UpdateOperations { reset, ..update });
         }
     }
 
     /// Sends an agent its drain status if that differs from the last one sent.
-    pub(super) fn tell_agent_of_drain(&mut self, id: &AgentId) {
+    pub(super) fn send_drain_if_changed(&mut self, id: &AgentId) {
         let drain = self.unfinished_drain(id);
         let registered = self.agents.get(id).filter(|session| session.registered().is_some());
-        if registered.is_some_and(|session| session.told_drain != drain) {
+        if registered.is_some_and(|session| session.sent_drain != drain) {
             self.send_drain(id, drain);
         }
     }
@@ -133,7 +133,7 @@ impl Master {
 
     fn send_drain(&mut self, id: &AgentId, drain: Option<DrainRecord>) {
         if let Some(session) = self.agents.get_mut(id) {
-            session.told_drain.clone_from(&drain);
+            session.sent_drain.clone_from(&drain);
         }
         let update = event::UpdateDrain {
             start_wall_ms: drain.as_ref().map(|drain| drain.start_wall_ms),
@@ -151,39 +151,39 @@ impl Master {
 
 /// Operation updates, split into events of bounded size.
 #[derive(Default)]
-struct Events {
-    done: Vec<event::UpdateOperations>,
+struct EventBuilder {
+    updates: Vec<event::UpdateOperations>,
     /// Size of the last event.
     bytes: usize,
 }
 
-impl Events {
+impl EventBuilder {
     fn add(&mut self, operation: v1::Operation) {
         let bytes = operation.encoded_len();
-        if let Some(last) = self.room(bytes) {
+        if let Some(last) = self.reserve(bytes) {
             last.operations.push(operation);
         }
     }
 
-    fn settle(&mut self, key: &OperationKey) {
+    fn add_settled(&mut self, key: &OperationKey) {
         let name = OperationName {
             framework_id: Some(key.framework.to_proto()),
             operation_id: Some(v1::OperationId { value: Some(key.operation.to_string()) }),
         };
         let bytes = name.encoded_len();
-        if let Some(last) = self.room(bytes) {
+        if let Some(last) = self.reserve(bytes) {
             last.settled.push(name);
         }
     }
 
     /// Returns the last event, after starting a new one if `bytes` more would not fit.
-    fn room(&mut self, bytes: usize) -> Option<&mut event::UpdateOperations> {
-        if self.done.is_empty() || self.bytes + bytes > EVENT_BYTES {
-            self.done.push(event::UpdateOperations::default());
+    fn reserve(&mut self, bytes: usize) -> Option<&mut event::UpdateOperations> {
+        if self.updates.is_empty() || self.bytes + bytes > MAX_EVENT_BYTES {
+            self.updates.push(event::UpdateOperations::default());
             self.bytes = 0;
         }
         self.bytes += bytes;
-        self.done.last_mut()
+        self.updates.last_mut()
     }
 }
 
@@ -193,16 +193,16 @@ mod tests {
 
     #[test]
     fn large_updates_are_split_into_several_events_without_loss() {
-        let mut events = Events::default();
+        let mut events = EventBuilder::default();
         for number in 0..50_u32 {
             let id = v1::OperationId { value: Some(format!("{number}{}", "x".repeat(100_000))) };
             let info = Some(v1::offer::Operation { id: Some(id), ..Default::default() });
             events.add(v1::Operation { info, ..Default::default() });
         }
-        events.settle(&OperationKey::new("f", "o"));
-        assert!(events.done.len() >= 5, "{}", events.done.len());
-        assert!(events.done.iter().all(|one| one.encoded_len() < EVENT_BYTES + 200_000));
-        assert_eq!(events.done.iter().map(|one| one.operations.len()).sum::<usize>(), 50);
-        assert_eq!(events.done.iter().map(|one| one.settled.len()).sum::<usize>(), 1);
+        events.add_settled(&OperationKey::new("f", "o"));
+        assert!(events.updates.len() >= 5, "{}", events.updates.len());
+        assert!(events.updates.iter().all(|update| update.encoded_len() < MAX_EVENT_BYTES + 200_000));
+        assert_eq!(events.updates.iter().map(|update| update.operations.len()).sum::<usize>(), 50);
+        assert_eq!(events.updates.iter().map(|update| update.settled.len()).sum::<usize>(), 1);
     }
 }

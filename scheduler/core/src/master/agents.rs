@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use tepui_proto::tepui::agent_link::{Event, event};
 use tepui_proto::v1::{self, scheduler};
 
-use super::core::{Master, Party};
-use super::effect::{Level, LocalChange};
+use super::core::{Master, Peer};
+use super::effect::{LocalChange, LogLevel};
 use super::input::ConnectionId;
 use super::pipeline::Pending;
 use super::timers::Timer;
@@ -16,10 +16,10 @@ use crate::registry::{
 };
 
 /// Interval at which agents that did not re-register after a leader change are marked unreachable, one at a time.
-const UNREACHABLE_SPACING_MS: u64 = 100;
+const UNREACHABLE_INTERVAL_MS: u64 = 100;
 /// Number of intervals over which the timers of agents waiting to be marked unreachable are spread. Some are rechecked
 /// in every interval, so a remaining agent does not wait behind agents that have since re-registered.
-const TURNS_AHEAD: u64 = 100;
+const UNREACHABLE_SLOTS: u64 = 100;
 
 /// Leader-local state of a connected agent.
 #[derive(Debug)]
@@ -32,11 +32,11 @@ pub(super) struct AgentSession {
     /// incomplete registration.
     pub(super) difference: Reregistered,
     /// Whether its full state was requested (TELL_ALL) and has not arrived yet.
-    pub(super) has_to_tell: bool,
+    pub(super) awaits_full_state: bool,
     /// The drain last sent to the agent. `None` if none was sent or the drain has ended.
-    pub(super) told_drain: Option<DrainRecord>,
+    pub(super) sent_drain: Option<DrainRecord>,
     /// Number of pings sent since the agent's last call.
-    unanswered: u32,
+    missed_pings: u32,
 }
 
 impl AgentSession {
@@ -46,9 +46,9 @@ impl AgentSession {
             stream_id,
             registered: false,
             difference: Reregistered::default(),
-            has_to_tell: false,
-            told_drain: None,
-            unanswered: 0,
+            awaits_full_state: false,
+            sent_drain: None,
+            missed_pings: 0,
         }
     }
 
@@ -58,25 +58,25 @@ impl AgentSession {
     }
 
     /// Records that a call arrived from the agent.
-    pub(super) fn heard(&mut self) {
-        self.unanswered = 0;
+    pub(super) fn record_activity(&mut self) {
+        self.missed_pings = 0;
     }
 }
 
 impl Master {
-    pub(super) fn ping(&mut self, connection: ConnectionId) {
-        let Some(Party::Agent(id)) = self.connections.get(&connection).cloned() else { return };
+    pub(super) fn on_ping_timer(&mut self, connection: ConnectionId) {
+        let Some(Peer::Agent(id)) = self.connections.get(&connection).cloned() else { return };
         let Some(session) = self.agents.get_mut(&id).filter(|session| session.connection == connection)
         else {
             return;
         };
-        let silent = session.unanswered >= self.config.agent_ping_timeouts;
-        session.unanswered = session.unanswered.saturating_add(1);
-        if silent {
+        let timed_out = session.missed_pings >= self.config.agent_ping_timeouts;
+        session.missed_pings = session.missed_pings.saturating_add(1);
+        if timed_out {
             // The agent has been silent for as long as it may stay disconnected. If its removal is queued by the rate
             // limit, keep pinging: it may still respond.
-            self.give_up(&id);
-            if !self.waits_to_be_given_up(&id) {
+            self.schedule_unreachable(&id);
+            if !self.is_removal_queued(&id) {
                 return;
             }
         }
@@ -90,18 +90,18 @@ impl Master {
         self.timers.arm(at_ms, Timer::Ping(connection));
     }
 
-    pub(super) fn agent_stream_ended(&mut self, id: &AgentId, connection: ConnectionId) {
+    pub(super) fn on_agent_stream_closed(&mut self, id: &AgentId, connection: ConnectionId) {
         let Some(session) = self.agents.get(id).filter(|session| session.connection == connection) else {
             return;
         };
-        let (registered, has_to_tell) = (session.registered, session.has_to_tell);
+        let (registered, awaits_full_state) = (session.registered, session.awaits_full_state);
         self.agents.remove(id);
         let connected =
-            self.registry.agents.get(id).is_some_and(|record| self.registry.agent_connected(record));
+            self.registry.agents.get(id).is_some_and(|record| self.registry.is_agent_connected(record));
         if registered || connected {
             // If only `connected` holds, this stream had replaced an older, registered one.
-            self.agent_is_away(id);
-        } else if has_to_tell {
+            self.disconnect_agent(id);
+        } else if awaits_full_state {
             // No proposal for the agent is in flight, and its deadline may have passed in the meantime.
             self.arm_agent_deadline(id);
         }
@@ -109,31 +109,31 @@ impl Master {
     }
 
     /// Stops offering the agent's resources and proposes its disconnection.
-    pub(super) fn agent_is_away(&mut self, id: &AgentId) {
-        self.attachments.connected.remove(id);
-        self.withdraw_offers_of_agent(id);
-        self.rescind_inverse_of_agent(id);
-        self.tell_allocator_agent(id);
-        self.changed(LocalChange::Agent(id.clone()));
+    pub(super) fn disconnect_agent(&mut self, id: &AgentId) {
+        self.reregistrations.connected.remove(id);
+        self.rescind_offers_on(id);
+        self.rescind_inverse_offers_on(id);
+        self.sync_allocator_agent(id);
+        self.notify_changed(LocalChange::Agent(id.clone()));
         let disconnect = DisconnectAgent { agent_id: id.as_str().to_owned() };
-        self.propose(Operation::DisconnectAgent(disconnect), Pending::AgentLeft { agent: id.clone() });
-        let at_ms = self.now.cluster_ms + self.absence_allowed_ms();
+        self.propose(Operation::DisconnectAgent(disconnect), Pending::AgentDisconnect { agent: id.clone() });
+        let at_ms = self.now.cluster_ms + self.agent_timeout_ms();
         self.timers.arm(at_ms, Timer::Agent(id.clone()));
-        self.supervise(|supervisor, cx| supervisor.agent_lost(cx, id));
+        self.with_supervisor(|supervisor, cx| supervisor.on_agent_lost(cx, id));
     }
 
     /// Handles a committed disconnection: reports the tasks that do not survive it as lost.
-    pub(super) fn agent_left(&mut self, id: &AgentId, outcome: Outcome) {
+    pub(super) fn on_agent_disconnected(&mut self, id: &AgentId, outcome: Outcome) {
         let Outcome::Lost(statuses) = outcome else { return };
         // Executors are removed without a status update.
-        self.holdings.touch(id);
+        self.usage.mark_dirty(id);
         for (framework, status) in statuses {
             let latest = status.state();
-            self.tell(&framework, status, latest);
+            self.send_update(&framework, status, latest);
         }
     }
 
-    fn absence_allowed_ms(&self) -> u64 {
+    fn agent_timeout_ms(&self) -> u64 {
         self.config.agent_ping_interval_ms.saturating_mul(u64::from(self.config.agent_ping_timeouts))
     }
 
@@ -147,20 +147,20 @@ impl Master {
     /// already unreachable.
     fn agent_deadline_ms(&self, id: &AgentId) -> Option<u64> {
         let record = self.registry.agents.get(id)?;
-        if self.registry.agent_connected(record) || record.unreachable_ms.is_some() {
+        if self.registry.is_agent_connected(record) || record.unreachable_ms.is_some() {
             return None;
         }
         let since_ms = self.lead_since_ms();
-        let allowed_ms = self.absence_allowed_ms();
-        match record.disconnected_ms.filter(|left_ms| *left_ms >= since_ms) {
-            Some(left_ms) => Some(left_ms.saturating_add(allowed_ms)),
-            None if mutant!("no-grace") => Some(since_ms.saturating_add(allowed_ms)),
+        let timeout_ms = self.agent_timeout_ms();
+        match record.disconnected_ms.filter(|disconnected_ms| *disconnected_ms >= since_ms) {
+            Some(disconnected_ms) => Some(disconnected_ms.saturating_add(timeout_ms)),
+            None if mutant!("no-grace") => Some(since_ms.saturating_add(timeout_ms)),
             // It is not yet known whether the agent failed or only lost its connection to the leader.
-            None => Some(since_ms.saturating_add(self.config.agent_grace_ms.max(allowed_ms))),
+            None => Some(since_ms.saturating_add(self.config.agent_grace_ms.max(timeout_ms))),
         }
     }
 
-    pub(super) fn agent_deadline(&mut self, id: &AgentId) {
+    pub(super) fn on_agent_deadline(&mut self, id: &AgentId) {
         if self.agents.contains_key(id) {
             return;
         }
@@ -169,25 +169,25 @@ impl Master {
             self.timers.arm(deadline_ms, Timer::Agent(id.clone()));
             return;
         }
-        if self.next_give_up_ms > self.now.cluster_ms {
-            let turns = self.awaiting_turns % TURNS_AHEAD;
-            self.awaiting_turns += 1;
-            let at_ms = self.next_give_up_ms + turns * UNREACHABLE_SPACING_MS;
+        if self.next_unreachable_ms > self.now.cluster_ms {
+            let slot = self.postponed_agents % UNREACHABLE_SLOTS;
+            self.postponed_agents += 1;
+            let at_ms = self.next_unreachable_ms + slot * UNREACHABLE_INTERVAL_MS;
             self.timers.arm(at_ms, Timer::Agent(id.clone()));
             return;
         }
         let after_leader_change = deadline_ms
-            == self.lead_since_ms().saturating_add(self.config.agent_grace_ms.max(self.absence_allowed_ms()));
+            == self.lead_since_ms().saturating_add(self.config.agent_grace_ms.max(self.agent_timeout_ms()));
         if after_leader_change {
-            if let Some(at_ms) = self.held_until_ms() {
+            if let Some(at_ms) = self.removals_paused_until_ms() {
                 self.timers.arm(at_ms, Timer::Agent(id.clone()));
                 return;
             }
-            self.next_give_up_ms = self.now.cluster_ms + UNREACHABLE_SPACING_MS;
-            self.awaiting_turns = 0;
+            self.next_unreachable_ms = self.now.cluster_ms + UNREACHABLE_INTERVAL_MS;
+            self.postponed_agents = 0;
             self.view.counters.recovery_removals += 1;
         }
-        self.give_up(id);
+        self.schedule_unreachable(id);
     }
 
     pub(super) fn propose_unreachable(&mut self, id: &AgentId) {
@@ -197,14 +197,14 @@ impl Master {
     }
 
     pub(super) fn propose_agent_removal(&mut self, id: &AgentId, reason: &str) {
-        self.leaving.insert(id.clone());
+        self.unregistering.insert(id.clone());
         let remove = RemoveAgent { agent_id: id.as_str().to_owned(), reason: reason.to_owned() };
         self.propose(Operation::RemoveAgent(remove), Pending::AgentRemoval { agent: id.clone() });
     }
 
     /// Handles an agent that was marked unreachable or removed: sends FAILURE to all frameworks, and status updates to
     /// those with tasks on it.
-    pub(super) fn agent_lost(&mut self, id: &AgentId, outcome: Outcome) {
+    pub(super) fn on_agent_lost(&mut self, id: &AgentId, outcome: Outcome) {
         let statuses = match outcome {
             Outcome::Lost(statuses) => statuses,
             _ if !self.registry.agents.contains_key(id) => Vec::new(),
@@ -212,52 +212,58 @@ impl Master {
         };
         self.timers.cancel(&Timer::Agent(id.clone()));
         if !self.registry.agents.contains_key(id) {
-            self.leaving.remove(id);
-            self.boots.retain(|_, agent| agent != id);
+            self.unregistering.remove(id);
+            self.pending_boot_ids.retain(|_, agent| agent != id);
         }
-        self.note(Level::Info, "agent lost", vec![("agent_id", id.to_string())]);
-        self.attachments.connected.remove(id);
-        self.withdraw_offers_of_agent(id);
-        self.rescind_inverse_of_agent(id);
+        self.log(LogLevel::Info, "agent lost", vec![("agent_id", id.to_string())]);
+        self.reregistrations.connected.remove(id);
+        self.rescind_offers_on(id);
+        self.rescind_inverse_offers_on(id);
         if let Some(session) = self.agents.remove(id) {
             self.close(session.connection);
         }
-        self.reports.forget_agent(id);
-        self.tell_allocator_agent(id);
-        self.holdings.touch(id);
+        self.reports.remove_agent(id);
+        self.sync_allocator_agent(id);
+        self.usage.mark_dirty(id);
         for (framework, status) in statuses {
             let latest = status.state();
-            self.tell(&framework, status, latest);
+            self.send_update(&framework, status, latest);
         }
-        self.tell_failure(scheduler::event::Failure { agent_id: Some(id.to_proto()), ..Default::default() });
-        self.supervise(|supervisor, cx| supervisor.agent_lost(cx, id));
-        self.changed(LocalChange::Agent(id.clone()));
+        self.broadcast_failure(scheduler::event::Failure {
+            agent_id: Some(id.to_proto()),
+            ..Default::default()
+        });
+        self.with_supervisor(|supervisor, cx| supervisor.on_agent_lost(cx, id));
+        self.notify_changed(LocalChange::Agent(id.clone()));
         self.refresh_machine_of(id);
-        self.questions.will_repeat(id, BTreeSet::new());
-        self.answer_held(id);
+        self.reconcile_queue.expect_resends(id, BTreeSet::new());
+        self.release_reconcile_requests(id);
     }
 
     /// Sends FAILURE to every connected framework.
-    fn tell_failure(&mut self, failure: scheduler::event::Failure) {
-        let connections: Vec<ConnectionId> =
-            self.frameworks.values().filter_map(|session| Some(session.live.as_ref()?.connection)).collect();
+    fn broadcast_failure(&mut self, failure: scheduler::event::Failure) {
+        let connections: Vec<ConnectionId> = self
+            .frameworks
+            .values()
+            .filter_map(|session| Some(session.stream.as_ref()?.connection))
+            .collect();
         for connection in connections {
             self.send_to_framework(connection, failure_event(failure.clone()));
         }
     }
 
     /// Updates the allocator's view of an agent.
-    pub(super) fn tell_allocator_agent(&mut self, id: &AgentId) {
+    pub(super) fn sync_allocator_agent(&mut self, id: &AgentId) {
         let record = self.registry.agents.get(id).cloned();
         match record.filter(|record| record.unreachable_ms.is_none()) {
-            None => self.forget_holdings(id),
+            None => self.remove_agent_usage(id),
             Some(record) => {
                 let mut info = record.info.clone().unwrap_or_default();
                 info.resources = record.total().to_vec();
                 self.allocator.set_agent(id, &info);
-                self.holdings.know(id);
-                let away = self.agents.get(id).is_none_or(|session| session.registered().is_none());
-                if away || record.deactivated {
+                self.usage.add_agent(id);
+                let disconnected = self.agents.get(id).is_none_or(|session| session.registered().is_none());
+                if disconnected || record.deactivated {
                     self.allocator.deactivate_agent(id);
                 }
             }
@@ -265,16 +271,16 @@ impl Master {
     }
 
     /// Drops the pending boot ID of an agent whose registration is committed. The registry now maps it to the agent.
-    pub(super) fn forget_boot(&mut self, id: &AgentId) {
+    pub(super) fn remove_pending_boot_id(&mut self, id: &AgentId) {
         if let Some(record) = self.registry.agents.get(id)
-            && self.boots.get(&record.boot_id) == Some(id)
+            && self.pending_boot_ids.get(&record.boot_id) == Some(id)
         {
-            self.boots.remove(&record.boot_id);
+            self.pending_boot_ids.remove(&record.boot_id);
         }
     }
 
     /// Records that an executor exited and notifies its framework.
-    pub(super) fn executor_exited(
+    pub(super) fn on_executor_exited(
         &mut self,
         agent: &AgentId,
         framework: &FrameworkId,
@@ -283,7 +289,7 @@ impl Master {
         accepted_launch_seq: u64,
     ) {
         self.report_executor_exit(agent, framework, executor.as_ref(), accepted_launch_seq);
-        if let Some(connection) = self.live(framework) {
+        if let Some(connection) = self.framework_stream(framework) {
             let failure = scheduler::event::Failure {
                 agent_id: Some(agent.to_proto()),
                 executor_id: executor,

@@ -21,29 +21,29 @@ impl Master {
         call: Call,
         principal: Option<&str>,
     ) {
-        if !self.serving() {
+        if !self.is_serving() {
             self.reject(request, 503, "this master is not the leader");
             return;
         }
         match self.admit_call(stream_id, &call, principal) {
             Err((status, reason)) => self.reject(request, status, reason),
             Ok(framework) if call.r#type() == Type::UpdateFramework => {
-                self.waiting.insert(request);
+                self.pending_requests.insert(request);
                 let mut update = call.update_framework.unwrap_or_default();
-                if let (Some(own), Some(info)) = (principal, &mut update.framework_info) {
+                if let (Some(principal_name), Some(info)) = (principal, &mut update.framework_info) {
                     // SUBSCRIBE filled in the principal in the same way.
-                    info.principal.get_or_insert_with(|| own.to_owned());
+                    info.principal.get_or_insert_with(|| principal_name.to_owned());
                 }
                 self.on_update_framework(request, &framework, update);
             }
             Ok(framework) => {
                 self.warnings = Warnings::default();
-                let at = self.out.len();
+                let index = self.effects.len();
                 self.dispatch_call(&framework, call);
                 // The warnings are known only now, but the response must precede the effects of the call.
-                let reply = self.accepted();
-                self.waiting.remove(&request);
-                self.out.insert(at, Effect::Reply { request, reply });
+                let reply = self.accepted_reply();
+                self.pending_requests.remove(&request);
+                self.effects.insert(index, Effect::Reply { request, reply });
             }
         }
     }
@@ -54,8 +54,8 @@ impl Master {
         call: &Call,
         principal: Option<&str>,
     ) -> Result<FrameworkId, (u16, String)> {
-        validation::call(call).map_err(|rejection| (rejection.status, rejection.reason))?;
-        let id: FrameworkId = ids::of(call.framework_id.as_ref());
+        validation::validate_call(call).map_err(|rejection| (rejection.status, rejection.reason))?;
+        let id: FrameworkId = ids::from_wire(call.framework_id.as_ref());
         let Some(record) = self.registry.frameworks.get(&id).filter(|record| !record.internal) else {
             return Err((400, format!("framework {id} cannot be found")));
         };
@@ -64,7 +64,7 @@ impl Master {
             return Err((400, format!("framework {id} does not belong to the authenticated principal")));
         }
         let session = self.frameworks.get(&id).filter(|session| !session.removing);
-        let Some(live) = session.and_then(|session| session.live.as_ref()) else {
+        let Some(live) = session.and_then(|session| session.stream.as_ref()) else {
             return Err((403, format!("framework {id} is not subscribed")));
         };
         match stream_id {
@@ -94,11 +94,21 @@ impl Master {
             Type::Request => self.warn("'request' is ignored: resources are offered without being asked for"),
             Type::AcceptInverseOffers => {
                 let call = call.accept_inverse_offers.unwrap_or_default();
-                self.on_inverse_answer(id, &call.inverse_offer_ids, call.filters.as_ref(), Status::Accept);
+                self.on_inverse_offer_response(
+                    id,
+                    &call.inverse_offer_ids,
+                    call.filters.as_ref(),
+                    Status::Accept,
+                );
             }
             Type::DeclineInverseOffers => {
                 let call = call.decline_inverse_offers.unwrap_or_default();
-                self.on_inverse_answer(id, &call.inverse_offer_ids, call.filters.as_ref(), Status::Decline);
+                self.on_inverse_offer_response(
+                    id,
+                    &call.inverse_offer_ids,
+                    call.filters.as_ref(),
+                    Status::Decline,
+                );
             }
             Type::AcknowledgeOperationStatus => {
                 self.on_acknowledge_operation(id, call.acknowledge_operation_status.unwrap_or_default());
@@ -108,7 +118,7 @@ impl Master {
     }
 
     fn on_update_framework(&mut self, request: RequestId, id: &FrameworkId, update: call::UpdateFramework) {
-        match self.check_update(id, &update) {
+        match self.validate_framework_update(id, &update) {
             Err(reason) => self.reject(request, 400, reason),
             Ok(operation) => {
                 let pending = super::pipeline::Pending::FrameworkChange { framework: id.clone(), request };
@@ -117,7 +127,11 @@ impl Master {
         }
     }
 
-    fn check_update(&self, id: &FrameworkId, update: &call::UpdateFramework) -> Result<Operation, String> {
+    fn validate_framework_update(
+        &self,
+        id: &FrameworkId,
+        update: &call::UpdateFramework,
+    ) -> Result<Operation, String> {
         let new = update.framework_info.as_ref().ok_or("'update_framework.framework_info' is not set")?;
         let record = self.registry.frameworks.get(id).ok_or("framework cannot be found")?;
         let old = record.info.clone().unwrap_or_default();
@@ -134,9 +148,9 @@ impl Master {
             return Err("'framework_info.principal' cannot be changed".to_owned());
         }
         let constraints = update.offer_constraints.as_ref();
-        let checked = validation::framework(new, &update.suppressed_roles, constraints, None)
+        let checked = validation::validate_framework(new, &update.suppressed_roles, constraints, None)
             .map_err(|rejection| rejection.reason)?;
-        self.check_listed("framework_info.roles", checked.roles.iter().map(String::as_str))
+        self.validate_listed_roles("framework_info.roles", checked.resolve_roles.iter().map(String::as_str))
             .map_err(|rejection| rejection.reason)?;
         Ok(Operation::UpdateFramework(UpdateFramework {
             info: Some(checked.info),
@@ -146,15 +160,15 @@ impl Master {
         }))
     }
 
-    pub(super) fn framework_changed(&mut self, id: &FrameworkId, request: RequestId, outcome: &Outcome) {
-        if let Outcome::Refused(refusal) = outcome {
-            self.reject(request, 409, format!("framework {id} was not changed: {refusal}"));
+    pub(super) fn on_framework_updated(&mut self, id: &FrameworkId, request: RequestId, outcome: &Outcome) {
+        if let Outcome::Rejected(rejection) = outcome {
+            self.reject(request, 409, format!("framework {id} was not changed: {rejection}"));
             return;
         }
-        self.tell_allocator_framework(id);
-        self.withdraw_offers_of_lost_roles(id);
-        if outcome.described_anew() {
-            self.tell_agents_of(id);
+        self.sync_allocator_framework(id);
+        self.rescind_offers_of_removed_roles(id);
+        if outcome.has_info_changed() {
+            self.send_framework_info_to_agents(id);
         }
         self.reply(request, Reply::Ok);
     }

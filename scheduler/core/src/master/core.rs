@@ -7,38 +7,38 @@ use std::collections::{BTreeMap, BTreeSet};
 use tepui_proto::tepui::agent_link;
 use tepui_proto::v1;
 
-use super::agent_news::News;
+use super::agent_news::OperationIndex;
 use super::agents::AgentSession;
-use super::attach::Attachments;
+use super::attach::Reregistrations;
 use super::config::Config;
 use super::drivers::Supervisor;
-use super::effect::{Effect, Level, LocalChange, Note, Reply};
+use super::effect::{Effect, LocalChange, LogEvent, LogLevel, Reply};
 use super::fleet::Fleet;
 use super::frameworks::FrameworkSession;
-use super::holdings::Holdings;
+use super::holdings::UsageTracker;
 use super::input::{ConnectionId, Input, MasterIdentity, Now, RequestId};
 use super::leadership::Phase;
 use super::local_view::LocalView;
-use super::mint::Mint;
-use super::numbers::Run;
-use super::offers::Book;
-use super::pipeline::Pipeline;
-use super::reconcile::Questions;
-use super::reports::Reports;
-use super::settings::Told;
+use super::mint::IdGenerator;
+use super::numbers::AllocationRun;
+use super::offers::OfferTable;
+use super::pipeline::ProposalTable;
+use super::reconcile::ReconcileQueue;
+use super::reports::ReportBatcher;
+use super::settings::AppliedSettings;
 use super::timers::{Timer, Timers};
-use super::warm::Warm;
+use super::warm::Warmup;
 use super::warnings::Warnings;
 use crate::allocator::Allocator;
 use crate::ids::{AgentId, FrameworkId, TaskKey};
 use crate::registry::{OperationKey, Registry};
 
 /// Maximum number of timers handled in one turn. Thousands may be due at once.
-const TIMERS_PER_TURN: usize = 512;
+const MAX_TIMERS_PER_TURN: usize = 512;
 
 /// The client at the other end of an event stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Party {
+pub(super) enum Peer {
     Framework(FrameworkId),
     Agent(AgentId),
 }
@@ -51,101 +51,101 @@ pub struct Master {
     pub(super) phase: Phase,
     pub(super) registry: Registry,
     pub(super) identity: MasterIdentity,
-    pub(super) mint: Mint,
-    pub(super) minted_frameworks: u64,
-    pub(super) minted_agents: u64,
-    pub(super) pipeline: Pipeline,
-    pub(super) connections: BTreeMap<ConnectionId, Party>,
+    pub(super) id_generator: IdGenerator,
+    pub(super) next_framework_id: u64,
+    pub(super) next_agent_id: u64,
+    pub(super) proposals: ProposalTable,
+    pub(super) connections: BTreeMap<ConnectionId, Peer>,
     pub(super) frameworks: BTreeMap<FrameworkId, FrameworkSession>,
     pub(super) agents: BTreeMap<AgentId, AgentSession>,
     /// Agent re-registrations in progress, and the master addresses.
-    pub(super) attachments: Attachments,
+    pub(super) reregistrations: Reregistrations,
     /// Pending reconciliation requests.
-    pub(super) questions: Questions,
+    pub(super) reconcile_queue: ReconcileQueue,
     /// Agent IDs by boot ID for uncommitted registrations, so that an agent that misses the response is not admitted
     /// twice.
-    pub(super) boots: BTreeMap<String, AgentId>,
+    pub(super) pending_boot_ids: BTreeMap<String, AgentId>,
     /// Earliest time to mark the next agent unreachable. After a leader change agents are marked one at a time.
-    pub(super) next_give_up_ms: u64,
-    /// Number of agents postponed since `next_give_up_ms` was last set.
-    pub(super) awaiting_turns: u64,
-    pub(super) offers: Book,
+    pub(super) next_unreachable_ms: u64,
+    /// Number of agents postponed since `next_unreachable_ms` was last set.
+    pub(super) postponed_agents: u64,
+    pub(super) offers: OfferTable,
     pub(super) allocator: Allocator,
-    pub(super) warm: Warm,
-    pub(super) settings: Told,
+    pub(super) warmup: Warmup,
+    pub(super) settings: AppliedSettings,
     /// Whether the wait for agents that quotas require after a leader change is over, so that offers can be made.
     pub(super) quota_recovered: bool,
-    pub(super) holdings: Holdings,
-    pub(super) reports: Reports,
+    pub(super) usage: UsageTracker,
+    pub(super) reports: ReportBatcher,
     pub(super) timers: Timers,
     pub(super) supervisor: Supervisor,
     /// Warnings about the parts of the current call that have no effect.
     pub(super) warnings: Warnings,
     pub(super) fleet: Fleet,
     /// Requests that wait for a commit.
-    pub(super) waiting: BTreeSet<RequestId>,
+    pub(super) pending_requests: BTreeSet<RequestId>,
     /// Tasks too large for the log, kept until their agent has accepted them.
     pub(super) large_tasks: BTreeMap<TaskKey, v1::TaskInfo>,
     pub(super) view: LocalView,
     /// Current retry backoff of each operation status that was sent and not acknowledged.
-    pub(super) operation_pauses: BTreeMap<OperationKey, u64>,
+    pub(super) operation_backoffs: BTreeMap<OperationKey, u64>,
     /// Display-only state sent to agents.
-    pub(super) news: News,
+    pub(super) operation_index: OperationIndex,
     pub(super) allocation_armed: bool,
-    pub(super) run: Run,
+    pub(super) allocation_run: AllocationRun,
     pub(super) reports_armed: bool,
     /// Agents that sent UNREGISTER and whose removal is not committed yet.
-    pub(super) leaving: BTreeSet<AgentId>,
+    pub(super) unregistering: BTreeSet<AgentId>,
     /// Whether the outcome of any proposal of this leadership is unknown.
-    pub(super) in_doubt: bool,
-    woken_at_ms: Option<u64>,
-    pub(super) out: Vec<Effect>,
+    pub(super) has_unknown_outcome: bool,
+    wake_at_ms: Option<u64>,
+    pub(super) effects: Vec<Effect>,
 }
 
 impl Master {
     pub fn new(config: Config) -> Self {
-        let allocator = Allocator::with(0, config.allocator.clone());
+        let allocator = Allocator::with_options(0, config.allocator.clone());
         Self {
             config,
             now: Now::default(),
             phase: Phase::Idle,
             registry: Registry::default(),
             identity: MasterIdentity::default(),
-            mint: Mint::new([0; 32]),
-            minted_frameworks: 0,
-            minted_agents: 0,
-            pipeline: Pipeline::default(),
+            id_generator: IdGenerator::new([0; 32]),
+            next_framework_id: 0,
+            next_agent_id: 0,
+            proposals: ProposalTable::default(),
             connections: BTreeMap::new(),
             frameworks: BTreeMap::new(),
             agents: BTreeMap::new(),
-            attachments: Attachments::default(),
-            questions: Questions::default(),
-            boots: BTreeMap::new(),
-            next_give_up_ms: 0,
-            awaiting_turns: 0,
-            offers: Book::default(),
+            reregistrations: Reregistrations::default(),
+            reconcile_queue: ReconcileQueue::default(),
+            pending_boot_ids: BTreeMap::new(),
+            next_unreachable_ms: 0,
+            postponed_agents: 0,
+            offers: OfferTable::default(),
             allocator,
-            warm: Warm::cold(),
-            settings: Told::default(),
+            warmup: Warmup::cold(),
+            settings: AppliedSettings::default(),
             quota_recovered: false,
-            holdings: Holdings::default(),
-            reports: Reports::default(),
+            usage: UsageTracker::default(),
+            reports: ReportBatcher::default(),
             timers: Timers::default(),
             supervisor: Supervisor::default(),
             warnings: Warnings::default(),
             fleet: Fleet::default(),
-            waiting: BTreeSet::new(),
+            pending_requests: BTreeSet::new(),
             large_tasks: BTreeMap::new(),
             view: LocalView::default(),
-            operation_pauses: BTreeMap::new(),
-            news: News::default(),
+            operation_backoffs: BTreeMap::new(),
+            operation_index: OperationIndex::default(),
             allocation_armed: false,
-            run: Run::default(),
+            allocation_run: AllocationRun::default(),
             reports_armed: false,
-            leaving: BTreeSet::new(),
-            in_doubt: false,
-            woken_at_ms: None,
-            out: Vec::new(),
+            unregistering: BTreeSet::new(),
+            has_unknown_outcome: false,
+            wake_at_ms: None,
+            effects: Vec::new(),
         }
     }
 
@@ -158,16 +158,16 @@ impl Master {
         };
         self.now = Now { cluster_ms, wall_ms: now.wall_ms };
         let ticked = matches!(input, Input::Tick);
-        self.out.append(effects);
+        self.effects.append(effects);
         self.dispatch(input);
         self.run_timers();
-        self.settle();
-        self.wish_to_be_woken(ticked);
-        effects.append(&mut self.out);
+        self.finish_turn();
+        self.request_wakeup(ticked);
+        effects.append(&mut self.effects);
     }
 
     /// Returns whether this master is the leader and its `TakeLead` has been applied.
-    pub fn serving(&self) -> bool {
+    pub fn is_serving(&self) -> bool {
         self.phase == Phase::Serving
     }
 
@@ -200,8 +200,8 @@ impl Master {
             Input::AgentRegister { connection, stream_id, call } => {
                 self.on_agent_register(connection, stream_id, call);
             }
-            Input::AgentAttach { connection, stream_id, call } => {
-                self.on_agent_attach(connection, stream_id, call);
+            Input::AgentReregister { connection, stream_id, call } => {
+                self.on_agent_reregister(connection, stream_id, call);
             }
             Input::Masters(masters) => self.on_masters(masters),
             Input::AgentCall { request, stream_id, call } => {
@@ -212,79 +212,79 @@ impl Master {
             }
             Input::Whitelist(hosts) => self.allocator.set_whitelist(hosts),
             Input::VoterLevel(level) => self.on_voter_level(level),
-            Input::Checkpoint(checkpoint) => self.on_checkpoint(checkpoint),
+            Input::ConsistencyCheck(checkpoint) => self.on_consistency_check(checkpoint),
             Input::Tick => self.on_tick(),
         }
     }
 
     fn on_connection_closed(&mut self, connection: ConnectionId) {
         match self.connections.remove(&connection) {
-            Some(Party::Framework(id)) => self.framework_stream_ended(&id, connection),
-            Some(Party::Agent(id)) => self.agent_stream_ended(&id, connection),
+            Some(Peer::Framework(id)) => self.on_framework_stream_closed(&id, connection),
+            Some(Peer::Agent(id)) => self.on_agent_stream_closed(&id, connection),
             None => {}
         }
     }
 
     fn on_tick(&mut self) {
-        if self.serving() {
-            self.supervise(|supervisor, cx| supervisor.tick(cx));
-            self.keep_time();
+        if self.is_serving() {
+            self.with_supervisor(|supervisor, cx| supervisor.tick(cx));
+            self.commit_cluster_time();
         }
     }
 
     fn run_timers(&mut self) {
         // Timers beyond the limit stay due, so the next turn follows immediately.
-        for _ in 0..TIMERS_PER_TURN {
+        for _ in 0..MAX_TIMERS_PER_TURN {
             let Some(timer) = self.timers.pop(self.now.cluster_ms) else { return };
             match timer {
                 Timer::TakeLead => self.propose_take_lead(),
-                _ if !self.serving() => {}
-                Timer::Heartbeat(connection) => self.heartbeat(connection),
-                Timer::Ping(connection) => self.ping(connection),
-                Timer::Untold(connection) => self.untold(connection),
-                Timer::Attachments => self.attachments_due(),
-                Timer::AttachEntry => self.propose_attachments(),
-                Timer::Questions => self.answer_more(),
+                _ if !self.is_serving() => {}
+                Timer::Heartbeat(connection) => self.on_heartbeat_timer(connection),
+                Timer::Ping(connection) => self.on_ping_timer(connection),
+                Timer::FullStateTimeout(connection) => self.on_full_state_timeout(connection),
+                Timer::Reregistrations => self.on_reregistration_timer(),
+                Timer::ReregistrationBatch => self.propose_reregistrations(),
+                Timer::Reconciliation => self.process_reconcile_queue(),
                 Timer::OfferExpiry(offer) => self.expire_offer(&offer),
-                Timer::Reports => self.reports_due(),
+                Timer::Reports => self.on_reports_timer(),
                 Timer::Allocation => self.allocate(),
-                Timer::CatchUp => self.go_on_catching_up(),
+                Timer::CatchUp => self.continue_catch_up(),
                 Timer::FilterExpiry => self.expire_filters(),
-                Timer::Framework(id) => self.framework_deadline(&id),
-                Timer::Agent(id) => self.agent_deadline(&id),
-                Timer::Retry => self.retry(),
-                Timer::Fleet(timer) => self.fleet_timer(timer),
-                Timer::Operation(key) => self.repeat_operation(&key),
-                Timer::Supervisor => self.supervise(|supervisor, cx| supervisor.tick(cx)),
+                Timer::Framework(id) => self.on_framework_deadline(&id),
+                Timer::Agent(id) => self.on_agent_deadline(&id),
+                Timer::Retry => self.retry_proposals(),
+                Timer::Fleet(timer) => self.on_fleet_timer(timer),
+                Timer::Operation(key) => self.retry_operation_status(&key),
+                Timer::Supervisor => self.with_supervisor(|supervisor, cx| supervisor.tick(cx)),
             }
         }
     }
 
     /// Runs after every input: updates the allocator's accounting and arms timers.
-    fn settle(&mut self) {
-        if !self.serving() {
+    fn finish_turn(&mut self) {
+        if !self.is_serving() {
             return;
         }
-        self.settle_holdings();
+        self.sync_usage();
         self.arm_allocation();
-        self.show_allocator();
+        self.update_allocator_gauges();
         if let Some(at_ms) = self.supervisor.next_deadline(&self.registry) {
             self.timers.arm(at_ms.max(self.now.cluster_ms + 1), Timer::Supervisor);
         }
     }
 
-    fn wish_to_be_woken(&mut self, ticked: bool) {
+    fn request_wakeup(&mut self, ticked: bool) {
         let next = self.timers.next_ms();
         if let Some(cluster_ms) = next
-            && (ticked || next != self.woken_at_ms)
+            && (ticked || next != self.wake_at_ms)
         {
-            self.out.push(Effect::WakeAt { cluster_ms });
+            self.effects.push(Effect::WakeAt { cluster_ms });
         }
-        self.woken_at_ms = next;
+        self.wake_at_ms = next;
     }
 
     pub(super) fn send_to_framework(&mut self, connection: ConnectionId, event: v1::scheduler::Event) {
-        self.out.push(Effect::ToFramework { connection, event });
+        self.effects.push(Effect::ToFramework { connection, event });
     }
 
     /// Sends an event to an agent, stamped with the link format and epoch, if the agent is registered with this master.
@@ -297,28 +297,33 @@ impl Master {
     pub(super) fn send_on_agent_stream(&mut self, connection: ConnectionId, mut event: agent_link::Event) {
         event.format = Some(crate::validation::AGENT_LINK_FORMAT);
         event.epoch = Some(self.registry.epoch);
-        self.out.push(Effect::ToAgent { connection, event });
+        self.effects.push(Effect::ToAgent { connection, event });
     }
 
     pub(super) fn close(&mut self, connection: ConnectionId) {
         self.connections.remove(&connection);
-        self.out.push(Effect::Close { connection });
+        self.effects.push(Effect::Close { connection });
     }
 
     pub(super) fn reply(&mut self, request: RequestId, reply: Reply) {
-        self.waiting.remove(&request);
-        self.out.push(Effect::Reply { request, reply });
+        self.pending_requests.remove(&request);
+        self.effects.push(Effect::Reply { request, reply });
     }
 
     pub(super) fn reject(&mut self, request: RequestId, status: u16, reason: impl Into<String>) {
         self.reply(request, Reply::Rejected { status, reason: reason.into() });
     }
 
-    pub(super) fn changed(&mut self, change: LocalChange) {
-        self.out.push(Effect::Changed(change));
+    pub(super) fn notify_changed(&mut self, change: LocalChange) {
+        self.effects.push(Effect::Changed(change));
     }
 
-    pub(super) fn note(&mut self, level: Level, message: &'static str, fields: Vec<(&'static str, String)>) {
-        self.out.push(Effect::Log(Note { level, message, fields }));
+    pub(super) fn log(
+        &mut self,
+        level: LogLevel,
+        message: &'static str,
+        fields: Vec<(&'static str, String)>,
+    ) {
+        self.effects.push(Effect::Log(LogEvent { level, message, fields }));
     }
 }

@@ -40,34 +40,34 @@ pub use view::{get_drivers, next_launch_in_ms, restarts};
 
 use self::lease::Leases;
 use super::Config;
-use super::effect::{Note, Reply};
+use super::effect::{LogEvent, Reply};
 use super::input::{Now, RequestId};
-use super::mint::Mint;
+use super::mint::IdGenerator;
 use crate::allocator::Demand;
 use crate::digest::sha256;
 use crate::ids::{AgentId, FrameworkId, TaskKey};
-use crate::registry::{DriverRecord, Operation, Outcome, Refusal, Registry};
+use crate::registry::{DriverRecord, Operation, Outcome, Registry, RejectReason};
 
 /// Delay before retrying a launch that was rejected when it was applied.
-const RETRY_MS: u64 = 1_000;
+const RETRY_DELAY_MS: u64 = 1_000;
 
 /// Time that a driver waits for resources before outstanding offers may be rescinded for it.
-const PATIENCE_MS: u64 = 1_000;
+const RESCIND_DELAY_MS: u64 = 1_000;
 
 /// Time for which a driver that became unresponsive or keeps failing avoids its last agent, because the host may be at
 /// fault.
-const ELSEWHERE_MS: u64 = 5_000;
+const AVOID_AGENT_MS: u64 = 5_000;
 
 /// Resources held for drivers on the agent where they run or last ran, by agent and role. They are not offered between
 /// two runs, because on a full cluster a crashed driver would otherwise never find resources again.
-pub(crate) type Places = BTreeMap<AgentId, BTreeMap<Arc<str>, Resources>>;
+pub(crate) type HeldResources = BTreeMap<AgentId, BTreeMap<Arc<str>, Resources>>;
 
 /// The master state that the supervisor may read, and the output list for its requests.
 pub(crate) struct Context<'a> {
     pub(crate) now: Now,
     pub(crate) registry: &'a Registry,
     pub(crate) config: &'a Config,
-    pub(crate) mint: &'a mut Mint,
+    pub(crate) id_generator: &'a mut IdGenerator,
     pub(crate) requests: &'a mut Vec<Request>,
 }
 
@@ -75,11 +75,11 @@ pub(crate) struct Context<'a> {
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "requests are few and are performed immediately")]
 pub(crate) enum Request {
-    /// Proposes an operation. The result arrives through `outcome` or `failed` with the same tag. The resources of a
+    /// Proposes an operation. The result arrives through `on_outcome` or `on_proposal_failed` with the same tag. The resources of a
     /// `LaunchDriver` are charged until then, and `Master` sends its task to the agent once it is applied.
     Propose {
         operation: Operation,
-        tag: Tag,
+        tag: ProposalTag,
     },
     Reply {
         request: RequestId,
@@ -101,7 +101,7 @@ pub(crate) enum Request {
         kill_policy: Option<v1::KillPolicy>,
     },
     /// Rescinds the offers of one agent if that frees enough resources for the demand.
-    MakeRoom {
+    RescindOffers {
         demand: Demand,
     },
     /// Acknowledges a status update so that the agent stops retrying it.
@@ -110,15 +110,15 @@ pub(crate) enum Request {
         task: TaskKey,
         uuid: bytes::Bytes,
     },
-    Note(Note),
+    Log(LogEvent),
 }
 
 /// The purpose of a supervisor proposal. Opaque to `Master`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Tag {
+pub(crate) enum ProposalTag {
     Submit { request: RequestId, name: String },
     Kill { request: RequestId, name: String },
-    Replace { request: RequestId, name: String, answer: response::Type },
+    Replace { request: RequestId, name: String, response_type: response::Type },
     StateCas { request: RequestId },
     Launch { name: String, generation: u64 },
     Observe { name: String },
@@ -128,76 +128,82 @@ pub(crate) enum Tag {
 pub(crate) struct Supervisor {
     leases: Leases,
     /// Drivers with a proposal in flight. No further decision is made about them.
-    busy: BTreeSet<String>,
+    in_flight: BTreeSet<String>,
     /// Earliest cluster time of the next attempt for drivers whose last launch was rejected.
     retry_at_ms: BTreeMap<String, u64>,
     /// Terminal updates of current tasks, received before their `Observe` was applied.
-    ended: BTreeMap<TaskKey, (v1::TaskState, String)>,
+    terminal_updates: BTreeMap<TaskKey, (v1::TaskState, String)>,
     /// Tasks whose kill this leader has requested, with the time of the request.
-    killed: BTreeMap<TaskKey, u64>,
+    kill_requests: BTreeMap<TaskKey, u64>,
     demands: Arc<[Demand]>,
-    places: Arc<Places>,
+    held_resources: Arc<HeldResources>,
     /// For each waiting driver, the next time to rescind offers for it.
-    room_at_ms: BTreeMap<String, u64>,
+    rescind_at_ms: BTreeMap<String, u64>,
     /// For drivers that became unresponsive or keep failing, the time until which they avoid their last agent.
-    elsewhere_until_ms: BTreeMap<String, u64>,
+    avoid_until_ms: BTreeMap<String, u64>,
     next_deadline: Option<u64>,
-    seen: OrdMap<Arc<str>, Arc<DriverRecord>>,
+    reviewed: OrdMap<Arc<str>, Arc<DriverRecord>>,
 }
 
 impl Supervisor {
     /// Resets the supervisor after `TakeLead` is applied. Every driver gets a full lease.
     pub(crate) fn take_lead(&mut self, cx: &mut Context<'_>) {
         *self = Supervisor::default();
-        self.review_all(cx);
+        self.reconcile_all(cx);
     }
 
     /// Reacts to a new registry version. Called once per batch, after all outcomes and before allocation.
-    pub(crate) fn applied(&mut self, cx: &mut Context<'_>) {
-        if !self.seen.ptr_eq(&cx.registry.drivers) || !self.ended.is_empty() {
-            self.review_all(cx);
+    pub(crate) fn on_applied(&mut self, cx: &mut Context<'_>) {
+        if !self.reviewed.ptr_eq(&cx.registry.drivers) || !self.terminal_updates.is_empty() {
+            self.reconcile_all(cx);
         }
     }
 
     pub(crate) fn tick(&mut self, cx: &mut Context<'_>) {
         if !cx.registry.drivers.is_empty() {
-            self.review_all(cx);
+            self.reconcile_all(cx);
         }
     }
 
-    pub(crate) fn outcome(&mut self, cx: &mut Context<'_>, tag: Tag, outcome: &Outcome) {
+    pub(crate) fn on_outcome(&mut self, cx: &mut Context<'_>, tag: ProposalTag, outcome: &Outcome) {
         match tag {
-            Tag::Submit { request, name } => self.submitted(cx, request, &name, outcome),
-            Tag::Kill { request, name } => self.kill_applied(cx, request, &name, outcome),
-            Tag::Replace { request, name, answer } => {
-                self.replace_applied(cx, request, &name, answer, outcome);
+            ProposalTag::Submit { request, name } => self.on_submit_applied(cx, request, &name, outcome),
+            ProposalTag::Kill { request, name } => self.on_kill_applied(cx, request, &name, outcome),
+            ProposalTag::Replace { request, name, response_type } => {
+                self.on_replace_applied(cx, request, &name, response_type, outcome);
             }
-            Tag::StateCas { request } => self.state_cas_applied(cx, request, outcome),
-            Tag::Launch { name, generation } => {
-                self.busy.remove(&name);
-                self.launched(cx, &name, generation, outcome);
+            ProposalTag::StateCas { request } => self.on_state_cas_applied(cx, request, outcome),
+            ProposalTag::Launch { name, generation } => {
+                self.in_flight.remove(&name);
+                self.on_launch_applied(cx, &name, generation, outcome);
             }
-            Tag::Observe { name } => {
-                self.busy.remove(&name);
+            ProposalTag::Observe { name } => {
+                self.in_flight.remove(&name);
             }
         }
     }
 
-    pub(crate) fn failed(&mut self, cx: &mut Context<'_>, tag: Tag, unknown: bool, reason: &str) {
+    pub(crate) fn on_proposal_failed(
+        &mut self,
+        cx: &mut Context<'_>,
+        tag: ProposalTag,
+        unknown: bool,
+        reason: &str,
+    ) {
         match tag {
-            Tag::Submit { request, .. }
-            | Tag::Kill { request, .. }
-            | Tag::Replace { request, .. }
-            | Tag::StateCas { request } => {
-                let end = if unknown { "the outcome is unknown" } else { "nothing was committed" };
-                let reply = Reply::Rejected { status: 503, reason: format!("{end}: {reason}") };
+            ProposalTag::Submit { request, .. }
+            | ProposalTag::Kill { request, .. }
+            | ProposalTag::Replace { request, .. }
+            | ProposalTag::StateCas { request } => {
+                let prefix = if unknown { "the outcome is unknown" } else { "nothing was committed" };
+                let reply = Reply::Rejected { status: 503, reason: format!("{prefix}: {reason}") };
                 cx.requests.push(Request::Reply { request, reply });
             }
             // Retrying is safe even if the proposal was committed: a duplicate has the same generation and is rejected.
-            Tag::Launch { name, .. } | Tag::Observe { name } => {
-                self.busy.remove(&name);
-                self.retry_at_ms.insert(name, cx.now.cluster_ms.saturating_add(RETRY_MS));
-                self.plan_ahead(cx);
+            ProposalTag::Launch { name, .. } | ProposalTag::Observe { name } => {
+                self.in_flight.remove(&name);
+                self.retry_at_ms.insert(name, cx.now.cluster_ms.saturating_add(RETRY_DELAY_MS));
+                self.update_demands(cx);
             }
         }
     }
@@ -206,7 +212,7 @@ impl Supervisor {
     /// lost agent.
     ///
     /// An update for an older generation is acknowledged and otherwise ignored.
-    pub(crate) fn status(
+    pub(crate) fn on_status(
         &mut self,
         cx: &mut Context<'_>,
         task: &TaskKey,
@@ -222,23 +228,24 @@ impl Supervisor {
         }
         let driver = task.task.as_str().rsplit_once(".g").and_then(|(name, _)| cx.registry.driver(name));
         let Some(driver) = driver.filter(|driver| driver.task_key().as_ref() == Some(task)) else { return };
-        if status.state().is_terminal() && !driver.ended() {
-            self.ended.insert(task.clone(), (status.state(), fate::message_of(status)));
+        if status.state().is_terminal() && !driver.has_ended() {
+            self.terminal_updates.insert(task.clone(), (status.state(), fate::message_of(status)));
         }
         let driver = driver.clone();
-        let began = matches!(status.state(), v1::TaskState::TaskRunning | v1::TaskState::TaskKilling);
-        if began && driver.state() == DriverState::DriverStaging && !self.busy.contains(driver.name()) {
+        let started = matches!(status.state(), v1::TaskState::TaskRunning | v1::TaskState::TaskKilling);
+        if started && driver.state() == DriverState::DriverStaging && !self.in_flight.contains(driver.name())
+        {
             self.observe_running(cx, &driver);
         } else {
-            self.review(cx, &driver);
+            self.reconcile(cx, &driver);
         }
-        self.plan_ahead(cx);
+        self.update_demands(cx);
     }
 
     /// Handles an agent that disconnected, became unreachable or was removed. Its task updates arrive through `status`.
     ///
     /// This has no immediate effect: the lease decides when a driver is replaced.
-    pub(crate) fn agent_lost(&mut self, cx: &mut Context<'_>, _agent_id: &AgentId) {
+    pub(crate) fn on_agent_lost(&mut self, cx: &mut Context<'_>, _agent_id: &AgentId) {
         self.tick(cx);
     }
 
@@ -253,8 +260,8 @@ impl Supervisor {
     }
 
     /// Returns the resources held for drivers. Returns the same `Arc` as before if nothing changed.
-    pub(crate) fn places(&self) -> &Arc<Places> {
-        &self.places
+    pub(crate) fn held_resources(&self) -> &Arc<HeldResources> {
+        &self.held_resources
     }
 
     /// Proposes the launch of a driver on the agent where the allocator found resources for it.
@@ -266,21 +273,21 @@ impl Supervisor {
         _resources: &Resources,
     ) {
         let Some(record) = cx.registry.driver(driver).cloned() else { return };
-        if self.busy.contains(driver) || !launch::is_wanting(&record) {
+        if self.in_flight.contains(driver) || !launch::needs_resources(&record) {
             return;
         }
-        let token = cx.mint.token();
+        let token = cx.id_generator.next_token();
         let hash = sha256(token.as_bytes());
         let operation = launch::operation(cx.registry, &record, agent_id, &token, hash, &cx.config.masters);
         let Some(operation) = operation else { return };
-        let tag = Tag::Launch { name: driver.to_owned(), generation: operation.generation };
-        self.busy.insert(driver.to_owned());
+        let tag = ProposalTag::Launch { name: driver.to_owned(), generation: operation.generation };
+        self.in_flight.insert(driver.to_owned());
         self.retry_at_ms.remove(driver);
         cx.requests.push(Request::Propose { operation: Operation::LaunchDriver(operation), tag });
-        self.plan_ahead(cx);
+        self.update_demands(cx);
     }
 
-    fn launched(&mut self, cx: &mut Context<'_>, name: &str, generation: u64, outcome: &Outcome) {
+    fn on_launch_applied(&mut self, cx: &mut Context<'_>, name: &str, generation: u64, outcome: &Outcome) {
         match outcome {
             Outcome::Launched(results) if results.iter().all(Result::is_ok) => {
                 // Any current subscriber is an older generation, because the new one has not been sent to its agent
@@ -292,9 +299,11 @@ impl Supervisor {
                     });
                 }
             }
-            Outcome::Refused(Refusal::DriverEnded | Refusal::WrongGeneration | Refusal::UnknownDriver) => {}
+            Outcome::Rejected(
+                RejectReason::DriverEnded | RejectReason::WrongGeneration | RejectReason::UnknownDriver,
+            ) => {}
             _ => {
-                self.retry_at_ms.insert(name.to_owned(), cx.now.cluster_ms.saturating_add(RETRY_MS));
+                self.retry_at_ms.insert(name.to_owned(), cx.now.cluster_ms.saturating_add(RETRY_DELAY_MS));
             }
         }
     }

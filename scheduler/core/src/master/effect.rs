@@ -40,7 +40,7 @@ pub enum Effect {
     /// Signals a change of leader-local state: offers or connections.
     Changed(LocalChange),
     /// Writes a log line for operators.
-    Log(Note),
+    Log(LogEvent),
 }
 
 #[expect(
@@ -52,7 +52,7 @@ pub enum Reply {
     /// 202 with an empty body.
     Accepted,
     /// 202 with an empty body and a warning header that lists what Mesos would have silently ignored.
-    Warned(String),
+    AcceptedWithWarning(String),
     /// 200 with an empty body.
     Ok,
     /// 200 with this body.
@@ -72,15 +72,15 @@ pub enum LocalChange {
 
 /// A structured log line.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Note {
-    pub level: Level,
+pub struct LogEvent {
+    pub level: LogLevel,
     /// A lowercase fragment.
     pub message: &'static str,
     pub fields: Vec<(&'static str, String)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Level {
+pub enum LogLevel {
     Debug,
     Info,
     Warn,

@@ -8,7 +8,7 @@ use tepui_proto::v1::value::Scalar;
 use super::core::Master;
 use super::effect::Reply;
 use super::input::RequestId;
-use crate::allocator::{Amounts, Group, Reason, RoleView};
+use crate::allocator::{AgentGroup, Amounts, NoOfferReason, RoleStats};
 use crate::ids::{AgentId, FrameworkId};
 
 impl Master {
@@ -21,8 +21,8 @@ impl Master {
         let explained = ExplainOffers {
             framework_id: Some(id.to_proto()),
             name: record.info.as_ref().and_then(|info| info.name.clone()),
-            connected: Some(self.live(id).is_some()),
-            awaits_agents: Some(self.awaits_agents()),
+            connected: Some(self.framework_stream(id).is_some()),
+            awaits_agents: Some(self.is_recovering_quota()),
             roles,
         };
         let response = Response {
@@ -34,27 +34,27 @@ impl Master {
     }
 
     /// Returns why an agent is offered to no framework. Disconnection takes precedence over drain and deactivation.
-    fn why_inactive(&self, id: &AgentId) -> Reason {
-        let is_here = self.agents.get(id).is_some_and(|session| session.registered().is_some());
-        let record = self.registry.agents.get(id).filter(|_| is_here);
+    fn inactive_reason(&self, id: &AgentId) -> NoOfferReason {
+        let is_registered = self.agents.get(id).is_some_and(|session| session.registered().is_some());
+        let record = self.registry.agents.get(id).filter(|_| is_registered);
         match record.map(|record| (&record.drain, record.deactivated)) {
-            Some((Some(drain), _)) if drain.drained => Reason::AgentDrained,
-            Some((Some(_), _)) => Reason::AgentDraining,
-            Some((None, true)) => Reason::AgentDeactivated,
-            Some((None, false)) | None => Reason::AgentNotConnected,
+            Some((Some(drain), _)) if drain.drained => NoOfferReason::AgentDrained,
+            Some((Some(_), _)) => NoOfferReason::AgentDraining,
+            Some((None, true)) => NoOfferReason::AgentDeactivated,
+            Some((None, false)) | None => NoOfferReason::AgentNotConnected,
         }
     }
 
     fn explain_role(&self, id: &FrameworkId, role: String) -> RoleOffers {
         let now_ms = self.now.cluster_ms;
-        let explanation = self.allocator.explain(id, &role, now_ms, |agent| self.why_inactive(agent));
-        let RoleView { weight, share, consumed, minimum, largest, filters, filters_end_ms } =
-            self.allocator.role_view(id, &role, now_ms);
+        let explanation = self.allocator.explain(id, &role, now_ms, |agent| self.inactive_reason(agent));
+        let RoleStats { weight, share, consumed, minimum, largest, filters, filters_end_ms } =
+            self.allocator.role_stats(id, &role, now_ms);
         let counts = self.offers.counts(id, &role);
         let top = role.split('/').next().unwrap_or(&role).to_owned();
         let quota = self.registry.quotas.get(top.as_str());
         RoleOffers {
-            blocked: explanation.framework.iter().map(|reason| reason.text().to_owned()).collect(),
+            blocked: explanation.framework.iter().map(|reason| reason.description().to_owned()).collect(),
             offers_made: Some(counts.made),
             offers_accepted: Some(counts.accepted),
             offers_declined: Some(counts.declined),
@@ -80,14 +80,14 @@ impl Master {
     }
 }
 
-fn obstacle(reason: Reason, group: &Group, now_ms: u64) -> OfferObstacle {
+fn obstacle(reason: NoOfferReason, group: &AgentGroup, now_ms: u64) -> OfferObstacle {
     let ends_in_ms = match reason {
-        Reason::Refused => group.until_ms.map(|until_ms| until_ms.saturating_sub(now_ms)),
+        NoOfferReason::Refused => group.until_ms.map(|until_ms| until_ms.saturating_sub(now_ms)),
         _ => None,
     };
     OfferObstacle {
         reason: Some(reason.name().to_owned()),
-        text: Some(reason.text().to_owned()),
+        text: Some(reason.description().to_owned()),
         agents: Some(group.agents as u64),
         examples: group.examples.iter().map(AgentId::to_proto).collect(),
         ends_in_ms,

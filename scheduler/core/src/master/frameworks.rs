@@ -8,7 +8,7 @@ use super::effect::LocalChange;
 use super::input::ConnectionId;
 use super::pipeline::Pending;
 use super::timers::Timer;
-use super::unread::Unread;
+use super::unread::UpdateDeduplicator;
 use crate::ids::{AgentId, DRIVERS_FRAMEWORK, FrameworkId};
 use crate::registry::{DisconnectFramework, Operation, failover_timeout_ms};
 
@@ -16,9 +16,9 @@ use crate::registry::{DisconnectFramework, Operation, failover_timeout_ms};
 #[derive(Debug, Default)]
 pub(super) struct FrameworkSession {
     /// The current event stream. A framework has at most one.
-    pub(super) live: Option<Live>,
+    pub(super) stream: Option<FrameworkStream>,
     /// Filter for duplicate status updates on that stream.
-    pub(super) unread: Unread,
+    pub(super) deduplicator: UpdateDeduplicator,
     /// Number of subscriptions that are proposed but not applied yet.
     pub(super) subscribing: usize,
     /// Whether the framework's removal has been proposed.
@@ -26,41 +26,41 @@ pub(super) struct FrameworkSession {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Live {
+pub(super) struct FrameworkStream {
     pub(super) connection: ConnectionId,
     pub(super) stream_id: String,
 }
 
 impl Master {
     /// Returns the framework's stream, if it has one.
-    pub(super) fn live(&self, id: &FrameworkId) -> Option<ConnectionId> {
-        Some(self.frameworks.get(id)?.live.as_ref()?.connection)
+    pub(super) fn framework_stream(&self, id: &FrameworkId) -> Option<ConnectionId> {
+        Some(self.frameworks.get(id)?.stream.as_ref()?.connection)
     }
 
     /// Delivers a status update to the framework's stream, or to the supervisor for the drivers' framework.
-    pub(super) fn tell(&mut self, id: &FrameworkId, status: v1::TaskStatus, latest: TaskState) {
+    pub(super) fn send_update(&mut self, id: &FrameworkId, status: v1::TaskStatus, latest: TaskState) {
         if id.as_str() == DRIVERS_FRAMEWORK {
-            let task = crate::ids::of::<_, crate::ids::TaskId>(status.task_id.as_ref());
+            let task = crate::ids::from_wire::<_, crate::ids::TaskId>(status.task_id.as_ref());
             let key = crate::ids::TaskKey { framework: id.clone(), task };
-            self.supervise(|supervisor, cx| supervisor.status(cx, &key, &status, latest));
-        } else if let Some(connection) = self.live(id) {
+            self.with_supervisor(|supervisor, cx| supervisor.on_status(cx, &key, &status, latest));
+        } else if let Some(connection) = self.framework_stream(id) {
             let agents = &self.agents;
             let agent = || Some(agents.get(&AgentId::from(status.agent_id.as_ref()?))?.connection);
             if let Some(uuid) = status.uuid.as_ref().filter(|uuid| !uuid.is_empty())
                 && let Some(session) = self.frameworks.get_mut(id)
             {
-                let task = crate::ids::of(status.task_id.as_ref());
-                if !session.unread.admit(self.now.cluster_ms, &task, uuid, agent) {
+                let task = crate::ids::from_wire(status.task_id.as_ref());
+                if !session.deduplicator.admit(self.now.cluster_ms, &task, uuid, agent) {
                     return;
                 }
             }
-            self.send_to_framework(connection, event_of(event::Update { status: Some(status) }));
+            self.send_to_framework(connection, update_event(event::Update { status: Some(status) }));
         }
     }
 
-    pub(super) fn heartbeat(&mut self, connection: ConnectionId) {
-        let Some(super::core::Party::Framework(id)) = self.connections.get(&connection) else { return };
-        if self.live(&id.clone()) == Some(connection) {
+    pub(super) fn on_heartbeat_timer(&mut self, connection: ConnectionId) {
+        let Some(super::core::Peer::Framework(id)) = self.connections.get(&connection) else { return };
+        if self.framework_stream(&id.clone()) == Some(connection) {
             self.send_heartbeat(connection);
         }
     }
@@ -73,7 +73,7 @@ impl Master {
     }
 
     /// Sends ERROR and closes the stream. ERROR signals that the framework should not retry the same subscription.
-    pub(super) fn refuse_stream(&mut self, connection: ConnectionId, message: impl Into<String>) {
+    pub(super) fn close_with_error(&mut self, connection: ConnectionId, message: impl Into<String>) {
         let error = event::Error { message: Some(message.into()) };
         let event =
             Event { r#type: Some(event::Type::Error as i32), error: Some(error), ..Default::default() };
@@ -81,32 +81,32 @@ impl Master {
         self.close(connection);
     }
 
-    pub(super) fn framework_stream_ended(&mut self, id: &FrameworkId, connection: ConnectionId) {
-        if self.live(id) == Some(connection) {
-            self.part_from(id);
-            self.framework_is_away(id);
+    pub(super) fn on_framework_stream_closed(&mut self, id: &FrameworkId, connection: ConnectionId) {
+        if self.framework_stream(id) == Some(connection) {
+            self.deactivate_framework(id);
+            self.disconnect_framework(id);
         }
     }
 
     /// Clears the framework's stream, recovers its offers and stops offering to it. Does not change the registry.
-    pub(super) fn part_from(&mut self, id: &FrameworkId) {
+    pub(super) fn deactivate_framework(&mut self, id: &FrameworkId) {
         if let Some(session) = self.frameworks.get_mut(id) {
-            session.live = None;
-            session.unread = Unread::default();
+            session.stream = None;
+            session.deduplicator = UpdateDeduplicator::default();
         }
         self.view.connected_frameworks.remove(id);
-        self.withdraw_offers_of_framework(id);
-        self.tell_allocator_framework(id);
-        self.changed(LocalChange::Framework(id.clone()));
+        self.remove_offers_to(id);
+        self.sync_allocator_framework(id);
+        self.notify_changed(LocalChange::Framework(id.clone()));
     }
 
     /// Proposes the framework's disconnection, unless it is resubscribing or being removed.
-    pub(super) fn framework_is_away(&mut self, id: &FrameworkId) {
-        if !self.serving() {
+    pub(super) fn disconnect_framework(&mut self, id: &FrameworkId) {
+        if !self.is_serving() {
             return;
         }
         let Some(session) = self.frameworks.get(id) else { return };
-        if session.live.is_some() || session.subscribing > 0 || session.removing {
+        if session.stream.is_some() || session.subscribing > 0 || session.removing {
             return;
         }
         let Some(record) = self.registry.frameworks.get(id) else { return };
@@ -122,7 +122,7 @@ impl Master {
         }
         let deadline_ms = self.now.cluster_ms.saturating_add(timeout_ms);
         let disconnect = DisconnectFramework { framework_id: id.as_str().to_owned(), deadline_ms };
-        self.propose(Operation::DisconnectFramework(disconnect), Pending::FrameworkLeft);
+        self.propose(Operation::DisconnectFramework(disconnect), Pending::FrameworkDisconnect);
         self.timers.arm(deadline_ms, Timer::Framework(id.clone()));
     }
 
@@ -133,11 +133,11 @@ impl Master {
         }
     }
 
-    pub(super) fn framework_deadline(&mut self, id: &FrameworkId) {
+    pub(super) fn on_framework_deadline(&mut self, id: &FrameworkId) {
         let busy = self
             .frameworks
             .get(id)
-            .is_some_and(|session| session.live.is_some() || session.subscribing > 0 || session.removing);
+            .is_some_and(|session| session.stream.is_some() || session.subscribing > 0 || session.removing);
         let Some(record) = self.registry.frameworks.get(id) else { return };
         let Some(deadline_ms) = self.framework_deadline_ms(record).filter(|_| !busy) else { return };
         if deadline_ms > self.now.cluster_ms {
@@ -148,22 +148,22 @@ impl Master {
     }
 
     /// Updates the allocator's view of a framework.
-    pub(super) fn tell_allocator_framework(&mut self, id: &FrameworkId) {
+    pub(super) fn sync_allocator_framework(&mut self, id: &FrameworkId) {
         let removing = self.frameworks.get(id).is_some_and(|session| session.removing);
         match self.registry.frameworks.get(id).cloned() {
             Some(record) => {
-                let active = self.live(id).is_some() && !removing;
+                let active = self.framework_stream(id).is_some() && !removing;
                 let info = record.info.clone().unwrap_or_default();
                 self.allocator.set_framework(id, &info, &record.suppressed_roles, active);
                 self.allocator.set_constraints(id, record.offer_constraints.as_ref());
             }
             None => self.allocator.remove_framework(id),
         }
-        self.refresh_inverse_of(id);
+        self.refresh_inverse_offers_of(id);
     }
 }
 
 /// Wraps an update in an UPDATE event.
-pub(super) fn event_of(update: event::Update) -> Event {
+pub(super) fn update_event(update: event::Update) -> Event {
     Event { r#type: Some(event::Type::Update as i32), update: Some(update), ..Default::default() }
 }

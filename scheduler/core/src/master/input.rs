@@ -7,7 +7,7 @@ use tepui_proto::v1;
 
 use super::fleet::FleetCall;
 use crate::ids::{AgentId, FrameworkId};
-use crate::registry::{Checkpoint, Outcome, Registry};
+use crate::registry::{ConsistencyCheck, Outcome, Registry};
 
 /// ID of an event stream. The runtime assigns it and never reuses it within one process.
 pub type ConnectionId = u64;
@@ -55,7 +55,7 @@ pub enum Input {
         seed: [u8; 32],
     },
     /// Gives a standby a newer registry, so that it is ready when it is elected. Send this soon after each change, and
-    /// repeat it while the master is [`behind`](super::Master::behind).
+    /// repeat it while the master is [`behind`](super::Master::is_behind).
     Follow { registry: Registry },
     /// This replica lost the leadership. The core drops all leader-local state and closes every stream.
     Deposed,
@@ -85,7 +85,7 @@ pub enum Input {
     /// An agent opened its stream with REGISTER.
     AgentRegister { connection: ConnectionId, stream_id: String, call: agent_link::Call },
     /// An agent opened its stream with ATTACH.
-    AgentAttach { connection: ConnectionId, stream_id: String, call: agent_link::Call },
+    AgentReregister { connection: ConnectionId, stream_id: String, call: agent_link::Call },
     /// Any other agent call.
     AgentCall { request: RequestId, stream_id: Option<String>, call: agent_link::Call },
     Operator {
@@ -102,7 +102,7 @@ pub enum Input {
     /// level.
     VoterLevel(u32),
     /// The masters' state hashes from an earlier consistency check, to be committed as the start of the next one.
-    Checkpoint(Checkpoint),
+    ConsistencyCheck(ConsistencyCheck),
     /// The current `host:port` of all masters.
     Masters(Vec<String>),
     /// A timer tick. Send it no later than the last `WakeAt`, and at least once a second.

@@ -4,52 +4,52 @@ use std::collections::BTreeMap;
 
 use tepui_proto::resources::Resources;
 
-use super::core::{Master, Party};
+use super::core::{Master, Peer};
 use super::leadership::Phase;
-use crate::registry::{Checked, unallocated};
+use crate::registry::{InvariantChecker, unallocated};
 
 impl Master {
     /// Panics if the state is inconsistent. For tests.
     pub fn check_invariants(&self) {
-        self.check_since(&mut Checked::default());
+        self.check_invariants_since(&mut InvariantChecker::default());
     }
 
     /// Like `check_invariants`, but checks only the parts of the registry that changed since `checked`.
-    pub fn check_since(&self, checked: &mut Checked) {
+    pub fn check_invariants_since(&self, checked: &mut InvariantChecker) {
         checked.advance(&self.registry);
-        self.check_warm();
-        if !self.serving() {
+        self.check_warmup();
+        if !self.is_serving() {
             return;
         }
         self.check_connections();
-        self.check_offers_held();
+        self.check_offer_table();
     }
 
     /// Checks that the allocator matches the registry for every agent and framework that is not waiting to be loaded.
-    fn check_warm(&self) {
-        self.check_amounts();
+    fn check_warmup(&self) {
+        self.check_usage();
         self.allocator.check_invariants();
         if self.phase != Phase::Idle {
             return;
         }
-        let all = self.registry.agents.iter().filter(|(id, _)| !self.warm.agents.contains(id));
+        let all = self.registry.agents.iter().filter(|(id, _)| !self.warmup.agents.contains(id));
         for (id, record) in all {
-            let counts = record.unreachable_ms.is_none();
-            assert_eq!(self.holdings.knows(id), counts, "agent {id}: whether the allocator knows it");
+            let reachable = record.unreachable_ms.is_none();
+            assert_eq!(self.usage.has_agent(id), reachable, "agent {id}: whether the allocator knows it");
         }
         let frameworks = self.allocator.known_frameworks();
         assert!(
-            self.warm.waits_for_frameworks() || frameworks.eq(self.registry.frameworks.keys()),
+            self.warmup.has_pending_frameworks() || frameworks.eq(self.registry.frameworks.keys()),
             "frameworks that the allocator knows"
         );
     }
 
     fn check_connections(&self) {
         for (id, session) in &self.frameworks {
-            let Some(live) = &session.live else { continue };
+            let Some(stream) = &session.stream else { continue };
             assert_eq!(
-                self.connections.get(&live.connection),
-                Some(&Party::Framework(id.clone())),
+                self.connections.get(&stream.connection),
+                Some(&Peer::Framework(id.clone())),
                 "live stream of framework {id}"
             );
             assert!(
@@ -58,22 +58,22 @@ impl Master {
             );
         }
         for id in &self.view.connected_frameworks {
-            assert!(self.live(id).is_some(), "framework {id} is in the view but not connected");
+            assert!(self.framework_stream(id).is_some(), "framework {id} is in the view but not connected");
         }
         for (id, session) in &self.agents {
             assert_eq!(
                 self.connections.get(&session.connection),
-                Some(&Party::Agent(id.clone())),
+                Some(&Peer::Agent(id.clone())),
                 "stream of agent {id}"
             );
         }
     }
 
-    fn check_offers_held(&self) {
+    fn check_offer_table(&self) {
         let mut count = 0;
         for (id, offered) in self.offers.all() {
             count += 1;
-            assert!(self.is_connected(&Party::Framework(offered.framework.clone())), "offer {id}: framework");
+            assert!(self.is_connected(&Peer::Framework(offered.framework.clone())), "offer {id}: framework");
             assert!(self.agents.contains_key(&offered.agent), "offer {id}: agent is not connected");
             assert!(self.view.offers.contains_key(id), "offer {id} is not in the view");
         }
@@ -81,21 +81,21 @@ impl Master {
     }
 
     /// Checks that offered + charged + free = total on every agent, and that the allocator agrees.
-    fn check_amounts(&self) {
+    fn check_usage(&self) {
         for (id, record) in &self.registry.agents {
-            if self.warm.agents.contains(id) {
+            if self.warmup.agents.contains(id) {
                 continue;
             }
-            if !self.holdings.knows(id) {
+            if !self.usage.has_agent(id) {
                 assert!(
                     self.offers.on_agent(id).next().is_none(),
                     "agent {id} has offers but is unknown to the allocator"
                 );
                 continue;
             }
-            let held = self.held_on(id);
-            let told = self.holdings.told().get(id).cloned().unwrap_or_default();
-            assert_eq!(held, told, "agent {id}: usage differs from the allocator's");
+            let held = self.usage_on(id);
+            let reported = self.usage.reported().get(id).cloned().unwrap_or_default();
+            assert_eq!(held, reported, "agent {id}: usage differs from the allocator's");
             if record.unreachable_ms.is_some() {
                 continue;
             }
@@ -112,14 +112,14 @@ impl Master {
             assert!(total.covers(&same), "agent {id}: {sum} held of {total}");
         }
         let mut charged = BTreeMap::new();
-        for launch in self.pipeline.launches() {
+        for launch in self.proposals.launches() {
             *charged.entry(launch.agent.clone()).or_insert(0) += 1;
             for task in &launch.tasks {
-                assert!(self.pipeline.holds_task(&task.key), "pending task {} is not indexed", task.key);
+                assert!(self.proposals.has_task(&task.key), "pending task {} is not indexed", task.key);
             }
         }
         for (agent, launches) in charged {
-            assert_eq!(self.pipeline.launches_on(&agent).count(), launches, "launches on {agent}");
+            assert_eq!(self.proposals.launches_on(&agent).count(), launches, "launches on {agent}");
         }
     }
 }

@@ -9,37 +9,37 @@ use tepui_proto::v1::{self, KillPolicy, TaskState, scheduler::call, task_status:
 
 use super::core::Master;
 use super::pipeline::Pending;
-use super::reconcile::UNANSWERED;
+use super::reconcile::UNKNOWN_STATE_WARNING;
 use super::registration::kill_event;
 use crate::ids::{self, AgentId, FrameworkId, TaskKey};
 use crate::registry::{MarkKill, Operation, TaskRow};
-use crate::status::{Verdict, master_status};
+use crate::status::{MasterStatus, master_status};
 
 impl Master {
     pub(super) fn on_kill(&mut self, id: &FrameworkId, kill: call::Kill) {
-        let key = TaskKey { framework: id.clone(), task: ids::of(kill.task_id.as_ref()) };
-        let asked: AgentId = ids::of(kill.agent_id.as_ref());
-        let agent = match (self.pipeline.task(&key), self.registry.tasks.get(&key)) {
+        let key = TaskKey { framework: id.clone(), task: ids::from_wire(kill.task_id.as_ref()) };
+        let requested: AgentId = ids::from_wire(kill.agent_id.as_ref());
+        let agent = match (self.proposals.task(&key), self.registry.tasks.get(&key)) {
             (Some((launch, _)), _) => launch.agent.clone(),
             (None, Some(record)) => record.agent_id(),
             (None, None) => {
-                let agent = Some(asked).filter(|agent| !agent.as_str().is_empty());
-                if !self.reconcile_one(id, &key, agent) {
-                    self.warn(format!("'kill.task_id' names '{}', whose {UNANSWERED}", key.task));
+                let agent = Some(requested).filter(|agent| !agent.as_str().is_empty());
+                if !self.reconcile_task(id, &key, agent) {
+                    self.warn(format!("'kill.task_id' names '{}', whose {UNKNOWN_STATE_WARNING}", key.task));
                 }
                 return;
             }
         };
-        if asked.as_str().is_empty() || asked == agent {
+        if requested.as_str().is_empty() || requested == agent {
             self.kill_task(&key, kill.kill_policy);
             if self.registry.tasks.get(&key).is_some_and(|record| record.unreachable_wall_ms.is_some()) {
                 // Only reconciliation is possible for now. The agent receives the kill when it re-registers.
-                self.reconcile_one(id, &key, Some(agent));
+                self.reconcile_task(id, &key, Some(agent));
             }
         } else {
             let task = &key.task;
             self.warn(format!(
-                "'kill.agent_id' is '{asked}' but task '{task}' is on agent '{agent}': ignored"
+                "'kill.agent_id' is '{requested}' but task '{task}' is on agent '{agent}': ignored"
             ));
         }
     }
@@ -52,9 +52,9 @@ impl Master {
             task_id: key.task.as_str().to_owned(),
             kill_policy,
         };
-        if self.pipeline.holds_task(key) {
+        if self.proposals.has_task(key) {
             // The marker follows the launch in the log, so a new leader does not deliver the task either.
-            if self.pipeline.mark_killed(key) {
+            if self.proposals.mark_killed(key) {
                 self.propose(Operation::MarkKill(mark), Pending::Kill);
             }
             return;
@@ -70,10 +70,10 @@ impl Master {
     /// Returns the agents for which the task history must be searched for lost kills: those with an unconfirmed kill in
     /// the history when this leader first read it, and those that have reported tasks since. The history is thus read
     /// only once when ten thousand agents re-register by digest.
-    pub(super) fn may_have_lost(&mut self) -> &mut BTreeSet<AgentId> {
-        self.attachments.may_have_lost.get_or_insert_with(|| {
+    pub(super) fn lost_kill_agents(&mut self) -> &mut BTreeSet<AgentId> {
+        self.reregistrations.lost_kill_agents.get_or_insert_with(|| {
             let ended = self.registry.history.values().flatten();
-            let lost = ended.filter(|row| row.kill_asked && row.state() != TaskState::TaskKilled);
+            let lost = ended.filter(|row| row.kill_requested && row.state() != TaskState::TaskKilled);
             lost.map(|row| row.agent.clone()).collect()
         })
     }
@@ -82,8 +82,8 @@ impl Master {
     ///
     /// The registry treats these tasks as new, so only the history records the kill. It is searched on every
     /// re-registration, because a leader may fail before the new kill marker is committed.
-    pub(super) fn kill_what_was_lost(&mut self, id: &AgentId) {
-        if !self.may_have_lost().contains(id) {
+    pub(super) fn resend_lost_kills(&mut self, id: &AgentId) {
+        if !self.lost_kill_agents().contains(id) {
             return;
         }
         let mut frameworks: Vec<&FrameworkId> =
@@ -91,23 +91,24 @@ impl Master {
         // The keys are sorted.
         frameworks.dedup();
         let histories = frameworks.into_iter().filter_map(|framework| self.registry.history.get(framework));
-        let is_back = |lost: &TaskRow| {
+        let has_returned = |lost: &TaskRow| {
             self.registry.tasks.get(&lost.key).is_some_and(|row| {
                 let is_same = row.agent == lost.agent && row.launch_seq == lost.launch_seq;
-                is_same && !row.kill_asked && !row.state().is_terminal()
+                is_same && !row.kill_requested && !row.state().is_terminal()
             })
         };
-        let asked = histories.flatten().filter(|lost| lost.kill_asked && lost.agent == *id && is_back(lost));
-        let asked: Vec<Arc<TaskRow>> = asked.cloned().collect();
-        for lost in asked {
-            let kill_policy = lost.read().kill.and_then(|marker| marker.kill_policy);
+        let to_kill =
+            histories.flatten().filter(|lost| lost.kill_requested && lost.agent == *id && has_returned(lost));
+        let to_kill: Vec<Arc<TaskRow>> = to_kill.cloned().collect();
+        for lost in to_kill {
+            let kill_policy = lost.decode().kill.and_then(|marker| marker.kill_policy);
             self.kill_task(&lost.key, kill_policy);
         }
     }
 
     /// Reports TASK_KILLED for a task that was killed before it was sent to its agent.
-    pub(super) fn never_sent(&mut self, key: &TaskKey, agent: AgentId) {
-        let status = self.verdict(
+    pub(super) fn report_killed_before_launch(&mut self, key: &TaskKey, agent: AgentId) {
+        let status = self.build_status(
             key,
             Some(agent.to_proto()),
             TaskState::TaskKilled,
@@ -115,11 +116,11 @@ impl Master {
             "killed before it was sent to its agent",
         );
         self.report_status(&agent, key, status.clone(), TaskState::TaskKilled);
-        self.tell(&key.framework.clone(), status, TaskState::TaskKilled);
+        self.send_update(&key.framework.clone(), status, TaskState::TaskKilled);
     }
 
     /// Builds a master-generated status.
-    pub(super) fn verdict(
+    pub(super) fn build_status(
         &self,
         key: &TaskKey,
         agent: Option<v1::AgentId>,
@@ -127,15 +128,15 @@ impl Master {
         reason: Reason,
         message: &str,
     ) -> v1::TaskStatus {
-        let verdict = Verdict { state, reason, message, wall_ms: self.now.wall_ms };
-        let mut status = master_status(Some(key.task.to_proto()), agent, verdict);
+        let fields = MasterStatus { state, reason, message, wall_ms: self.now.wall_ms };
+        let mut status = master_status(Some(key.task.to_proto()), agent, fields);
         status.executor_id = self.executor_of(key);
         status
     }
 
     /// Builds a master-generated status for a task that was not launched. Takes the executor ID from `task`, because
     /// another task with the same ID may exist.
-    pub(super) fn verdict_on(
+    pub(super) fn build_unlaunched_status(
         &self,
         key: &TaskKey,
         task: &v1::TaskInfo,
@@ -145,17 +146,17 @@ impl Master {
         message: &str,
     ) -> v1::TaskStatus {
         let executor_id = task.executor.as_ref().and_then(|executor| executor.executor_id.clone());
-        v1::TaskStatus { executor_id, ..self.verdict(key, agent, state, reason, message) }
+        v1::TaskStatus { executor_id, ..self.build_status(key, agent, state, reason, message) }
     }
 
     /// Returns the task's executor ID, if the task is known and has one.
     pub(super) fn executor_of(&self, key: &TaskKey) -> Option<v1::ExecutorId> {
         let known = self.registry.task(key).and_then(|record| record.task?.executor_id);
-        known.or_else(|| self.executor_under_way(key))
+        known.or_else(|| self.pending_executor_of(key))
     }
 
     /// Returns the executor ID of a task whose launch is in flight.
-    pub(super) fn executor_under_way(&self, key: &TaskKey) -> Option<v1::ExecutorId> {
-        self.pipeline.task(key)?.1.info.executor.as_ref()?.executor_id.clone()
+    pub(super) fn pending_executor_of(&self, key: &TaskKey) -> Option<v1::ExecutorId> {
+        self.proposals.task(key)?.1.info.executor.as_ref()?.executor_id.clone()
     }
 }

@@ -17,7 +17,7 @@ pub(super) const MAX_PART_BYTES: usize = 4 << 20;
 
 /// Tasks that are proposed together.
 #[derive(Debug, Default)]
-pub(super) struct Part {
+pub(super) struct LaunchPart {
     pub(super) items: Vec<LaunchItem>,
     pub(super) tasks: Vec<PendingTask>,
     /// Resources of the tasks, without allocation info.
@@ -26,16 +26,20 @@ pub(super) struct Part {
 }
 
 /// Splits the tasks of one ACCEPT into parts, keeping their order. A task group is never split.
-pub(super) fn parts(items: Vec<LaunchItem>, tasks: Vec<PendingTask>, amounts: Vec<Resources>) -> Vec<Part> {
-    let mut parts: Vec<Part> = Vec::new();
+pub(super) fn split(
+    items: Vec<LaunchItem>,
+    tasks: Vec<PendingTask>,
+    amounts: Vec<Resources>,
+) -> Vec<LaunchPart> {
+    let mut parts: Vec<LaunchPart> = Vec::new();
     for ((item, task), amount) in items.into_iter().zip(tasks).zip(amounts) {
         let bytes = item.encoded_len();
-        let belongs = |part: &Part| {
+        let fits = |part: &LaunchPart| {
             let group = part.items.last().map_or(0, |before| before.group);
             (item.group != 0 && item.group == group) || part.bytes + bytes <= MAX_PART_BYTES
         };
-        if !parts.last().is_some_and(belongs) {
-            parts.push(Part::default());
+        if !parts.last().is_some_and(fits) {
+            parts.push(LaunchPart::default());
         }
         let Some(part) = parts.last_mut() else { continue };
         part.bytes += bytes;
@@ -47,7 +51,7 @@ pub(super) fn parts(items: Vec<LaunchItem>, tasks: Vec<PendingTask>, amounts: Ve
 }
 
 /// Replaces a `TaskInfo` larger than `limit` with its size and hash in the log item. Returns whether it did.
-pub(super) fn log_without_bytes(item: &mut LaunchItem, limit: usize) -> bool {
+pub(super) fn omit_large_info(item: &mut LaunchItem, limit: usize) -> bool {
     let Some(info) = item.info.take_if(|info| info.encoded_len() > limit) else { return false };
     let bytes = info.encode_to_vec();
     item.info_bytes = bytes.len() as u64;

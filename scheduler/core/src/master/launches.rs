@@ -7,22 +7,22 @@ use tepui_proto::v1::{TaskGroupInfo, TaskInfo, TaskState, task_status::Reason};
 use super::core::Master;
 use super::pipeline::{PendingLaunch, PendingTask};
 use crate::ids::{AgentId, FrameworkId, TaskKey};
-use crate::registry::{Outcome, Refusal, TaskRecord};
+use crate::registry::{Outcome, RejectReason, TaskRecord};
 
 impl Master {
-    pub(super) fn launched(&mut self, mut launch: PendingLaunch, outcome: &Outcome) {
-        self.holdings.touch(&launch.agent);
+    pub(super) fn on_launch_applied(&mut self, mut launch: PendingLaunch, outcome: &Outcome) {
+        self.usage.mark_dirty(&launch.agent);
         // The agent must receive reservations and volumes before the launches that use them.
-        self.operated(&mut launch, outcome);
+        self.on_operations_applied(&mut launch, outcome);
         if let Some(tag) = launch.tag.clone() {
-            self.supervise(|supervisor, cx| supervisor.outcome(cx, tag, outcome));
+            self.with_supervisor(|supervisor, cx| supervisor.on_outcome(cx, tag, outcome));
         }
         let results = match outcome {
             Outcome::Launched(results) | Outcome::Operated { launches: results, .. } => results.clone(),
-            Outcome::Refused(refusal) => vec![Err(*refusal); launch.tasks.len()],
+            Outcome::Rejected(rejection) => vec![Err(*rejection); launch.tasks.len()],
             _ => Vec::new(),
         };
-        let driver = launch.tag.is_some();
+        let is_driver = launch.tag.is_some();
         let mut tasks = launch.tasks;
         // Killing one task kills its whole task group.
         let killed: Vec<u32> =
@@ -32,15 +32,15 @@ impl Master {
         }
         for (task, result) in tasks.into_iter().zip(results) {
             match result {
-                Ok(launch_seq) => self.task_launched(&launch.agent, task, launch_seq),
+                Ok(launch_seq) => self.on_task_launched(&launch.agent, task, launch_seq),
                 // The supervisor already has the outcome, and no framework waits for a driver's task.
-                Err(_) if driver => {}
-                Err(refusal) => self.task_refused(&launch.agent, &task, refusal),
+                Err(_) if is_driver => {}
+                Err(rejection) => self.on_task_rejected(&launch.agent, &task, rejection),
             }
         }
     }
 
-    fn task_launched(&mut self, agent: &AgentId, task: PendingTask, launch_seq: u64) {
+    fn on_task_launched(&mut self, agent: &AgentId, task: PendingTask, launch_seq: u64) {
         let PendingTask { key, info, killed, group: _ } = task;
         let Some(record) = self.registry.tasks.get(&key).cloned() else {
             self.large_tasks.remove(&key);
@@ -66,7 +66,7 @@ impl Master {
                 },
             );
         } else if killed {
-            self.never_sent(&key, agent.clone());
+            self.report_killed_before_launch(&key, agent.clone());
         } else if record.unreachable_wall_ms.is_none() && !record.state().is_terminal() {
             self.send_launch(agent, &key, info, launch_seq);
         }
@@ -78,7 +78,7 @@ impl Master {
         let group_seq = self.registry.tasks.get(key).map_or(0, |record| record.group_seq);
         if group_seq != 0 {
             if group_seq == launch_seq {
-                self.send_group(agent, &key.framework, group_seq);
+                self.send_task_group(agent, &key.framework, group_seq);
             }
             return;
         }
@@ -96,10 +96,10 @@ impl Master {
     }
 
     /// Sends the launch of a whole task group, provided that the agent has accepted none of its tasks.
-    fn send_group(&mut self, agent: &AgentId, framework_id: &FrameworkId, group_seq: u64) {
+    fn send_task_group(&mut self, agent: &AgentId, framework_id: &FrameworkId, group_seq: u64) {
         let members =
             self.registry.tasks_between(framework_id, agent).filter(|task| task.group_seq == group_seq);
-        let mut members: Vec<_> = members.map(|row| row.read()).collect();
+        let mut members: Vec<_> = members.map(|row| row.decode()).collect();
         members.sort_by_key(|record| record.launch_seq);
         let info = |record: &TaskRecord| {
             record.info.as_deref().cloned().or_else(|| self.large_tasks.get(&record.key()).cloned())
@@ -125,45 +125,48 @@ impl Master {
     }
 
     /// Reports a task that the registry rejected as dropped or invalid.
-    fn task_refused(&mut self, agent: &AgentId, task: &PendingTask, refusal: Refusal) {
+    fn on_task_rejected(&mut self, agent: &AgentId, task: &PendingTask, rejection: RejectReason) {
         self.large_tasks.remove(&task.key);
-        let (state, reason) = match refusal {
-            Refusal::AgentNotConnected => (TaskState::TaskDropped, Reason::AgentDisconnected),
-            Refusal::UnknownAgent | Refusal::AgentRemoved => (TaskState::TaskDropped, Reason::AgentRemoved),
-            Refusal::AgentDraining => (TaskState::TaskDropped, Reason::AgentDraining),
-            Refusal::TaskExists | Refusal::Malformed => (TaskState::TaskError, Reason::TaskInvalid),
+        let (state, reason) = match rejection {
+            RejectReason::AgentNotConnected => (TaskState::TaskDropped, Reason::AgentDisconnected),
+            RejectReason::UnknownAgent | RejectReason::AgentRemoved => {
+                (TaskState::TaskDropped, Reason::AgentRemoved)
+            }
+            RejectReason::AgentDraining => (TaskState::TaskDropped, Reason::AgentDraining),
+            RejectReason::TaskExists | RejectReason::Malformed => (TaskState::TaskError, Reason::TaskInvalid),
             _ => (TaskState::TaskDropped, Reason::InvalidOffers),
         };
-        self.task_dropped(agent, task, state, reason, &refusal.to_string());
+        self.send_task_dropped(agent, task, state, reason, &rejection.to_string());
     }
 
-    pub(super) fn launch_failed(&mut self, mut launch: PendingLaunch, reason: &str) {
-        self.holdings.touch(&launch.agent);
-        self.operations_failed(&mut launch, reason);
+    pub(super) fn on_launch_failed(&mut self, mut launch: PendingLaunch, reason: &str) {
+        self.usage.mark_dirty(&launch.agent);
+        self.on_operations_failed(&mut launch, reason);
         if let Some(tag) = launch.tag {
-            self.supervise(|supervisor, cx| supervisor.failed(cx, tag, false, reason));
+            self.with_supervisor(|supervisor, cx| supervisor.on_proposal_failed(cx, tag, false, reason));
             return;
         }
         for task in launch.tasks {
             self.large_tasks.remove(&task.key);
-            let why = Reason::MasterDisconnected;
-            self.task_dropped(&launch.agent, &task, TaskState::TaskDropped, why, reason);
+            let status_reason = Reason::MasterDisconnected;
+            self.send_task_dropped(&launch.agent, &task, TaskState::TaskDropped, status_reason, reason);
         }
     }
 
-    fn task_dropped(
+    fn send_task_dropped(
         &mut self,
         agent: &AgentId,
         task: &PendingTask,
         state: TaskState,
         reason: Reason,
-        text: &str,
+        message: &str,
     ) {
         let key = &task.key;
         let record = self.registry.frameworks.get(&key.framework);
-        let aware = record.is_some_and(|record| record.partition_aware());
-        let state = state.for_framework(aware);
-        let status = self.verdict_on(key, &task.info, Some(agent.to_proto()), state, reason, text);
-        self.tell(&key.framework, status, state);
+        let partition_aware = record.is_some_and(|record| record.is_partition_aware());
+        let state = state.for_framework(partition_aware);
+        let status =
+            self.build_unlaunched_status(key, &task.info, Some(agent.to_proto()), state, reason, message);
+        self.send_update(&key.framework, status, state);
     }
 }

@@ -4,37 +4,39 @@
 //! each operation requires.
 
 use super::core::Master;
-use super::effect::Level;
+use super::effect::LogLevel;
 use super::pipeline::Pending;
-use crate::registry::{ATTACH_LEVEL, CHECKPOINTS_LEVEL, Checkpoint, Operation, RaiseLevel};
+use crate::registry::{
+    CONSISTENCY_CHECK_LEVEL, ConsistencyCheck, FAST_REREGISTER_LEVEL, Operation, RaiseLevel,
+};
 
 impl Master {
     /// Proposes to raise the cluster's level to `level`, which every voter supports, including this one.
     pub(super) fn on_voter_level(&mut self, level: u32) {
-        let under_way = self.pipeline.all().any(|pending| matches!(pending, Pending::Level));
-        if !self.serving() || under_way || level <= self.registry.feature_level {
+        let in_flight = self.proposals.all().any(|pending| matches!(pending, Pending::FeatureLevel));
+        if !self.is_serving() || in_flight || level <= self.registry.feature_level {
             return;
         }
         let fields = vec![("from", self.registry.feature_level.to_string()), ("to", level.to_string())];
-        self.note(
-            Level::Info,
+        self.log(
+            LogLevel::Info,
             "all voters support a higher feature level, raising the cluster's level",
             fields,
         );
-        self.propose(Operation::RaiseLevel(RaiseLevel { level }), Pending::Level);
+        self.propose(Operation::RaiseLevel(RaiseLevel { level }), Pending::FeatureLevel);
     }
 
     /// Proposes a consistency check entry, but only once every master supports consistency checks.
-    pub(super) fn on_checkpoint(&mut self, checkpoint: Checkpoint) {
-        let known =
-            self.registry.feature_level >= CHECKPOINTS_LEVEL || mutant!("proposed-before-all-know-it");
-        if self.serving() && known {
-            self.propose(Operation::Checkpoint(checkpoint), Pending::Tick);
+    pub(super) fn on_consistency_check(&mut self, check: ConsistencyCheck) {
+        let supported =
+            self.registry.feature_level >= CONSISTENCY_CHECK_LEVEL || mutant!("proposed-before-all-know-it");
+        if self.is_serving() && supported {
+            self.propose(Operation::ConsistencyCheck(check), Pending::Tick);
         }
     }
 
     /// Returns whether agents may re-register by state digest. At lower feature levels they must send their full state.
-    pub(super) fn digests_are_known(&self) -> bool {
-        self.registry.feature_level >= ATTACH_LEVEL
+    pub(super) fn supports_state_digests(&self) -> bool {
+        self.registry.feature_level >= FAST_REREGISTER_LEVEL
     }
 }

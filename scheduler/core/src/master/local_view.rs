@@ -7,7 +7,7 @@ use imbl::{OrdMap, OrdSet};
 use tepui_proto::v1;
 
 use super::fleet::FleetCounters;
-use super::numbers::Numbers;
+use super::numbers::LeaderMetrics;
 use crate::ids::{AgentId, FrameworkId, OfferId};
 
 /// Connections and offers of this leadership.
@@ -21,7 +21,7 @@ pub struct LocalView {
     /// The frameworks' responses to inverse offers.
     pub inverse_statuses: OrdMap<(AgentId, FrameworkId), Arc<v1::allocator::InverseOfferStatus>>,
     pub counters: FleetCounters,
-    pub numbers: Numbers,
+    pub metrics: LeaderMetrics,
     /// The static role list. Empty if all roles are allowed.
     pub listed_roles: Arc<BTreeSet<String>>,
 }
@@ -30,7 +30,7 @@ impl LocalView {
     /// Returns whether both views produce the same state responses. Takes constant time: it ignores the counters and
     /// compares the tables by pointer, so it may return `false` for equal views.
     #[must_use]
-    pub fn shows_the_same(&self, other: &LocalView) -> bool {
+    pub fn has_same_state(&self, other: &LocalView) -> bool {
         self.serving == other.serving
             && self.offers.ptr_eq(&other.offers)
             && self.connected_frameworks.ptr_eq(&other.connected_frameworks)
@@ -47,10 +47,10 @@ mod tests {
     fn a_clone_matches_the_original_until_its_state_changes() {
         let view = LocalView { connected_frameworks: OrdSet::unit("a".into()), ..LocalView::default() };
         let mut other = view.clone();
-        other.numbers.operations.clear();
-        assert!(view.shows_the_same(&other));
+        other.metrics.operations.clear();
+        assert!(view.has_same_state(&other));
         other.connected_frameworks.insert("b".into());
-        assert!(!view.shows_the_same(&other));
-        assert!(!view.shows_the_same(&LocalView { serving: true, ..view.clone() }));
+        assert!(!view.has_same_state(&other));
+        assert!(!view.has_same_state(&LocalView { serving: true, ..view.clone() }));
     }
 }

@@ -7,27 +7,27 @@ use crate::digest::hex;
 
 /// A source of unguessable values: SHA-256 of the seed and a counter.
 #[derive(Clone, Debug)]
-pub(crate) struct Mint {
+pub(crate) struct IdGenerator {
     seed: [u8; 32],
-    drawn: u64,
+    counter: u64,
 }
 
-impl Mint {
+impl IdGenerator {
     pub(crate) fn new(seed: [u8; 32]) -> Self {
-        Self { seed, drawn: 0 }
+        Self { seed, counter: 0 }
     }
 
     /// Returns 32 bytes that are unpredictable without the seed.
-    pub(crate) fn bytes(&mut self) -> [u8; 32] {
-        self.drawn += 1;
+    pub(crate) fn next_bytes(&mut self) -> [u8; 32] {
+        self.counter += 1;
         let mut hash = Sha256::new();
         hash.update(self.seed);
-        hash.update(self.drawn.to_be_bytes());
+        hash.update(self.counter.to_be_bytes());
         hash.finalize().into()
     }
 
     /// Returns a token of 64 hexadecimal digits.
-    pub(crate) fn token(&mut self) -> String {
-        hex(&self.bytes())
+    pub(crate) fn next_token(&mut self) -> String {
+        hex(&self.next_bytes())
     }
 }

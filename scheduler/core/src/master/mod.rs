@@ -62,8 +62,8 @@ mod tests;
 
 pub use config::Config;
 pub use core::Master;
-pub use effect::{Effect, Level, LocalChange, Note, Reply};
+pub use effect::{Effect, LocalChange, LogEvent, LogLevel, Reply};
 pub use fleet::{FleetCall, FleetCounters};
 pub use input::{ConnectionId, Input, MasterIdentity, Now, OperatorCall, ProposalId, RequestId};
 pub use local_view::LocalView;
-pub use numbers::{AllocationNumbers, Numbers, OperationNumbers};
+pub use numbers::{AllocationMetrics, LeaderMetrics, OperationMetrics};

@@ -13,19 +13,19 @@ use super::core::Master;
 
 /// Metrics of the current leadership. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Numbers {
-    pub allocation: AllocationNumbers,
+pub struct LeaderMetrics {
+    pub allocation: AllocationMetrics,
     /// Number of active decline filters, by role.
     pub filters: OrdMap<Arc<str>, u64>,
     /// Operation counters, keyed by the wire value of the operation type.
-    pub operations: OrdMap<i32, OperationNumbers>,
+    pub operations: OrdMap<i32, OperationMetrics>,
     /// Resource names that are excluded from fair shares.
     pub excluded_from_shares: Arc<BTreeSet<String>>,
 }
 
 /// Allocation metrics. A run covers all agents that are waiting when it starts, one slice per turn.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct AllocationNumbers {
+pub struct AllocationMetrics {
     /// Number of slices planned.
     pub slices: u64,
     /// Number of completed runs.
@@ -38,7 +38,7 @@ pub struct AllocationNumbers {
 
 /// Counters for the operations of one type.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct OperationNumbers {
+pub struct OperationMetrics {
     /// All operations received.
     pub total: u64,
     /// Operations proposed that have no outcome yet.
@@ -52,67 +52,67 @@ pub struct OperationNumbers {
 
 /// The pending or current allocation run.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Run {
+pub(super) struct AllocationRun {
     /// Cluster time at which the run became necessary.
-    wanted_ms: Option<u64>,
-    began: bool,
+    requested_ms: Option<u64>,
+    started: bool,
 }
 
 impl Master {
     /// Records that an allocation run is needed.
-    pub(super) fn allocation_wanted(&mut self) {
-        self.run.wanted_ms.get_or_insert(self.now.cluster_ms);
+    pub(super) fn record_allocation_request(&mut self) {
+        self.allocation_run.requested_ms.get_or_insert(self.now.cluster_ms);
     }
 
     /// Records a planned slice. `more` is true if the run continues.
-    pub(super) fn allocation_went_on(&mut self, more: bool) {
+    pub(super) fn record_allocation_slice(&mut self, more: bool) {
         let now_ms = self.now.cluster_ms;
-        let numbers = &mut self.view.numbers.allocation;
-        numbers.slices += 1;
-        if !self.run.began {
-            self.run.began = true;
-            numbers.latency_ms = now_ms.saturating_sub(self.run.wanted_ms.unwrap_or(now_ms));
+        let metrics = &mut self.view.metrics.allocation;
+        metrics.slices += 1;
+        if !self.allocation_run.started {
+            self.allocation_run.started = true;
+            metrics.latency_ms = now_ms.saturating_sub(self.allocation_run.requested_ms.unwrap_or(now_ms));
         }
         if !more {
-            numbers.runs += 1;
-            self.run = Run::default();
+            metrics.runs += 1;
+            self.allocation_run = AllocationRun::default();
         }
     }
 
     /// Copies the allocator's gauges into the local view.
-    pub(super) fn show_allocator(&mut self) {
-        self.view.numbers.filters = self.allocator.active_filters();
-        self.view.numbers.allocation.waiting = self.allocator.waiting();
+    pub(super) fn update_allocator_gauges(&mut self) {
+        self.view.metrics.filters = self.allocator.active_filters();
+        self.view.metrics.allocation.waiting = self.allocator.pending_agents();
     }
 
-    pub(super) fn operation_proposed(&mut self, kind: Type) {
-        let numbers = self.operations_of(kind);
-        numbers.total += 1;
-        numbers.pending += 1;
+    pub(super) fn count_operation_proposed(&mut self, kind: Type) {
+        let metrics = self.operation_metrics(kind);
+        metrics.total += 1;
+        metrics.pending += 1;
     }
 
-    pub(super) fn operation_settled(&mut self, kind: Type, finished: bool) {
-        let numbers = self.operations_of(kind);
-        numbers.pending = numbers.pending.saturating_sub(1);
+    pub(super) fn count_operation_outcome(&mut self, kind: Type, finished: bool) {
+        let metrics = self.operation_metrics(kind);
+        metrics.pending = metrics.pending.saturating_sub(1);
         if finished {
-            numbers.finished += 1;
+            metrics.finished += 1;
         } else {
-            numbers.dropped += 1;
+            metrics.dropped += 1;
         }
     }
 
-    pub(super) fn operation_refused(&mut self, kind: Type) {
-        let numbers = self.operations_of(kind);
-        numbers.total += 1;
-        numbers.error += 1;
+    pub(super) fn count_operation_rejected(&mut self, kind: Type) {
+        let metrics = self.operation_metrics(kind);
+        metrics.total += 1;
+        metrics.error += 1;
     }
 
-    fn operations_of(&mut self, kind: Type) -> &mut OperationNumbers {
-        self.view.numbers.operations.entry(kind as i32).or_default()
+    fn operation_metrics(&mut self, kind: Type) -> &mut OperationMetrics {
+        self.view.metrics.operations.entry(kind as i32).or_default()
     }
 
     /// Returns the allocation metrics. Takes constant time, so the runtime may call it after each input.
-    pub fn allocation(&self) -> AllocationNumbers {
-        self.view.numbers.allocation
+    pub fn allocation_metrics(&self) -> AllocationMetrics {
+        self.view.metrics.allocation
     }
 }

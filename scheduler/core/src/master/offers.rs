@@ -14,13 +14,13 @@ use tepui_proto::v1::scheduler::{Event, call, event};
 
 use super::core::Master;
 use super::effect::LocalChange;
-use super::reconcile::AGENTS_FIRST_PAUSE_MS;
+use super::reconcile::AGENT_PRIORITY_DELAY_MS;
 use super::timers::Timer;
 use crate::allocator::{Allocation, refuse_ms};
 use crate::ids::{AgentId, ExecutorId, FrameworkId, OfferId};
 
 /// Allocator work budget per turn, to keep turns short. One unit takes about 50 nanoseconds.
-const SLICE: usize = 60_000;
+const ALLOCATION_BUDGET: usize = 60_000;
 /// Maximum protobuf size of an OFFERS event. The JSON form is several times larger, and some clients reject records
 /// over 4 MiB.
 const MAX_EVENT_BYTES: usize = 512 * 1024;
@@ -29,7 +29,7 @@ const MAX_REFUSE_SECONDS: f64 = 365.0 * 24.0 * 3600.0;
 
 /// An outstanding offer.
 #[derive(Clone, Debug)]
-pub(super) struct Offered {
+pub(super) struct OutstandingOffer {
     pub(super) offer: Arc<v1::Offer>,
     pub(super) framework: FrameworkId,
     pub(super) agent: AgentId,
@@ -40,9 +40,9 @@ pub(super) struct Offered {
 
 /// Table of outstanding offers.
 #[derive(Debug, Default)]
-pub(super) struct Book {
-    minted: u64,
-    offers: BTreeMap<OfferId, Offered>,
+pub(super) struct OfferTable {
+    next_id: u64,
+    offers: BTreeMap<OfferId, OutstandingOffer>,
     by_framework: BTreeMap<FrameworkId, BTreeSet<OfferId>>,
     by_agent: BTreeMap<AgentId, BTreeSet<OfferId>>,
     counts: BTreeMap<(FrameworkId, Arc<str>), OfferCounts>,
@@ -57,16 +57,16 @@ pub(super) struct OfferCounts {
     pub(super) rescinded: u64,
 }
 
-impl Book {
-    pub(super) fn get(&self, id: &OfferId) -> Option<&Offered> {
+impl OfferTable {
+    pub(super) fn get(&self, id: &OfferId) -> Option<&OutstandingOffer> {
         self.offers.get(id)
     }
 
-    pub(super) fn on_agent<'a>(&'a self, agent: &AgentId) -> impl Iterator<Item = &'a Offered> {
+    pub(super) fn on_agent<'a>(&'a self, agent: &AgentId) -> impl Iterator<Item = &'a OutstandingOffer> {
         self.by_agent.get(agent).into_iter().flatten().filter_map(|id| self.offers.get(id))
     }
 
-    pub(super) fn all(&self) -> impl Iterator<Item = (&OfferId, &Offered)> {
+    pub(super) fn all(&self) -> impl Iterator<Item = (&OfferId, &OutstandingOffer)> {
         self.offers.iter()
     }
 
@@ -74,12 +74,17 @@ impl Book {
         self.counts.get(&(framework.clone(), Arc::from(role))).copied().unwrap_or_default()
     }
 
-    fn count(&mut self, framework: &FrameworkId, role: &Arc<str>, count: impl FnOnce(&mut OfferCounts)) {
+    fn update_counts(
+        &mut self,
+        framework: &FrameworkId,
+        role: &Arc<str>,
+        count: impl FnOnce(&mut OfferCounts),
+    ) {
         count(self.counts.entry((framework.clone(), role.clone())).or_default());
     }
 
     /// Drops the counters of a removed framework.
-    pub(super) fn forget_counts(&mut self, framework: &FrameworkId) {
+    pub(super) fn remove_counts(&mut self, framework: &FrameworkId) {
         self.counts.retain(|(known, _), _| known != framework);
     }
 
@@ -97,21 +102,21 @@ impl Book {
         self.by_agent.get(id).into_iter().flatten().cloned().collect()
     }
 
-    fn insert(&mut self, id: OfferId, offered: Offered) {
+    fn insert(&mut self, id: OfferId, offered: OutstandingOffer) {
         self.by_framework.entry(offered.framework.clone()).or_default().insert(id.clone());
         self.by_agent.entry(offered.agent.clone()).or_default().insert(id.clone());
         self.offers.insert(id, offered);
     }
 
-    fn remove(&mut self, id: &OfferId) -> Option<Offered> {
+    fn remove(&mut self, id: &OfferId) -> Option<OutstandingOffer> {
         let offered = self.offers.remove(id)?;
-        forget(&mut self.by_framework, &offered.framework, id);
-        forget(&mut self.by_agent, &offered.agent, id);
+        remove_from_index(&mut self.by_framework, &offered.framework, id);
+        remove_from_index(&mut self.by_agent, &offered.agent, id);
         Some(offered)
     }
 }
 
-fn forget<K: Ord>(index: &mut BTreeMap<K, BTreeSet<OfferId>>, key: &K, id: &OfferId) {
+fn remove_from_index<K: Ord>(index: &mut BTreeMap<K, BTreeSet<OfferId>>, key: &K, id: &OfferId) {
     if let Some(ids) = index.get_mut(key) {
         ids.remove(id);
         if ids.is_empty() {
@@ -125,21 +130,21 @@ impl Master {
     pub(super) fn arm_allocation(&mut self) {
         let demands = self.supervisor.demands(&self.registry, self.now);
         self.allocator.set_demands(demands);
-        if self.catches_up() {
+        if self.is_catching_up() {
             return;
         }
         if !self.quota_recovered {
-            if self.awaits_agents() {
+            if self.is_recovering_quota() {
                 return;
             }
             self.quota_recovered = true;
         }
-        if self.allocator.room_grew() {
+        if self.allocator.has_headroom_grown() {
             self.arm_filters();
         }
-        if self.allocator.dirty() && !self.allocation_armed {
+        if self.allocator.has_work() && !self.allocation_armed {
             self.allocation_armed = true;
-            self.allocation_wanted();
+            self.record_allocation_request();
             self.timers.arm(self.now.cluster_ms + self.config.allocation_delay_ms, Timer::Allocation);
         }
     }
@@ -147,27 +152,27 @@ impl Master {
     /// Plans one slice, then sends the resulting offers and places drivers.
     pub(super) fn allocate(&mut self) {
         self.allocation_armed = false;
-        if self.awaits_agents() || self.catches_up() {
+        if self.is_recovering_quota() || self.is_catching_up() {
             return;
         }
-        if self.agents_come_first() {
+        if self.agents_have_priority() {
             // Not the configured delay: with a zero delay every turn would retry, and a long one would make offers
             // late.
             self.allocation_armed = true;
-            self.timers.arm(self.now.cluster_ms + AGENTS_FIRST_PAUSE_MS, Timer::Allocation);
+            self.timers.arm(self.now.cluster_ms + AGENT_PRIORITY_DELAY_MS, Timer::Allocation);
             return;
         }
-        self.settle_holdings();
+        self.sync_usage();
         // A driver may have released its held resources in this turn in order to demand them.
         self.allocator.set_demands(self.supervisor.demands(&self.registry, self.now));
-        let plan = self.allocator.plan(self.now.cluster_ms, SLICE);
-        self.allocation_went_on(plan.more);
+        let plan = self.allocator.plan(self.now.cluster_ms, ALLOCATION_BUDGET);
+        self.record_allocation_slice(plan.has_more);
         let mut sent: BTreeMap<FrameworkId, Vec<v1::Offer>> = BTreeMap::new();
         for allocation in plan.allocations {
-            self.holdings.given(&allocation);
+            self.usage.record_allocation(&allocation);
             if let Some(driver) = &allocation.driver {
                 let (agent, resources) = (allocation.agent.clone(), allocation.resources.clone());
-                self.supervise(|supervisor, cx| supervisor.place(cx, driver, &agent, &resources));
+                self.with_supervisor(|supervisor, cx| supervisor.place(cx, driver, &agent, &resources));
             } else if let Some(offer) = self.make_offer(&allocation) {
                 sent.entry(allocation.framework).or_default().push(offer);
             }
@@ -175,7 +180,7 @@ impl Master {
         for (framework, offers) in sent {
             self.send_offers(&framework, offers);
         }
-        if plan.more {
+        if plan.has_more {
             // Continue immediately, but in a separate turn.
             self.allocation_armed = true;
             self.timers.arm(self.now.cluster_ms + 1, Timer::Allocation);
@@ -183,18 +188,18 @@ impl Master {
     }
 
     fn make_offer(&mut self, allocation: &Allocation) -> Option<v1::Offer> {
-        self.live(&allocation.framework)?;
+        self.framework_stream(&allocation.framework)?;
         let framework = self.registry.frameworks.get(&allocation.framework)?.clone();
         let agent = self.registry.agents.get(&allocation.agent)?.clone();
         let info = agent.info.as_ref()?;
-        let id = self.mint_offer_id();
-        let whole = allocation.resources.allocate(&allocation.role);
+        let id = self.next_offer_id();
+        let allocated = allocation.resources.allocate(&allocation.role);
         let offer = v1::Offer {
             id: Some(id.to_proto()),
             framework_id: Some(allocation.framework.to_proto()),
             agent_id: Some(allocation.agent.to_proto()),
             hostname: info.hostname.clone(),
-            resources: whole.to_proto_in(ReservationFormat::Stack),
+            resources: allocated.to_proto_in(ReservationFormat::Stack),
             executor_ids: self.executors_on(&allocation.framework, &allocation.agent),
             attributes: info.attributes.clone(),
             url: Some(super::view::agent_url(&agent)),
@@ -203,18 +208,20 @@ impl Master {
             unavailability: self.registry.machine_of(&agent).map(|machine| machine.unavailability),
         };
         // Operators see the full offer. The framework gets the form that its capabilities support.
-        let mut told = offer.clone();
-        let (multi_role, refinement) =
-            (framework.can(Capability::MultiRole), framework.can(Capability::ReservationRefinement));
+        let mut for_framework = offer.clone();
+        let (multi_role, refinement) = (
+            framework.has_capability(Capability::MultiRole),
+            framework.has_capability(Capability::ReservationRefinement),
+        );
         if !multi_role {
-            told.allocation_info = None;
+            for_framework.allocation_info = None;
         }
         if !multi_role || !refinement {
-            let list = if multi_role { &whole } else { &allocation.resources };
+            let list = if multi_role { &allocated } else { &allocation.resources };
             let format = if refinement { ReservationFormat::Stack } else { ReservationFormat::Single };
-            told.resources = list.to_proto_in(format);
+            for_framework.resources = list.to_proto_in(format);
         }
-        let offered = Offered {
+        let offered = OutstandingOffer {
             offer: Arc::new(offer),
             framework: allocation.framework.clone(),
             agent: allocation.agent.clone(),
@@ -222,20 +229,20 @@ impl Master {
             resources: allocation.resources.clone(),
         };
         self.view.offers.insert(id.clone(), offered.offer.clone());
-        self.holdings.touch(&offered.agent);
-        self.changed(LocalChange::Agent(offered.agent.clone()));
-        self.changed(LocalChange::Framework(offered.framework.clone()));
-        self.offers.count(&offered.framework, &offered.role, |counts| counts.made += 1);
+        self.usage.mark_dirty(&offered.agent);
+        self.notify_changed(LocalChange::Agent(offered.agent.clone()));
+        self.notify_changed(LocalChange::Framework(offered.framework.clone()));
+        self.offers.update_counts(&offered.framework, &offered.role, |counts| counts.made += 1);
         self.offers.insert(id.clone(), offered);
         let at_ms = self.now.cluster_ms.saturating_add(self.config.offer_timeout_ms);
         self.timers.arm(at_ms, Timer::OfferExpiry(id));
-        Some(told)
+        Some(for_framework)
     }
 
     /// Returns a new offer ID. Offers and inverse offers share one sequence.
-    pub(super) fn mint_offer_id(&mut self) -> OfferId {
-        let id = OfferId::from(format!("{}-O{}", self.identity.master_id, self.offers.minted));
-        self.offers.minted += 1;
+    pub(super) fn next_offer_id(&mut self) -> OfferId {
+        let id = OfferId::from(format!("{}-O{}", self.identity.master_id, self.offers.next_id));
+        self.offers.next_id += 1;
         id
     }
 
@@ -243,23 +250,25 @@ impl Master {
     /// the offer already excludes their resources.
     fn executors_on(&self, framework: &FrameworkId, agent: &AgentId) -> Vec<v1::ExecutorId> {
         let running = self.registry.executors_on(agent).filter(|(key, _)| key.framework == *framework);
-        let pending = self.pipeline.launches_on(agent).filter(|launch| launch.framework == *framework);
-        let all: BTreeSet<&ExecutorId> =
-            running.map(|(key, _)| &key.executor).chain(pending.flat_map(|launch| &launch.brings)).collect();
+        let pending = self.proposals.launches_on(agent).filter(|launch| launch.framework == *framework);
+        let all: BTreeSet<&ExecutorId> = running
+            .map(|(key, _)| &key.executor)
+            .chain(pending.flat_map(|launch| &launch.new_executors))
+            .collect();
         all.into_iter().map(ExecutorId::to_proto).collect()
     }
 
     fn send_offers(&mut self, framework: &FrameworkId, offers: Vec<v1::Offer>) {
-        let Some(connection) = self.live(framework) else { return };
+        let Some(connection) = self.framework_stream(framework) else { return };
         let mut part = Vec::new();
         let mut bytes = 0;
         for offer in offers {
-            let more = offer.encoded_len();
-            if bytes + more > MAX_EVENT_BYTES && !part.is_empty() {
+            let size = offer.encoded_len();
+            if bytes + size > MAX_EVENT_BYTES && !part.is_empty() {
                 self.send_to_framework(connection, offers_event(std::mem::take(&mut part)));
                 bytes = 0;
             }
-            bytes += more;
+            bytes += size;
             part.push(offer);
         }
         self.send_to_framework(connection, offers_event(part));
@@ -271,8 +280,14 @@ impl Master {
             if self.offers.get(&offer).is_some_and(|offered| offered.framework == *id)
                 && let Some(offered) = self.take_offer(&offer)
             {
-                self.offers.count(id, &offered.role, |counts| counts.declined += 1);
-                self.refuse(id, &offered.role, &offered.agent, &offered.resources, decline.filters.as_ref());
+                self.offers.update_counts(id, &offered.role, |counts| counts.declined += 1);
+                self.add_decline_filter(
+                    id,
+                    &offered.role,
+                    &offered.agent,
+                    &offered.resources,
+                    decline.filters.as_ref(),
+                );
             } else {
                 self.warn(format!(
                     "'decline.offer_ids' names '{offer}', which is not an outstanding offer to this framework"
@@ -282,22 +297,22 @@ impl Master {
     }
 
     /// Installs a decline filter for these resources.
-    pub(super) fn refuse(
+    pub(super) fn add_decline_filter(
         &mut self,
         framework: &FrameworkId,
         role: &str,
         agent: &AgentId,
-        refused: &Resources,
+        declined: &Resources,
         filters: Option<&v1::Filters>,
     ) {
         let seconds = filters.and_then(|filters| filters.refuse_seconds);
-        if let Some(reason) = seconds.and_then(unusual) {
+        if let Some(reason) = seconds.and_then(refuse_seconds_warning) {
             self.warn(format!("'filters.refuse_seconds' {reason}"));
         }
         let ms = refuse_ms(seconds, self.config.allocation_interval_ms);
-        if ms > 0 && !refused.is_empty() {
+        if ms > 0 && !declined.is_empty() {
             let until_ms = self.now.cluster_ms.saturating_add(ms);
-            self.allocator.refuse(framework, role, agent, refused, until_ms);
+            self.allocator.add_decline_filter(framework, role, agent, declined, until_ms);
             self.arm_filters();
         }
     }
@@ -319,21 +334,21 @@ impl Master {
 
     /// Removes an offer from the table. Its resources become free at the end of the turn, unless something else holds
     /// them by then.
-    pub(super) fn take_offer(&mut self, id: &OfferId) -> Option<Offered> {
+    pub(super) fn take_offer(&mut self, id: &OfferId) -> Option<OutstandingOffer> {
         let offered = self.offers.remove(id)?;
         self.view.offers.remove(id);
         self.timers.cancel(&Timer::OfferExpiry(id.clone()));
-        self.holdings.touch(&offered.agent);
-        self.changed(LocalChange::Agent(offered.agent.clone()));
-        self.changed(LocalChange::Framework(offered.framework.clone()));
+        self.usage.mark_dirty(&offered.agent);
+        self.notify_changed(LocalChange::Agent(offered.agent.clone()));
+        self.notify_changed(LocalChange::Framework(offered.framework.clone()));
         Some(offered)
     }
 
     /// Removes an offer and sends RESCIND to its framework.
     pub(super) fn rescind(&mut self, id: &OfferId) {
         let Some(offered) = self.take_offer(id) else { return };
-        self.offers.count(&offered.framework, &offered.role, |counts| counts.rescinded += 1);
-        if let Some(connection) = self.live(&offered.framework) {
+        self.offers.update_counts(&offered.framework, &offered.role, |counts| counts.rescinded += 1);
+        if let Some(connection) = self.framework_stream(&offered.framework) {
             self.send_to_framework(
                 connection,
                 Event {
@@ -346,21 +361,21 @@ impl Master {
     }
 
     /// Rescinds all offers of an agent.
-    pub(super) fn withdraw_offers_of_agent(&mut self, agent: &AgentId) {
+    pub(super) fn rescind_offers_on(&mut self, agent: &AgentId) {
         for id in self.offers.of_agent(agent) {
             self.rescind(&id);
         }
     }
 
     /// Removes all offers to a disconnected framework, without sending RESCIND.
-    pub(super) fn withdraw_offers_of_framework(&mut self, framework: &FrameworkId) {
+    pub(super) fn remove_offers_to(&mut self, framework: &FrameworkId) {
         for id in self.offers.of_framework(framework) {
             self.take_offer(&id);
         }
     }
 
     /// Rescinds the offers for roles that the framework has left.
-    pub(super) fn withdraw_offers_of_lost_roles(&mut self, framework: &FrameworkId) {
+    pub(super) fn rescind_offers_of_removed_roles(&mut self, framework: &FrameworkId) {
         let Some(record) = self.registry.frameworks.get(framework) else { return };
         let roles = record.roles();
         for id in self.offers.of_framework(framework) {
@@ -374,28 +389,28 @@ impl Master {
     pub(super) fn take_offers(
         &mut self,
         framework: &FrameworkId,
-        named: &[v1::OfferId],
-    ) -> Result<Vec<Offered>, String> {
-        let ids: Vec<OfferId> = named.iter().map(OfferId::from).collect();
-        let verdict = self.check_offers(framework, &ids);
+        offer_ids: &[v1::OfferId],
+    ) -> Result<Vec<OutstandingOffer>, String> {
+        let ids: Vec<OfferId> = offer_ids.iter().map(OfferId::from).collect();
+        let result = self.validate_offers(framework, &ids);
         let mut taken = Vec::new();
         for id in &ids {
             if self.offers.get(id).is_some_and(|offered| offered.framework == *framework) {
                 taken.extend(self.take_offer(id));
             }
         }
-        verdict.map(|()| {
+        result.map(|()| {
             for offered in &taken {
-                self.offers.count(framework, &offered.role, |counts| counts.accepted += 1);
+                self.offers.update_counts(framework, &offered.role, |counts| counts.accepted += 1);
             }
             taken
         })
     }
 
-    fn check_offers(&self, framework: &FrameworkId, named: &[OfferId]) -> Result<(), String> {
+    fn validate_offers(&self, framework: &FrameworkId, offer_ids: &[OfferId]) -> Result<(), String> {
         let mut seen = BTreeSet::new();
-        let mut first: Option<&Offered> = None;
-        for id in named {
+        let mut first: Option<&OutstandingOffer> = None;
+        for id in offer_ids {
             if !seen.insert(id) {
                 return Err(format!("offer {id} is named twice"));
             }
@@ -418,7 +433,7 @@ impl Master {
 }
 
 /// Returns a warning if `refuse_seconds` is invalid or above the maximum.
-fn unusual(refuse_seconds: f64) -> Option<String> {
+fn refuse_seconds_warning(refuse_seconds: f64) -> Option<String> {
     if refuse_seconds.is_nan() || refuse_seconds < 0.0 {
         Some(format!("is {refuse_seconds}: the default is used"))
     } else if refuse_seconds > MAX_REFUSE_SECONDS {

@@ -12,17 +12,17 @@ impl Master {
         principal: Option<&str>,
         token: Option<&str>,
     ) {
-        if !self.serving() {
+        if !self.is_serving() {
             self.reject(request, 503, "this master is not the leader");
             return;
         }
-        self.waiting.insert(request);
+        self.pending_requests.insert(request);
         if let Some(call) = self.defer(request, call) {
-            self.operator_call(request, call, principal, token);
+            self.dispatch_operator_call(request, call, principal, token);
         }
     }
 
-    pub(super) fn operator_call(
+    pub(super) fn dispatch_operator_call(
         &mut self,
         request: RequestId,
         call: OperatorCall,
@@ -35,28 +35,28 @@ impl Master {
                 self.on_operate(request, &agent, &operation, principal);
             }
             OperatorCall::SubmitDriver(spec) => {
-                self.supervise(|supervisor, cx| supervisor.submit(cx, request, spec));
+                self.with_supervisor(|supervisor, cx| supervisor.submit(cx, request, spec));
             }
             OperatorCall::KillDriver(call) => {
-                self.supervise(|supervisor, cx| supervisor.kill(cx, request, call));
+                self.with_supervisor(|supervisor, cx| supervisor.kill(cx, request, call));
             }
             OperatorCall::UpdateDriver(call) => {
-                self.supervise(|supervisor, cx| supervisor.update(cx, request, call));
+                self.with_supervisor(|supervisor, cx| supervisor.update(cx, request, call));
             }
             OperatorCall::RestartDriver(call) => {
-                self.supervise(|supervisor, cx| supervisor.restart(cx, request, call));
+                self.with_supervisor(|supervisor, cx| supervisor.restart(cx, request, call));
             }
             OperatorCall::StateCas(call) => {
-                self.supervise(|supervisor, cx| supervisor.state_cas(cx, request, call, token));
+                self.with_supervisor(|supervisor, cx| supervisor.state_cas(cx, request, call, token));
             }
             OperatorCall::Fleet(call) => self.on_fleet_call(request, call),
             OperatorCall::UpdateWeights(infos) => self.on_update_weights(request, &infos),
             OperatorCall::UpdateQuota { force, configs } => self.on_update_quota(request, force, &configs),
-            OperatorCall::SetQuota(asked) => self.on_set_quota(request, &asked),
+            OperatorCall::SetQuota(quota) => self.on_set_quota(request, &quota),
             OperatorCall::RemoveQuota(role) => self.on_remove_quota(request, &role),
             OperatorCall::ExplainOffers(id) => self.on_explain_offers(request, &id),
             OperatorCall::RenewLease(call) => {
-                self.supervise(|supervisor, cx| supervisor.renew_lease(cx, request, call, token));
+                self.with_supervisor(|supervisor, cx| supervisor.renew_lease(cx, request, call, token));
             }
         }
     }

@@ -6,15 +6,16 @@ use tepui_proto::v1::offer::Operation;
 use tepui_proto::v1::offer::operation::Type;
 
 use super::core::Master;
-use super::effect::{Level, Reply};
+use super::effect::{LogLevel, Reply};
 use super::input::RequestId;
 use super::pipeline::{Pending, PendingLaunch, PendingOperation};
 use crate::conversion;
 use crate::ids::{AgentId, FrameworkId, OfferId};
 use crate::registry::{
-    self, Convert, Observation, ObservedResources, Operate, OperateStep, Refusal, operate_step, unallocated,
+    self, Convert, Observation, ObservedResources, Operate, OperateStep, RejectReason, operate_step,
+    unallocated,
 };
-use crate::validation::{self, Asker};
+use crate::validation::{self, Requester};
 
 impl Master {
     /// Handles an operator's reservation or volume operation. Conflicting offers are rescinded, and their frameworks
@@ -26,7 +27,7 @@ impl Master {
         operation: &Operation,
         principal: Option<&str>,
     ) {
-        let checked = match self.check_operate(agent, operation, principal) {
+        let checked = match self.validate_operate(agent, operation, principal) {
             Ok(checked) => checked,
             Err((status, reason)) => return self.reject(request, status, reason),
         };
@@ -47,11 +48,11 @@ impl Master {
             let reason = format!("agent {agent} does not have {consumed}");
             return self.reject(request, 409, reason);
         }
-        self.clear_way(agent, &consumed);
+        self.rescind_conflicting_offers(agent, &consumed);
         if operation.r#type() == Type::Destroy {
-            self.withdraw_offers_of_volumes(agent, operation);
+            self.rescind_offers_of_volumes(agent, operation);
         }
-        let held: Resources = self.held_on(agent).values().sum();
+        let held: Resources = self.usage_on(agent).values().sum();
         if !total.less(&held).contains(&consumed) && !mutant!("used-volume-destroyed") {
             return self.reject(request, 409, format!("{consumed} is in use on agent {agent}"));
         }
@@ -61,7 +62,7 @@ impl Master {
             agent: agent.clone(),
             role: role.unwrap_or(tepui_proto::role::ANY).into(),
             amounts: consumed,
-            brings: Default::default(),
+            new_executors: Default::default(),
             tasks: Vec::new(),
             operations: vec![PendingOperation { id: None, kind: operation.r#type() }],
             request: Some(request),
@@ -73,12 +74,12 @@ impl Master {
             agent_id: agent.as_str().to_owned(),
             steps: vec![OperateStep { step: Some(operate_step::Step::Convert(convert)) }],
         };
-        self.holdings.touch(agent);
-        self.operation_proposed(operation.r#type());
+        self.usage.mark_dirty(agent);
+        self.count_operation_proposed(operation.r#type());
         self.propose(registry::Operation::Operate(operate), Pending::Launch(pending));
     }
 
-    fn check_operate(
+    fn validate_operate(
         &self,
         agent: &AgentId,
         operation: &Operation,
@@ -87,79 +88,81 @@ impl Master {
         if self.agents.get(agent).is_none_or(|session| session.registered().is_none()) {
             return Err((400, format!("'agent_id' names '{agent}', which is not registered")));
         }
-        validation::operation(operation, Asker::Operator { principal })
+        validation::validate_operation(operation, Requester::Operator { principal })
             .map_err(|rejection| (rejection.status, rejection.reason))
     }
 
     /// Rescinds an agent's offers one at a time until `wanted` is free or no conflicting offer remains.
-    fn clear_way(&mut self, agent: &AgentId, wanted: &Resources) {
+    fn rescind_conflicting_offers(&mut self, agent: &AgentId, wanted: &Resources) {
         let total = self.registry.agents.get(agent).map(|record| unallocated(record.total()));
         let total = total.unwrap_or_default();
         for id in self.offers.of_agent(agent) {
-            let held: Resources = self.held_on(agent).values().sum();
+            let held: Resources = self.usage_on(agent).values().sum();
             let missing = wanted.saturating_sub(&total.less(&held));
             if missing.is_empty() {
                 return;
             }
-            let in_the_way = self.offers.get(&id).is_some_and(|offered| {
+            let conflicts = self.offers.get(&id).is_some_and(|offered| {
                 missing
                     .iter()
                     .any(|(identity, _)| offered.resources.iter().any(|(other, _)| other == identity))
             });
-            if in_the_way {
-                self.rescind_for_a_while(&id);
+            if conflicts {
+                self.rescind_with_filter(&id);
             }
         }
     }
 
     /// Rescinds every offer that contains a volume which the operation destroys.
-    pub(super) fn withdraw_offers_of_volumes(&mut self, agent: &AgentId, operation: &Operation) {
+    pub(super) fn rescind_offers_of_volumes(&mut self, agent: &AgentId, operation: &Operation) {
         let volumes =
             operation.destroy.as_ref().map(|destroy| destroy.volumes.as_slice()).unwrap_or_default();
         let volumes = unallocated(volumes);
         for id in self.offers.of_agent(agent) {
-            let shows = self.offers.get(&id).is_some_and(|offered| {
+            let has_volume = self.offers.get(&id).is_some_and(|offered| {
                 volumes
                     .iter()
                     .any(|(identity, _)| offered.resources.iter().any(|(other, _)| other == identity))
             });
-            if shows {
-                self.rescind_for_a_while(&id);
+            if has_volume {
+                self.rescind_with_filter(&id);
             }
         }
     }
 
-    fn rescind_for_a_while(&mut self, id: &OfferId) {
+    fn rescind_with_filter(&mut self, id: &OfferId) {
         let Some(offered) = self.offers.get(id).cloned() else { return };
         self.rescind(id);
-        self.refuse(&offered.framework, &offered.role, &offered.agent, &offered.resources, None);
+        self.add_decline_filter(&offered.framework, &offered.role, &offered.agent, &offered.resources, None);
     }
 
-    pub(super) fn answer_operate(&mut self, request: RequestId, result: Option<Result<(), Refusal>>) {
+    pub(super) fn reply_to_operate(&mut self, request: RequestId, result: Option<Result<(), RejectReason>>) {
         match result {
             Some(Ok(())) => self.reply(request, Reply::Accepted),
-            Some(Err(Refusal::UnknownAgent | Refusal::AgentRemoved | Refusal::AgentNotConnected)) => {
+            Some(Err(
+                RejectReason::UnknownAgent | RejectReason::AgentRemoved | RejectReason::AgentNotConnected,
+            )) => {
                 self.reject(request, 400, "'agent_id' names an agent that is not registered any more");
             }
-            Some(Err(refusal)) => self.reject(request, 409, refusal.to_string()),
+            Some(Err(rejection)) => self.reject(request, 409, rejection.to_string()),
             None => self.reject(request, 503, "the outcome is unknown"),
         }
     }
 
     /// Updates the allocator and the agent after the agent's total resources changed.
-    pub(super) fn resources_changed(&mut self, agent: &AgentId) {
+    pub(super) fn on_resources_changed(&mut self, agent: &AgentId) {
         if let Some(record) = self.registry.agents.get(agent).filter(|record| record.unreachable_ms.is_none())
         {
             let total = unallocated(record.total());
             self.allocator.convert_agent(agent, &total);
-            self.withdraw_offers_of_lost_volumes(agent, &total);
+            self.rescind_destroyed_volume_offers(agent, &total);
         }
-        self.holdings.touch(agent);
+        self.usage.mark_dirty(agent);
         self.send_resources(agent);
     }
 
     /// Rescinds offers of destroyed shared volumes, which may have been made while the DESTROY was in flight.
-    fn withdraw_offers_of_lost_volumes(&mut self, agent: &AgentId, total: &Resources) {
+    fn rescind_destroyed_volume_offers(&mut self, agent: &AgentId, total: &Resources) {
         for id in self.offers.of_agent(agent) {
             let Some(offered) = self.offers.get(&id) else { continue };
             let shared = offered.resources.shared();
@@ -177,7 +180,7 @@ impl Master {
         };
         let update = event::UpdateResources {
             version: Some(record.resources_version),
-            resources: conversion::made(&unallocated(record.total())).to_proto(),
+            resources: conversion::converted_part(&unallocated(record.total())).to_proto(),
             destroyed: record.destroyed.clone(),
         };
         self.send_to_agent(
@@ -191,14 +194,15 @@ impl Master {
     }
 
     pub(super) fn on_resources_accepted(&mut self, agent: &AgentId, version: u64) {
-        let waits = self.registry.agents.get(agent).is_some_and(|record| !record.destroyed.is_empty());
-        if waits {
+        let has_destroyed =
+            self.registry.agents.get(agent).is_some_and(|record| !record.destroyed.is_empty());
+        if has_destroyed {
             let agent_id = agent.as_str().to_owned();
             self.report(Observation::Resources(ObservedResources { agent_id, version }));
         }
     }
 
-    pub(super) fn note_orphans(&mut self, agent: &AgentId) {
+    pub(super) fn log_orphaned_volumes(&mut self, agent: &AgentId) {
         let Some(record) = self.registry.agents.get(agent) else { return };
         let names: Vec<String> = record
             .orphaned
@@ -208,7 +212,7 @@ impl Master {
             .collect();
         if !names.is_empty() {
             let fields = vec![("agent_id", agent.to_string()), ("volumes", names.join(", "))];
-            self.note(Level::Warn, "agent holds volumes that the cluster does not know", fields);
+            self.log(LogLevel::Warn, "agent holds volumes that the cluster does not know", fields);
         }
     }
 }

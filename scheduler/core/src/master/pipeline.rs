@@ -7,11 +7,11 @@ use tepui_proto::resources::Resources;
 use tepui_proto::v1;
 
 use super::core::Master;
-use super::drivers::Tag;
+use super::drivers::ProposalTag;
 use super::effect::Effect;
 use super::fleet::FleetPending;
 use super::input::{ConnectionId, ProposalId, RequestId};
-use super::reports::Batch;
+use super::reports::ReportBatch;
 use crate::ids::{self, AgentId, ExecutorId, FrameworkId, TaskKey};
 use crate::registry::{Envelope, Operation};
 
@@ -21,19 +21,19 @@ pub(super) enum Pending {
     TakeLead,
     Tick,
     /// Raises the cluster's feature level.
-    Level,
+    FeatureLevel,
     Subscription(Subscription),
     /// UPDATE_FRAMEWORK by a connected framework.
     FrameworkChange {
         framework: FrameworkId,
         request: RequestId,
     },
-    FrameworkLeft,
+    FrameworkDisconnect,
     /// Weights or quotas, set by an operator.
     Settings {
         request: RequestId,
         /// Error message to use if the guarantees turn out to exceed the cluster's capacity.
-        exceeding: Option<String>,
+        overcommit_error: Option<String>,
     },
     FrameworkRemoval {
         framework: FrameworkId,
@@ -46,10 +46,10 @@ pub(super) enum Pending {
         last: bool,
     },
     /// Re-registration of a batch of agents by state digest.
-    Attach {
+    Reregistration {
         agents: Vec<(AgentId, ConnectionId)>,
     },
-    AgentLeft {
+    AgentDisconnect {
         agent: AgentId,
     },
     AgentUnreachable {
@@ -64,9 +64,9 @@ pub(super) enum Pending {
     Suppression {
         framework: FrameworkId,
     },
-    Reports(Batch),
+    Reports(ReportBatch),
     Fleet(FleetPending),
-    Supervisor(Tag),
+    Supervisor(ProposalTag),
 }
 
 #[derive(Debug)]
@@ -88,22 +88,22 @@ pub(super) struct PendingLaunch {
     pub(super) amounts: Resources,
     /// Custom executors whose resources are included in `amounts`. The other executors of these tasks existed when the
     /// launch was proposed, or are started by another launch.
-    pub(super) brings: BTreeSet<ExecutorId>,
+    pub(super) new_executors: BTreeSet<ExecutorId>,
     pub(super) tasks: Vec<PendingTask>,
     /// Resource conversions, in the order of the proposed steps.
     pub(super) operations: Vec<PendingOperation>,
     /// The operator request that waits for the outcome.
     pub(super) request: Option<RequestId>,
     /// The supervisor's tag, if this launches a driver.
-    pub(super) tag: Option<Tag>,
+    pub(super) tag: Option<ProposalTag>,
 }
 
 impl PendingLaunch {
     /// Returns the custom executors of the tasks and their resources, without allocation info.
     pub(super) fn executors(&self) -> BTreeMap<ExecutorId, Resources> {
         let infos = self.tasks.iter().filter_map(|task| task.info.executor.as_ref());
-        let needs = |info: &v1::ExecutorInfo| crate::registry::unallocated(&info.resources);
-        infos.map(|info| (ids::of(info.executor_id.as_ref()), needs(info))).collect()
+        let resources_of = |info: &v1::ExecutorInfo| crate::registry::unallocated(&info.resources);
+        infos.map(|info| (ids::from_wire(info.executor_id.as_ref()), resources_of(info))).collect()
     }
 }
 
@@ -126,18 +126,18 @@ pub(super) struct PendingTask {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Pipeline {
-    last: ProposalId,
+pub(super) struct ProposalTable {
+    last_id: ProposalId,
     proposed_ms: u64,
     pending: BTreeMap<ProposalId, Pending>,
     launches: BTreeMap<AgentId, Vec<ProposalId>>,
     tasks: BTreeMap<TaskKey, ProposalId>,
 }
 
-impl Pipeline {
+impl ProposalTable {
     /// Returns an empty pipeline whose proposal IDs continue after those of `old`.
-    pub(super) fn after(old: &Self) -> Self {
-        Self { last: old.last, ..Self::default() }
+    pub(super) fn continuing_from(old: &Self) -> Self {
+        Self { last_id: old.last_id, ..Self::default() }
     }
 
     /// Returns the cluster time of the last proposal.
@@ -157,7 +157,7 @@ impl Pipeline {
                 self.tasks.remove(&task.key);
             }
             if let Some(launches) = self.launches.get_mut(&launch.agent) {
-                launches.retain(|one| *one != proposal);
+                launches.retain(|id| *id != proposal);
                 if launches.is_empty() {
                     self.launches.remove(&launch.agent);
                 }
@@ -166,7 +166,7 @@ impl Pipeline {
         Some(pending)
     }
 
-    pub(super) fn put_back(&mut self, proposal: ProposalId, pending: Pending) {
+    pub(super) fn insert(&mut self, proposal: ProposalId, pending: Pending) {
         if let Pending::Launch(launch) = &pending {
             for task in &launch.tasks {
                 self.tasks.insert(task.key.clone(), proposal);
@@ -193,13 +193,13 @@ impl Pipeline {
     }
 
     /// Returns whether a REVIVE or SUPPRESS of this framework is in flight.
-    pub(super) fn holds_suppression(&self, id: &FrameworkId) -> bool {
+    pub(super) fn has_suppression(&self, id: &FrameworkId) -> bool {
         self.pending
             .values()
             .any(|pending| matches!(pending, Pending::Suppression { framework } if framework == id))
     }
 
-    pub(super) fn holds_task(&self, key: &TaskKey) -> bool {
+    pub(super) fn has_task(&self, key: &TaskKey) -> bool {
         self.tasks.contains_key(key)
     }
 
@@ -229,14 +229,17 @@ impl Master {
     pub(super) fn propose(&mut self, operation: Operation, pending: Pending) {
         if !matches!(
             operation,
-            Operation::Observe(_) | Operation::TakeLead(_) | Operation::Tick(_) | Operation::Checkpoint(_)
+            Operation::Observe(_)
+                | Operation::TakeLead(_)
+                | Operation::Tick(_)
+                | Operation::ConsistencyCheck(_)
         ) {
             self.propose_reports();
         }
-        self.pipeline.last += 1;
-        self.pipeline.proposed_ms = self.now.cluster_ms;
-        let proposal = self.pipeline.last;
-        self.pipeline.put_back(proposal, pending);
+        self.proposals.last_id += 1;
+        self.proposals.proposed_ms = self.now.cluster_ms;
+        let proposal = self.proposals.last_id;
+        self.proposals.insert(proposal, pending);
         let envelope = Envelope {
             epoch: self.registry.epoch,
             cluster_ms: self.now.cluster_ms,
@@ -245,6 +248,6 @@ impl Master {
             node_id: self.identity.node_id,
             operation: Some(operation),
         };
-        self.out.push(Effect::Propose { proposal, envelope: Box::new(envelope) });
+        self.effects.push(Effect::Propose { proposal, envelope: Box::new(envelope) });
     }
 }

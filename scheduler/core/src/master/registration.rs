@@ -6,8 +6,8 @@ use tepui_proto::tepui::agent_link::{AgentTask, Call, Event, call::Register, eve
 use tepui_proto::v1::{DomainInfo, TaskState, task_status::Reason};
 
 use super::agents::AgentSession;
-use super::core::{Master, Party};
-use super::effect::{Level, LocalChange};
+use super::core::{Master, Peer};
+use super::effect::{LocalChange, LogLevel};
 use super::input::ConnectionId;
 use super::pipeline::Pending;
 use super::registration_parts;
@@ -20,14 +20,14 @@ use crate::validation;
 
 impl Master {
     pub(super) fn on_agent_register(&mut self, connection: ConnectionId, stream_id: String, call: Call) {
-        if !self.serving() {
+        if !self.is_serving() {
             self.close(connection);
             return;
         }
-        let id: AgentId = ids::of(call.agent_id.as_ref());
+        let id: AgentId = ids::from_wire(call.agent_id.as_ref());
         if let Err(reason) = self.register(connection, stream_id, call) {
-            self.note(
-                Level::Warn,
+            self.log(
+                LogLevel::Warn,
                 "agent registration rejected",
                 vec![("agent_id", id.to_string()), ("reason", reason)],
             );
@@ -36,15 +36,15 @@ impl Master {
     }
 
     fn register(&mut self, connection: ConnectionId, stream_id: String, call: Call) -> Result<(), String> {
-        validation::agent_call(&call).map_err(|rejection| rejection.reason)?;
+        validation::validate_agent_call(&call).map_err(|rejection| rejection.reason)?;
         let accepted_launch_seq = call.accepted_launch_seq.unwrap_or_default();
-        let told = call.register.unwrap_or_default();
-        self.belongs_here(told.cluster_id(), told.epoch())?;
-        self.domain_fits(told.agent_info.as_ref().and_then(|info| info.domain.as_ref()))?;
-        let given: AgentId = ids::of(call.agent_id.as_ref());
-        let boot = told.boot_id();
-        let known = self.boots.get(boot).or_else(|| {
-            let known = self.registry.agent_of_boot(boot);
+        let request = call.register.unwrap_or_default();
+        self.validate_cluster(request.cluster_id(), request.epoch())?;
+        self.validate_domain(request.agent_info.as_ref().and_then(|info| info.domain.as_ref()))?;
+        let given: AgentId = ids::from_wire(call.agent_id.as_ref());
+        let boot = request.boot_id();
+        let known = self.pending_boot_ids.get(boot).or_else(|| {
+            let known = self.registry.agent_by_boot_id(boot);
             known.filter(|_| !boot.is_empty())
         });
         let id = match known {
@@ -52,41 +52,41 @@ impl Master {
             Some(known) if given.as_str().is_empty() => known.clone(),
             _ => given,
         };
-        let hostname = told.agent_info.as_ref().map_or("", |info| info.hostname());
-        if self.must_leave(&id, hostname, told.ip(), connection) {
+        let hostname = request.agent_info.as_ref().map_or("", |info| info.hostname());
+        if self.shut_down_if_barred(&id, hostname, request.ip(), connection) {
             return Ok(());
         }
-        let fresh = id.as_str().is_empty();
-        let id = if fresh { self.mint_agent_id() } else { id };
-        self.connections.insert(connection, Party::Agent(id.clone()));
+        let is_new = id.as_str().is_empty();
+        let id = if is_new { self.generate_agent_id() } else { id };
+        self.connections.insert(connection, Peer::Agent(id.clone()));
         let session = AgentSession::new(connection, stream_id);
-        if !told.boot_id().is_empty() {
-            self.boots.insert(told.boot_id().to_owned(), id.clone());
+        if !request.boot_id().is_empty() {
+            self.pending_boot_ids.insert(request.boot_id().to_owned(), id.clone());
         }
         if let Some(old) = self.agents.insert(id.clone(), session) {
             // The agent has abandoned its previous stream.
             self.close(old.connection);
         }
-        self.propose_registration(&id, connection, fresh, accepted_launch_seq, told);
+        self.propose_registration(&id, connection, is_new, accepted_launch_seq, request);
         Ok(())
     }
 
     /// Handles the full state (TELL) of an agent that connected with ATTACH.
-    pub(super) fn on_agent_tells(&mut self, id: &AgentId, call: Call) {
+    pub(super) fn on_agent_full_state(&mut self, id: &AgentId, call: Call) {
         let Some(session) = self.agents.get_mut(id) else { return };
-        session.has_to_tell = false;
+        session.awaits_full_state = false;
         let connection = session.connection;
         let accepted = call.accepted_launch_seq.unwrap_or_default();
-        let told = call.register.unwrap_or_default();
-        if !told.boot_id().is_empty() {
-            self.boots.insert(told.boot_id().to_owned(), id.clone());
+        let request = call.register.unwrap_or_default();
+        if !request.boot_id().is_empty() {
+            self.pending_boot_ids.insert(request.boot_id().to_owned(), id.clone());
         }
-        self.propose_registration(id, connection, false, accepted, told);
+        self.propose_registration(id, connection, false, accepted, request);
     }
 
     /// Checks that the agent belongs to this cluster and has not seen a newer epoch than this leader's.
-    pub(super) fn belongs_here(&self, cluster: &str, epoch: u64) -> Result<(), String> {
-        if !cluster.is_empty() && !self.registry.continues(cluster) {
+    pub(super) fn validate_cluster(&self, cluster: &str, epoch: u64) -> Result<(), String> {
+        if !cluster.is_empty() && !self.registry.is_or_succeeds(cluster) {
             return Err(format!("agent belongs to cluster {cluster}"));
         }
         if epoch > self.registry.epoch {
@@ -95,7 +95,7 @@ impl Master {
         Ok(())
     }
 
-    pub(super) fn domain_fits(&self, domain: Option<&DomainInfo>) -> Result<(), String> {
+    pub(super) fn validate_domain(&self, domain: Option<&DomainInfo>) -> Result<(), String> {
         if domain.is_some() && self.identity.domain.is_none() {
             return Err("agent has a domain, but the master has none".to_owned());
         }
@@ -106,7 +106,7 @@ impl Master {
     }
 
     /// Sends SHUTDOWN to an agent that is gone or whose machine is down. Returns whether it did.
-    pub(super) fn must_leave(
+    pub(super) fn shut_down_if_barred(
         &mut self,
         id: &AgentId,
         hostname: &str,
@@ -114,12 +114,12 @@ impl Master {
         connection: ConnectionId,
     ) -> bool {
         if self.registry.is_gone(id) && !mutant!("gone-agent-taken-back") {
-            self.shut_down(connection, "the agent was removed from the cluster");
+            self.shut_down_agent(connection, "the agent was removed from the cluster");
             return true;
         }
         let down = self.registry.machine_at(hostname, ip).is_some_and(|machine| machine.down);
         if down && !mutant!("machine-down-and-agent-taken") {
-            self.shut_down(connection, "the agent's machine is down for maintenance");
+            self.shut_down_agent(connection, "the agent's machine is down for maintenance");
             return true;
         }
         false
@@ -129,25 +129,25 @@ impl Master {
         &mut self,
         id: &AgentId,
         connection: ConnectionId,
-        fresh: bool,
+        is_new: bool,
         accepted: u64,
-        mut told: Register,
+        mut request: Register,
     ) {
-        told.tasks.retain(|task| !self.is_completed(task));
-        let open = told.tasks.iter().filter(|task| task.unacknowledged.is_some());
-        self.questions.will_repeat(id, open.map(task_key).collect());
-        if !told.tasks.is_empty() {
-            self.may_have_lost().insert(id.clone());
+        request.tasks.retain(|task| !self.is_completed(task));
+        let unacknowledged = request.tasks.iter().filter(|task| task.unacknowledged.is_some());
+        self.reconcile_queue.expect_resends(id, unacknowledged.map(task_key).collect());
+        if !request.tasks.is_empty() {
+            self.lost_kill_agents().insert(id.clone());
         }
-        let operations = match self.registration(id, fresh, accepted, told) {
+        let operations = match self.build_registration(id, is_new, accepted, request) {
             Ok(operations) => operations,
             Err(reason) => {
-                self.note(
-                    Level::Warn,
+                self.log(
+                    LogLevel::Warn,
                     "agent registration rejected",
                     vec![("agent_id", id.to_string()), ("reason", reason)],
                 );
-                self.registration_failed(id, connection);
+                self.on_registration_failed(id, connection);
                 return;
             }
         };
@@ -177,44 +177,44 @@ impl Master {
         history.any(|row| row.key == key && *row.status_uuid() == **uuid)
     }
 
-    fn registration(
+    fn build_registration(
         &self,
         id: &AgentId,
-        fresh: bool,
+        is_new: bool,
         accepted: u64,
-        told: Register,
+        request: Register,
     ) -> Result<Vec<Operation>, String> {
-        let mut info = told.agent_info.unwrap_or_default();
+        let mut info = request.agent_info.unwrap_or_default();
         info.id = Some(id.to_proto());
-        let (info, version) = (Some(info), told.version.unwrap_or_default());
-        let (boot_id, ip) = (told.boot_id.unwrap_or_default(), told.ip.unwrap_or_default());
-        if fresh && told.tasks.is_empty() && told.executors.is_empty() && accepted == 0 {
+        let (info, version) = (Some(info), request.version.unwrap_or_default());
+        let (boot_id, ip) = (request.boot_id.unwrap_or_default(), request.ip.unwrap_or_default());
+        if is_new && request.tasks.is_empty() && request.executors.is_empty() && accepted == 0 {
             return Ok(vec![Operation::AdmitAgent(AdmitAgent { info, version, boot_id, ip })]);
         }
-        registration_parts::cut(ReregisterAgent {
+        registration_parts::split(ReregisterAgent {
             info,
             version,
             boot_id,
             ip,
             accepted_launch_seq: accepted,
-            tasks: told.tasks,
-            executors: told.executors,
-            frameworks: told.frameworks,
+            tasks: request.tasks,
+            executors: request.executors,
+            frameworks: request.frameworks,
             framework_grace_ms: self.config.framework_grace_ms,
-            resources: told.resources,
-            resources_version: told.resources_version.unwrap_or_default(),
-            orphaned_volumes: told.orphaned_volumes,
+            resources: request.resources,
+            resources_version: request.resources_version.unwrap_or_default(),
+            orphaned_volumes: request.orphaned_volumes,
             ..Default::default()
         })
     }
 
-    fn mint_agent_id(&mut self) -> AgentId {
-        let id = format!("{}-S{}", self.identity.master_id, self.minted_agents);
-        self.minted_agents += 1;
+    fn generate_agent_id(&mut self) -> AgentId {
+        let id = format!("{}-S{}", self.identity.master_id, self.next_agent_id);
+        self.next_agent_id += 1;
         AgentId::from(id)
     }
 
-    pub(super) fn shut_down(&mut self, connection: ConnectionId, message: &str) {
+    pub(super) fn shut_down_agent(&mut self, connection: ConnectionId, message: &str) {
         let event = Event {
             r#type: Some(event::Type::Shutdown as i32),
             shutdown: Some(event::Shutdown { message: Some(message.to_owned()) }),
@@ -225,13 +225,18 @@ impl Master {
     }
 
     /// Handles a committed part of a multi-part registration, other than the last, which completes it.
-    pub(super) fn registration_went_on(&mut self, id: &AgentId, connection: ConnectionId, outcome: Outcome) {
+    pub(super) fn on_registration_part_applied(
+        &mut self,
+        id: &AgentId,
+        connection: ConnectionId,
+        outcome: Outcome,
+    ) {
         let Outcome::Reregistered(difference) = outcome else {
-            return self.registered(id, connection, outcome);
+            return self.on_registration_applied(id, connection, outcome);
         };
-        self.holdings.touch(id);
+        self.usage.mark_dirty(id);
         for key in &difference.returned {
-            self.tell_returned(key);
+            self.send_returned_task_status(key);
         }
         if let Some(session) = self.agents.get_mut(id).filter(|session| session.connection == connection) {
             session.difference.missing.extend(difference.missing);
@@ -239,41 +244,53 @@ impl Master {
         }
     }
 
-    pub(super) fn registered(&mut self, id: &AgentId, connection: ConnectionId, outcome: Outcome) {
-        self.welcome(id, connection, outcome, false);
+    pub(super) fn on_registration_applied(
+        &mut self,
+        id: &AgentId,
+        connection: ConnectionId,
+        outcome: Outcome,
+    ) {
+        self.complete_registration(id, connection, outcome, false);
     }
 
     /// Completes the re-registration of an agent whose state digest was confirmed. The allocator state that this master
     /// prepared as a standby is still valid.
-    pub(super) fn stands_as_known(&mut self, id: &AgentId, connection: ConnectionId) {
-        let is_ready = !self.in_doubt && self.holdings.knows(id) && !self.warm.agents.contains(id);
-        self.welcome(id, connection, Outcome::Reregistered(Reregistered::default()), is_ready);
+    pub(super) fn complete_reregistration(&mut self, id: &AgentId, connection: ConnectionId) {
+        let is_ready =
+            !self.has_unknown_outcome && self.usage.has_agent(id) && !self.warmup.agents.contains(id);
+        self.complete_registration(id, connection, Outcome::Reregistered(Reregistered::default()), is_ready);
     }
 
-    fn welcome(&mut self, id: &AgentId, connection: ConnectionId, outcome: Outcome, is_ready: bool) {
+    fn complete_registration(
+        &mut self,
+        id: &AgentId,
+        connection: ConnectionId,
+        outcome: Outcome,
+        is_ready: bool,
+    ) {
         let current = self.agents.get(id).is_some_and(|session| session.connection == connection);
-        if let Outcome::Refused(refusal) = &outcome {
-            self.note(Level::Warn, "agent registration rejected", vec![("reason", refusal.to_string())]);
-            self.registration_failed(id, connection);
+        if let Outcome::Rejected(rejection) = &outcome {
+            self.log(LogLevel::Warn, "agent registration rejected", vec![("reason", rejection.to_string())]);
+            self.on_registration_failed(id, connection);
             return;
         }
-        self.forget_boot(id);
+        self.remove_pending_boot_id(id);
         self.refresh_machine_of(id);
         if !is_ready {
             // The agent's report may have changed its usage, even if it has disconnected since.
-            self.holdings.touch(id);
+            self.usage.mark_dirty(id);
         }
         if let Outcome::Reregistered(difference) = &outcome {
             // This is the only chance to report them: a later registration does not see these tasks as returned.
             for key in &difference.returned {
-                self.tell_returned(key);
+                self.send_returned_task_status(key);
             }
         }
-        self.time_frameworks_on(id);
+        self.arm_framework_deadlines_on(id);
         if !current {
             // The stream has closed. If there is a newer one, its registration is in flight.
             if !self.agents.contains_key(id) {
-                self.agent_is_away(id);
+                self.disconnect_agent(id);
             }
             return;
         }
@@ -283,21 +300,21 @@ impl Master {
             earlier = std::mem::take(&mut session.difference);
         }
         self.timers.cancel(&Timer::Agent(id.clone()));
-        self.spare(id);
+        self.cancel_removal(id);
         match &outcome {
             Outcome::Reregistered(_) => self.view.counters.reregistrations += 1,
             _ => self.view.counters.registrations += 1,
         }
-        self.attachments.connected.insert(id.clone());
-        self.withdraw_offers_of_agent(id);
+        self.reregistrations.connected.insert(id.clone());
+        self.rescind_offers_on(id);
         let is_offered = |record: &Arc<AgentRecord>| !record.deactivated && record.unreachable_ms.is_none();
         if is_ready && self.registry.agents.get(id).is_some_and(is_offered) {
             self.allocator.activate_agent(id);
         } else {
-            self.tell_allocator_agent(id);
+            self.sync_allocator_agent(id);
         }
-        self.note(Level::Info, "agent registered", vec![("agent_id", id.to_string())]);
-        self.changed(LocalChange::Agent(id.clone()));
+        self.log(LogLevel::Info, "agent registered", vec![("agent_id", id.to_string())]);
+        self.notify_changed(LocalChange::Agent(id.clone()));
         let former = self.registry.former_clusters.iter();
         let registered = event::Registered {
             agent_id: Some(id.to_proto()),
@@ -305,8 +322,8 @@ impl Master {
             former_cluster_ids: former.map(|former| former.cluster_id.clone()).collect(),
             ping_interval_ms: Some(self.config.agent_ping_interval_ms),
             ping_timeouts: Some(self.config.agent_ping_timeouts),
-            masters: self.attachments.masters.clone(),
-            calls_together: Some(validation::AGENT_CALLS_TOGETHER),
+            masters: self.reregistrations.masters.clone(),
+            calls_together: Some(validation::MAX_AGENT_BATCH_CALLS),
         };
         self.send_to_agent(
             id,
@@ -317,37 +334,37 @@ impl Master {
             },
         );
         self.send_resources(id);
-        self.note_orphans(id);
+        self.log_orphaned_volumes(id);
         self.arm_ping(connection);
         if matches!(outcome, Outcome::Reregistered(_)) {
-            self.tell_agent_everything(id);
+            self.send_display_state(id);
         }
         if let Outcome::Reregistered(mut difference) = outcome {
             difference.missing.extend(earlier.missing);
             difference.foreign.extend(earlier.foreign);
-            self.settle_tasks(id, difference);
+            self.reconcile_agent_tasks(id, difference);
             self.kill_drained_tasks(id);
         }
-        self.ask_inverse(id);
-        self.answer_held(id);
+        self.queue_inverse_offers(id);
+        self.release_reconcile_requests(id);
     }
 
     /// Arms the failover deadline of disconnected frameworks with tasks on this agent, including frameworks that only
     /// the agent knew, so that they are eventually removed.
-    fn time_frameworks_on(&mut self, id: &AgentId) {
+    fn arm_framework_deadlines_on(&mut self, id: &AgentId) {
         let keys = self.registry.tasks_by_agent.get(id).into_iter().flat_map(|rows| rows.keys());
         let mut frameworks: Vec<FrameworkId> = keys.map(|key| key.framework.clone()).collect();
         // The keys are sorted.
         frameworks.dedup();
         for framework in frameworks {
-            let live = self.frameworks.get(&framework).is_some_and(|session| session.live.is_some());
+            let live = self.frameworks.get(&framework).is_some_and(|session| session.stream.is_some());
             if !live {
                 self.arm_framework_deadline(&framework);
             }
         }
     }
 
-    pub(super) fn registration_failed(&mut self, id: &AgentId, connection: ConnectionId) {
+    pub(super) fn on_registration_failed(&mut self, id: &AgentId, connection: ConnectionId) {
         if let Some(session) = self.agents.get(id) {
             if session.connection != connection {
                 // The agent has reconnected since.
@@ -357,9 +374,9 @@ impl Master {
             self.close(connection);
         }
         if let Some(record) = self.registry.agents.get(id)
-            && self.registry.agent_connected(record)
+            && self.registry.is_agent_connected(record)
         {
-            self.agent_is_away(id);
+            self.disconnect_agent(id);
         } else {
             // The previous deadline may have fired while the agent had a session, even if it has disconnected since.
             self.arm_agent_deadline(id);
@@ -367,13 +384,13 @@ impl Master {
     }
 
     /// Reconciles the tasks of a re-registered agent with the registry.
-    fn settle_tasks(&mut self, id: &AgentId, difference: Reregistered) {
+    fn reconcile_agent_tasks(&mut self, id: &AgentId, difference: Reregistered) {
         let mut missing: Vec<_> =
             difference.missing.iter().filter_map(|key| self.registry.task(key)).collect();
         // Resend in launch order: the agent rejects sequence numbers below the last one it accepted.
         missing.sort_by_key(|record| record.launch_seq);
         for record in missing {
-            self.settle_missing(id, &record);
+            self.reconcile_missing_task(id, &record);
         }
         for key in difference.foreign {
             self.send_to_agent(id, kill_event(&key, None));
@@ -383,39 +400,41 @@ impl Master {
         for row in self.registry.rows_on(id) {
             if self.registry.is_orphan(&row.key) {
                 gone.insert(row.key.framework.clone());
-            } else if !row.undelivered && !row.state().is_terminal() && row.kill_asked {
+            } else if !row.undelivered && !row.state().is_terminal() && row.kill_requested {
                 to_kill.push(row.clone());
             }
         }
         for row in to_kill {
-            if let Some(marker) = row.read().kill {
+            if let Some(marker) = row.decode().kill {
                 self.send_to_agent(id, kill_event(&row.key, marker.kill_policy));
             }
         }
-        self.kill_what_was_lost(id);
+        self.resend_lost_kills(id);
         let executors = self.registry.executors_on(id).map(|(key, _)| &key.framework);
         gone.extend(executors.filter(|id| !self.registry.frameworks.contains_key(*id)).cloned());
         for framework in gone {
-            self.shut_framework_down(id, &framework);
+            self.send_shutdown_framework(id, &framework);
         }
     }
 
     /// Handles a task that the agent did not report: resends the launch if it never arrived, and otherwise asks the
     /// agent to reconcile it.
-    fn settle_missing(&mut self, id: &AgentId, record: &TaskRecord) {
+    fn reconcile_missing_task(&mut self, id: &AgentId, record: &TaskRecord) {
         let key = record.key();
         let accepted = self.registry.agents.get(id).map_or(0, |agent| agent.accepted_launch_seq);
         let info = record.info.as_deref().cloned().or_else(|| self.large_tasks.get(&key).cloned());
         let undelivered = record.launch_seq > accepted && !self.registry.is_orphan(&key);
         match info.filter(|_| undelivered && record.unreachable_wall_ms.is_none()) {
-            Some(_) if self.is_killed_with_its_group(record) => self.never_sent(&key, record.agent_id()),
-            Some(_) if self.registry.agents.get(id).is_some_and(|agent| agent.draining()) => {
-                let text = "the agent is being drained";
-                self.drop_undelivered(&key, id.clone(), Reason::AgentDraining, text);
+            Some(_) if self.is_killed_with_its_group(record) => {
+                self.report_killed_before_launch(&key, record.agent_id())
             }
-            Some(_) if self.registry.is_overfull(id) => {
-                let text = "the agent re-registered with fewer resources";
-                self.drop_undelivered(&key, id.clone(), Reason::ResourcesUnknown, text);
+            Some(_) if self.registry.agents.get(id).is_some_and(|agent| agent.is_draining()) => {
+                let message = "the agent is being drained";
+                self.drop_undelivered(&key, id.clone(), Reason::AgentDraining, message);
+            }
+            Some(_) if self.registry.is_overcommitted(id) => {
+                let message = "the agent re-registered with fewer resources";
+                self.drop_undelivered(&key, id.clone(), Reason::ResourcesUnknown, message);
             }
             Some(_) if mutant!("launch-not-repeated") => {}
             Some(info) => self.send_launch(id, &key, info, record.launch_seq),
@@ -441,11 +460,11 @@ impl Master {
         let (framework, agent) = (record.key().framework, record.agent_id());
         let mut group = self.registry.tasks_between(&framework, &agent);
         let same = |other: &TaskRow| record.group_seq != 0 && other.group_seq == record.group_seq;
-        record.kill.is_some() || group.any(|other| same(other) && other.kill_asked)
+        record.kill.is_some() || group.any(|other| same(other) && other.kill_requested)
     }
 
     /// Sends the actual state of a task that was previously reported lost or unreachable.
-    fn tell_returned(&mut self, key: &TaskKey) {
+    fn send_returned_task_status(&mut self, key: &TaskKey) {
         let Some(record) = self.registry.task(key) else { return };
         let state = record.state();
         // A terminal update comes from the agent itself, with a UUID to acknowledge.
@@ -453,22 +472,24 @@ impl Master {
             return;
         }
         let agent = Some(record.agent_id().to_proto());
-        let mut status = self.verdict(key, agent, state, Reason::AgentReregistered, "agent re-registered");
+        let mut status =
+            self.build_status(key, agent, state, Reason::AgentReregistered, "agent re-registered");
         // Copy health, check and container status from the last status with this state.
-        let known = record.task.iter().flat_map(|task| &task.statuses).rfind(|one| one.state() == state);
+        let known =
+            record.task.iter().flat_map(|task| &task.statuses).rfind(|earlier| earlier.state() == state);
         if let Some(known) = known {
             status.healthy = known.healthy;
             status.check_status = known.check_status;
             status.container_status = known.container_status.clone();
         }
-        self.tell(&key.framework, status, state);
+        self.send_update(&key.framework, status, state);
     }
 }
 
 fn task_key(task: &AgentTask) -> TaskKey {
     TaskKey {
-        framework: ids::of(task.framework_id.as_ref()),
-        task: ids::of(task.task.as_ref().and_then(|info| info.task_id.as_ref())),
+        framework: ids::from_wire(task.framework_id.as_ref()),
+        task: ids::from_wire(task.task.as_ref().and_then(|info| info.task_id.as_ref())),
     }
 }
 

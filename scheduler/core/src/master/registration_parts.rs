@@ -11,7 +11,7 @@ use tepui_proto::payload;
 use tepui_proto::tepui::agent_link::{AgentExecutor, AgentTask};
 
 use super::launch_parts::MAX_PART_BYTES;
-use super::reports::shorten;
+use super::reports::trim_status;
 use crate::abridged::abridge;
 use crate::ids::{self, ExecutorId, FrameworkId, TaskId};
 use crate::registry::{NamedTasks, Operation, ReregisterAgent, ReregisterMore, without_data};
@@ -23,57 +23,63 @@ const ELEMENT_OVERHEAD: usize = 8;
 /// A task larger than this is recorded without its nonessential fields.
 const MAX_TASK_BYTES: usize = 256 << 10;
 /// Maximum bytes recorded of the name of such a task.
-const MAX_NAME: usize = 1000;
+const MAX_NAME_BYTES: usize = 1000;
 
 /// Splits a registration that is too large for one log entry. The first operation is always the registration itself.
 ///
 /// # Errors
 /// Returns a message that names the item which does not fit into an entry of its own.
-pub(super) fn cut(mut word: ReregisterAgent) -> Result<Vec<Operation>, String> {
-    word.tasks.iter_mut().for_each(shorten_task);
-    word.executors.iter_mut().for_each(shorten_executor);
-    if word.encoded_len() <= MAX_PART_BYTES {
-        return Ok(vec![Operation::ReregisterAgent(word)]);
+pub(super) fn split(mut registration: ReregisterAgent) -> Result<Vec<Operation>, String> {
+    registration.tasks.iter_mut().for_each(trim_task);
+    registration.executors.iter_mut().for_each(trim_executor);
+    if registration.encoded_len() <= MAX_PART_BYTES {
+        return Ok(vec![Operation::ReregisterAgent(registration)]);
     }
-    word.named_tasks = named(word.tasks.iter().map(|told| {
-        let id: TaskId = ids::of(told.task.as_ref().and_then(|task| task.task_id.as_ref()));
-        (ids::of(told.framework_id.as_ref()), id.as_str().to_owned())
+    registration.named_tasks = group_by_framework(registration.tasks.iter().map(|reported| {
+        let id: TaskId = ids::from_wire(reported.task.as_ref().and_then(|task| task.task_id.as_ref()));
+        (ids::from_wire(reported.framework_id.as_ref()), id.as_str().to_owned())
     }));
-    word.named_executors = named(word.executors.iter().map(|told| {
-        let id: ExecutorId = ids::of(told.executor.as_ref().and_then(|info| info.executor_id.as_ref()));
-        (ids::of(told.framework_id.as_ref()), id.as_str().to_owned())
+    registration.named_executors = group_by_framework(registration.executors.iter().map(|reported| {
+        let id: ExecutorId =
+            ids::from_wire(reported.executor.as_ref().and_then(|info| info.executor_id.as_ref()));
+        (ids::from_wire(reported.framework_id.as_ref()), id.as_str().to_owned())
     }));
-    let mut parts = Parts {
-        agent_id: word.info.as_ref().and_then(|info| info.id.as_ref()).map_or("", |id| id.value()).to_owned(),
-        framework_grace_ms: word.framework_grace_ms,
+    let mut parts = PartBuilder {
+        agent_id: registration
+            .info
+            .as_ref()
+            .and_then(|info| info.id.as_ref())
+            .map_or("", |id| id.value())
+            .to_owned(),
+        framework_grace_ms: registration.framework_grace_ms,
         parts: Vec::new(),
         bytes: 0,
     };
-    for framework in std::mem::take(&mut word.frameworks) {
+    for framework in std::mem::take(&mut registration.frameworks) {
         parts
-            .room(framework.encoded_len(), || format!("framework '{}'", framework.name()))?
+            .reserve(framework.encoded_len(), || format!("framework '{}'", framework.name()))?
             .frameworks
             .push(framework);
     }
-    for executor in std::mem::take(&mut word.executors) {
-        parts.room(executor.encoded_len(), || "an executor".to_owned())?.executors.push(executor);
+    for executor in std::mem::take(&mut registration.executors) {
+        parts.reserve(executor.encoded_len(), || "an executor".to_owned())?.executors.push(executor);
     }
-    for told in std::mem::take(&mut word.tasks) {
+    for reported in std::mem::take(&mut registration.tasks) {
         let name = || {
-            let id: TaskId = ids::of(told.task.as_ref().and_then(|task| task.task_id.as_ref()));
+            let id: TaskId = ids::from_wire(reported.task.as_ref().and_then(|task| task.task_id.as_ref()));
             format!("task '{id}'")
         };
-        parts.room(told.encoded_len(), name)?.tasks.push(told);
+        parts.reserve(reported.encoded_len(), name)?.tasks.push(reported);
     }
-    let first = word.encoded_len();
+    let first = registration.encoded_len();
     if first > MAX_COMMAND_BYTES {
         return Err(format!("the agent info and task IDs take {first} bytes, more than fits in a log entry"));
     }
     let more = parts.parts.into_iter().map(Operation::ReregisterMore);
-    Ok(std::iter::once(Operation::ReregisterAgent(word)).chain(more).collect())
+    Ok(std::iter::once(Operation::ReregisterAgent(registration)).chain(more).collect())
 }
 
-struct Parts {
+struct PartBuilder {
     agent_id: String,
     framework_grace_ms: u64,
     parts: Vec<ReregisterMore>,
@@ -81,9 +87,13 @@ struct Parts {
     bytes: usize,
 }
 
-impl Parts {
+impl PartBuilder {
     /// Returns the last part, after starting a new one if `bytes` more would not fit.
-    fn room(&mut self, bytes: usize, name: impl FnOnce() -> String) -> Result<&mut ReregisterMore, String> {
+    fn reserve(
+        &mut self,
+        bytes: usize,
+        name: impl FnOnce() -> String,
+    ) -> Result<&mut ReregisterMore, String> {
         if bytes > MAX_COMMAND_BYTES {
             return Err(format!("{} takes {bytes} bytes, more than fits in a log entry", name()));
         }
@@ -101,7 +111,7 @@ impl Parts {
     }
 }
 
-fn named(names: impl Iterator<Item = (FrameworkId, String)>) -> Vec<NamedTasks> {
+fn group_by_framework(names: impl Iterator<Item = (FrameworkId, String)>) -> Vec<NamedTasks> {
     let mut by_framework: BTreeMap<FrameworkId, Vec<String>> = BTreeMap::new();
     for (framework, name) in names {
         by_framework.entry(framework).or_default().push(name);
@@ -114,26 +124,26 @@ fn named(names: impl Iterator<Item = (FrameworkId, String)>) -> Vec<NamedTasks> 
 }
 
 /// Removes the fields that the registry does not keep, and all nonessential fields of an oversized task.
-fn shorten_task(told: &mut AgentTask) {
-    if let Some(info) = &mut told.task {
+fn trim_task(reported: &mut AgentTask) {
+    if let Some(info) = &mut reported.task {
         payload::strip(info);
         if info.encoded_len() > MAX_TASK_BYTES {
             (info.labels, info.discovery, info.container) = (None, None, None);
             (info.health_check, info.check) = (None, None);
             if let Some(name) = &mut info.name {
-                let end = (0..=MAX_NAME.min(name.len())).rev().find(|end| name.is_char_boundary(*end));
+                let end = (0..=MAX_NAME_BYTES.min(name.len())).rev().find(|end| name.is_char_boundary(*end));
                 name.truncate(end.unwrap_or_default());
             }
             info.executor.iter_mut().for_each(abridge);
         }
     }
-    for status in [&mut told.unacknowledged, &mut told.latest_status].into_iter().flatten() {
-        shorten(status);
+    for status in [&mut reported.unacknowledged, &mut reported.latest_status].into_iter().flatten() {
+        trim_status(status);
     }
 }
 
-fn shorten_executor(told: &mut AgentExecutor) {
-    if let Some(info) = &mut told.executor {
+fn trim_executor(reported: &mut AgentExecutor) {
+    if let Some(info) = &mut reported.executor {
         *info = without_data(info);
     }
 }
@@ -144,9 +154,9 @@ mod tests {
 
     use super::*;
 
-    fn word(tasks: usize, label_bytes: usize) -> ReregisterAgent {
+    fn registration(tasks: usize, label_bytes: usize) -> ReregisterAgent {
         let label = v1::Label { key: Some("k".to_owned()), value: Some("x".repeat(label_bytes)) };
-        let told = |number: usize| AgentTask {
+        let build_task = |number: usize| AgentTask {
             framework_id: Some(v1::FrameworkId { value: Some(format!("f{}", number % 2)) }),
             task: Some(v1::TaskInfo {
                 task_id: Some(v1::TaskId { value: Some(format!("t{number}")) }),
@@ -160,40 +170,42 @@ mod tests {
                 id: Some(v1::AgentId { value: Some("a".to_owned()) }),
                 ..Default::default()
             }),
-            tasks: (0..tasks).map(told).collect(),
+            tasks: (0..tasks).map(build_task).collect(),
             ..Default::default()
         }
     }
 
     #[test]
     fn a_small_registration_is_one_command_and_a_large_one_is_split() {
-        let [Operation::ReregisterAgent(one)] = &cut(word(10, 1000)).unwrap()[..] else { panic!() };
-        assert!(one.tasks.len() == 10 && one.named_tasks.is_empty());
-        let parts = cut(word(1000, 20_000)).unwrap();
+        let [Operation::ReregisterAgent(first)] = &split(registration(10, 1000)).unwrap()[..] else {
+            panic!()
+        };
+        assert!(first.tasks.len() == 10 && first.named_tasks.is_empty());
+        let parts = split(registration(1000, 20_000)).unwrap();
         let Operation::ReregisterAgent(first) = &parts[0] else { panic!() };
         assert!(first.tasks.is_empty());
         let names: Vec<_> =
-            first.named_tasks.iter().map(|of| (of.framework_id.as_str(), of.names.len())).collect();
+            first.named_tasks.iter().map(|named| (named.framework_id.as_str(), named.names.len())).collect();
         assert_eq!(names, [("f0", 500), ("f1", 500)]);
         assert!(parts.len() > 4, "{}", parts.len());
-        let mut told = 0;
+        let mut reported = 0;
         for part in &parts[1..] {
             let Operation::ReregisterMore(more) = part else { panic!() };
             assert!(more.encoded_len() <= MAX_PART_BYTES + 1024 && more.agent_id == "a");
-            told += more.tasks.len();
+            reported += more.tasks.len();
         }
-        assert_eq!(told, 1000);
+        assert_eq!(reported, 1000);
     }
 
     #[test]
     fn an_oversized_task_is_trimmed_and_an_item_that_cannot_fit_is_named() {
-        let mut huge = word(1, 20 << 20);
+        let mut huge = registration(1, 20 << 20);
         huge.tasks[0].task.as_mut().unwrap().name = Some("\u{e9}".repeat(20 << 20));
-        let parts = cut(huge.clone()).unwrap();
-        let Operation::ReregisterAgent(one) = &parts[0] else { panic!() };
-        let task = one.tasks[0].task.as_ref().unwrap();
-        assert!(task.labels.is_none() && task.name().len() == MAX_NAME);
+        let parts = split(huge.clone()).unwrap();
+        let Operation::ReregisterAgent(first) = &parts[0] else { panic!() };
+        let task = first.tasks[0].task.as_ref().unwrap();
+        assert!(task.labels.is_none() && task.name().len() == MAX_NAME_BYTES);
         huge.frameworks = vec![v1::FrameworkInfo { name: Some("x".repeat(20 << 20)), ..Default::default() }];
-        assert!(cut(huge).unwrap_err().starts_with("framework 'xxx"));
+        assert!(split(huge).unwrap_err().starts_with("framework 'xxx"));
     }
 }

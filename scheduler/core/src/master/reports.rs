@@ -30,7 +30,7 @@ const EVENT_OVERHEAD: usize = 8;
 /// A status larger than this is recorded without the fields that its executor supplied.
 const MAX_STATUS_BYTES: usize = 64 << 10;
 /// Maximum characters recorded of the message of such a status.
-const MAX_MESSAGE: usize = 1000;
+const MAX_MESSAGE_CHARS: usize = 1000;
 
 /// An acknowledgement to forward to an agent.
 #[derive(Clone, Debug)]
@@ -42,7 +42,7 @@ pub(super) struct Acknowledgement {
 
 /// Reports that are committed in one log entry.
 #[derive(Debug, Default)]
-pub(super) struct Batch {
+pub(super) struct ReportBatch {
     number: u64,
     events: Vec<Observed>,
     /// Encoded size of the events.
@@ -53,7 +53,7 @@ pub(super) struct Batch {
 
 /// The last report for a task, not applied yet.
 #[derive(Clone, Debug)]
-pub(super) struct Seen {
+pub(super) struct PendingReport {
     pub(super) latest: TaskState,
     pub(super) status: v1::TaskStatus,
     agent: AgentId,
@@ -61,28 +61,28 @@ pub(super) struct Seen {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Reports {
-    open: Batch,
+pub(super) struct ReportBatcher {
+    open: ReportBatch,
     /// Batches that failed to commit, oldest first. Each is proposed again unchanged, before any newer batch.
-    failed: Vec<Batch>,
+    failed: Vec<ReportBatch>,
     /// Highest launch sequence number that each agent reported as accepted, not applied yet.
     accepted: BTreeMap<AgentId, u64>,
-    seen: BTreeMap<TaskKey, Seen>,
+    pending: BTreeMap<TaskKey, PendingReport>,
     /// Tasks reported as terminal, by agent.
-    ended: BTreeMap<AgentId, BTreeSet<TaskKey>>,
+    terminated: BTreeMap<AgentId, BTreeSet<TaskKey>>,
     /// UUIDs of the terminal updates whose acknowledgements are not applied yet.
     acknowledged: BTreeSet<Bytes>,
 }
 
-impl Reports {
+impl ReportBatcher {
     /// Returns the last report for a task, if it is not applied yet.
-    pub(super) fn seen(&self, key: &TaskKey) -> Option<&Seen> {
-        self.seen.get(key)
+    pub(super) fn pending(&self, key: &TaskKey) -> Option<&PendingReport> {
+        self.pending.get(key)
     }
 
     /// Returns the agent's tasks that have terminated but still hold resources in the registry.
-    pub(super) fn ended_on(&self, agent: &AgentId) -> impl Iterator<Item = &TaskKey> {
-        self.ended.get(agent).into_iter().flatten()
+    pub(super) fn terminated_on(&self, agent: &AgentId) -> impl Iterator<Item = &TaskKey> {
+        self.terminated.get(agent).into_iter().flatten()
     }
 
     /// Returns whether the acknowledgement of a terminal update is on its way into the registry.
@@ -90,15 +90,15 @@ impl Reports {
         self.acknowledged.contains(uuid)
     }
 
-    fn note(&mut self, key: &TaskKey, mut seen: Seen) {
-        seen.batch = self.open.number;
-        if seen.latest.is_terminal() {
-            self.ended.entry(seen.agent.clone()).or_default().insert(key.clone());
+    fn insert(&mut self, key: &TaskKey, mut report: PendingReport) {
+        report.batch = self.open.number;
+        if report.latest.is_terminal() {
+            self.terminated.entry(report.agent.clone()).or_default().insert(key.clone());
         }
-        self.seen.insert(key.clone(), seen);
+        self.pending.insert(key.clone(), report);
     }
 
-    fn forget_batch(&mut self, batch: &Batch) {
+    fn remove_batch(&mut self, batch: &ReportBatch) {
         for event in &batch.events {
             if let Some(Observation::Acknowledged(acknowledgement)) = &event.observation {
                 self.acknowledged.remove(&acknowledgement.uuid);
@@ -107,27 +107,27 @@ impl Reports {
                 && let Some(id) = status.status.as_ref().and_then(|status| status.task_id.as_ref())
             {
                 let key = TaskKey::new(status.framework_id.as_str(), id.value());
-                if self.seen.get(&key).is_some_and(|seen| seen.batch == batch.number) {
-                    self.forget(&key);
+                if self.pending.get(&key).is_some_and(|report| report.batch == batch.number) {
+                    self.remove(&key);
                 }
             }
         }
     }
 
-    fn forget(&mut self, key: &TaskKey) {
-        let Some(seen) = self.seen.remove(key) else { return };
-        if let Some(keys) = self.ended.get_mut(&seen.agent) {
+    fn remove(&mut self, key: &TaskKey) {
+        let Some(report) = self.pending.remove(key) else { return };
+        if let Some(keys) = self.terminated.get_mut(&report.agent) {
             keys.remove(key);
             if keys.is_empty() {
-                self.ended.remove(&seen.agent);
+                self.terminated.remove(&report.agent);
             }
         }
     }
 
     /// Drops the overlay of an agent that was marked unreachable or removed, which supersedes its earlier reports.
-    pub(super) fn forget_agent(&mut self, agent: &AgentId) {
-        self.ended.remove(agent);
-        self.seen.retain(|_, seen| seen.agent != *agent);
+    pub(super) fn remove_agent(&mut self, agent: &AgentId) {
+        self.terminated.remove(agent);
+        self.pending.retain(|_, report| report.agent != *agent);
         self.accepted.remove(agent);
     }
 }
@@ -141,10 +141,11 @@ impl Master {
         mut status: v1::TaskStatus,
         latest: TaskState,
     ) {
-        shorten(&mut status);
-        self.reports.note(key, Seen { latest, status: status.clone(), agent: agent.clone(), batch: 0 });
+        trim_status(&mut status);
+        self.reports
+            .insert(key, PendingReport { latest, status: status.clone(), agent: agent.clone(), batch: 0 });
         if latest.is_terminal() {
-            self.holdings.touch(agent);
+            self.usage.mark_dirty(agent);
             self.large_tasks.remove(key);
         }
         self.report(Observation::Status(ObservedStatus {
@@ -158,10 +159,10 @@ impl Master {
     /// applied, and otherwise after that batch.
     pub(super) fn report_acknowledgement(&mut self, acknowledgement: Acknowledgement) {
         let Acknowledgement { task, uuid, .. } = acknowledgement.clone();
-        if self.reports.seen(&task).is_some() && !mutant!("end-acknowledged-before-its-commit") {
+        if self.reports.pending(&task).is_some() && !mutant!("end-acknowledged-before-its-commit") {
             self.reports.open.acknowledgements.push(acknowledgement);
         } else {
-            self.pass_on(acknowledgement);
+            self.forward_ack(acknowledgement);
         }
         self.reports.acknowledged.insert(uuid.clone());
         self.report(Observation::Acknowledged(ObservedAcknowledgement {
@@ -172,18 +173,18 @@ impl Master {
     }
 
     /// Forwards an acknowledgement once everything reported so far is applied.
-    pub(super) fn pass_on_later(&mut self, acknowledgement: Acknowledgement) {
+    pub(super) fn forward_ack_after_commit(&mut self, acknowledgement: Acknowledgement) {
         self.reports.open.acknowledgements.push(acknowledgement);
         self.arm_reports();
     }
 
-    pub(super) fn pass_on(&mut self, acknowledgement: Acknowledgement) {
+    pub(super) fn forward_ack(&mut self, acknowledgement: Acknowledgement) {
         let event = acknowledge_event(&acknowledgement.task, acknowledgement.uuid);
         self.send_to_agent(&acknowledgement.agent, event);
     }
 
     /// Records that the agent has checkpointed its launches up to `launch_seq`.
-    pub(super) fn note_accepted(&mut self, agent: &AgentId, launch_seq: u64) {
+    pub(super) fn report_accepted_launches(&mut self, agent: &AgentId, launch_seq: u64) {
         let known = self.registry.agents.get(agent).map_or(0, |record| record.accepted_launch_seq);
         if launch_seq <= known {
             return;
@@ -193,9 +194,9 @@ impl Master {
         self.large_tasks.retain(|key, _| {
             tasks.get(key).is_none_or(|task| task.agent_id() != *agent || task.launch_seq > launch_seq)
         });
-        let told = self.reports.accepted.entry(agent.clone()).or_default();
-        if launch_seq > *told {
-            *told = launch_seq;
+        let reported = self.reports.accepted.entry(agent.clone()).or_default();
+        if launch_seq > *reported {
+            *reported = launch_seq;
             self.arm_reports();
         }
     }
@@ -234,7 +235,7 @@ impl Master {
         }
     }
 
-    pub(super) fn reports_due(&mut self) {
+    pub(super) fn on_reports_timer(&mut self) {
         self.reports_armed = false;
         self.propose_reports();
     }
@@ -254,26 +255,27 @@ impl Master {
         if self.reports.open.events.is_empty() && self.reports.open.acknowledgements.is_empty() {
             return;
         }
-        let batch = std::mem::replace(&mut self.reports.open, Batch { number, ..Batch::default() });
+        let batch =
+            std::mem::replace(&mut self.reports.open, ReportBatch { number, ..ReportBatch::default() });
         self.propose_batch(batch);
     }
 
-    fn propose_batch(&mut self, batch: Batch) {
+    fn propose_batch(&mut self, batch: ReportBatch) {
         let observe = Observe { events: batch.events.clone() };
         self.propose(Operation::Observe(observe), Pending::Reports(batch));
     }
 
-    pub(super) fn reports_applied(&mut self, batch: Batch) {
-        self.reports.forget_batch(&batch);
+    pub(super) fn on_reports_applied(&mut self, batch: ReportBatch) {
+        self.reports.remove_batch(&batch);
         for event in &batch.events {
             match &event.observation {
                 Some(Observation::Status(status)) => {
                     if let Some(id) = status.status.as_ref().and_then(|status| status.agent_id.as_ref()) {
-                        self.holdings.touch(&AgentId::from(id));
+                        self.usage.mark_dirty(&AgentId::from(id));
                     }
                 }
                 Some(Observation::ExecutorExited(exited)) => {
-                    self.holdings.touch(&AgentId::from(exited.agent_id.as_str()));
+                    self.usage.mark_dirty(&AgentId::from(exited.agent_id.as_str()));
                 }
                 Some(
                     Observation::Acknowledged(_)
@@ -285,13 +287,13 @@ impl Master {
             }
         }
         for acknowledgement in batch.acknowledgements {
-            self.pass_on(acknowledgement);
+            self.forward_ack(acknowledgement);
         }
     }
 
     /// Queues a batch that failed or has an unknown outcome for a retry. Applying a batch is idempotent. Batches are
     /// not merged, because the result could exceed the log's entry limit.
-    pub(super) fn reports_failed(&mut self, batch: Batch) {
+    pub(super) fn on_reports_failed(&mut self, batch: ReportBatch) {
         self.reports.failed.push(batch);
         self.reports.failed.sort_by_key(|batch| batch.number);
         self.arm_reports();
@@ -300,7 +302,7 @@ impl Master {
 
 /// Removes the fields that the registry does not need: always the payload, and from an oversized status everything
 /// unrelated to its state.
-pub(super) fn shorten(status: &mut v1::TaskStatus) {
+pub(super) fn trim_status(status: &mut v1::TaskStatus) {
     status.data = None;
     if status.encoded_len() <= MAX_STATUS_BYTES {
         return;
@@ -310,7 +312,7 @@ pub(super) fn shorten(status: &mut v1::TaskStatus) {
     status.check_status = None;
     status.limitation = None;
     if let Some(message) = &mut status.message
-        && let Some((end, _)) = message.char_indices().nth(MAX_MESSAGE)
+        && let Some((end, _)) = message.char_indices().nth(MAX_MESSAGE_CHARS)
     {
         message.truncate(end);
         message.push_str("...");

@@ -12,7 +12,7 @@ impl Master {
     ///
     /// # Errors
     /// Returns a rejection that names the field and the first unlisted role.
-    pub(super) fn check_listed<'a>(
+    pub(super) fn validate_listed_roles<'a>(
         &self,
         field: &str,
         roles: impl IntoIterator<Item = &'a str>,

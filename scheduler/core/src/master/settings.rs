@@ -9,25 +9,25 @@ use tepui_proto::role;
 use tepui_proto::v1::{WeightInfo, quota};
 
 use super::core::Master;
-use super::effect::{Level, Reply};
+use super::effect::{LogLevel, Reply};
 use super::input::RequestId;
-use super::offers::Offered;
+use super::offers::OutstandingOffer;
 use super::pipeline::Pending;
 use crate::allocator::Amounts;
 use crate::ids::OfferId;
 use crate::registry::{
-    Capacity, Operation, Outcome, QuotaRecord, Refusal, Registry, SetQuotas, SetWeights, WeightRecord,
+    Capacity, Operation, Outcome, QuotaRecord, Registry, RejectReason, SetQuotas, SetWeights, WeightRecord,
 };
 use crate::validation;
 
 /// The weights and quotas last passed to the allocator, for comparison with the registry.
 #[derive(Debug, Default)]
-pub(super) struct Told {
+pub(super) struct AppliedSettings {
     weights: OrdMap<std::sync::Arc<str>, f64>,
     quotas: OrdMap<std::sync::Arc<str>, std::sync::Arc<QuotaRecord>>,
 }
 
-impl Told {
+impl AppliedSettings {
     fn changed_roles(&self, registry: &Registry) -> (Vec<String>, Vec<String>) {
         let differ = |diff: imbl::ordmap::DiffItem<'_, '_, std::sync::Arc<str>, f64>| match diff {
             imbl::ordmap::DiffItem::Add(role, _) | imbl::ordmap::DiffItem::Remove(role, _) => {
@@ -46,14 +46,15 @@ impl Told {
 impl Master {
     pub(super) fn on_update_weights(&mut self, request: RequestId, infos: &[WeightInfo]) {
         let listed = |weights: Vec<WeightRecord>| {
-            self.check_listed("weight_infos", weights.iter().map(|one| one.role.as_str())).map(|()| weights)
+            self.validate_listed_roles("weight_infos", weights.iter().map(|weight| weight.role.as_str()))
+                .map(|()| weights)
         };
-        match validation::weights(infos).and_then(listed) {
+        match validation::validate_weights(infos).and_then(listed) {
             Err(rejection) => self.reject(request, rejection.status, rejection.reason),
             Ok(weights) if weights.is_empty() => self.reply(request, Reply::Ok),
             Ok(weights) => {
                 let operation = Operation::SetWeights(SetWeights { weights });
-                self.propose(operation, Pending::Settings { request, exceeding: None });
+                self.propose(operation, Pending::Settings { request, overcommit_error: None });
             }
         }
     }
@@ -65,9 +66,10 @@ impl Master {
         configs: &[quota::QuotaConfig],
     ) {
         let listed = |quotas: Vec<QuotaRecord>| {
-            self.check_listed("quota_configs", quotas.iter().map(|one| one.role.as_str())).map(|()| quotas)
+            self.validate_listed_roles("quota_configs", quotas.iter().map(|quota| quota.role.as_str()))
+                .map(|()| quotas)
         };
-        match validation::quotas(configs).and_then(listed) {
+        match validation::validate_quotas(configs).and_then(listed) {
             Err(rejection) => self.reject(request, rejection.status, rejection.reason),
             Ok(quotas) => self.set_quotas(request, force, quotas),
         }
@@ -75,22 +77,23 @@ impl Master {
 
     /// Handles the legacy SET_QUOTA call, which requires a role without a quota and sets its limits equal to its
     /// guarantees.
-    pub(super) fn on_set_quota(&mut self, request: RequestId, asked: &quota::QuotaRequest) {
-        let listed =
-            |quota: QuotaRecord| self.check_listed("quota_request", [quota.role.as_str()]).map(|()| quota);
-        match validation::quota_request(asked).and_then(listed) {
+    pub(super) fn on_set_quota(&mut self, request: RequestId, legacy: &quota::QuotaRequest) {
+        let listed = |quota: QuotaRecord| {
+            self.validate_listed_roles("quota_request", [quota.role.as_str()]).map(|()| quota)
+        };
+        match validation::validate_quota_request(legacy).and_then(listed) {
             Err(rejection) => self.reject(request, rejection.status, rejection.reason),
             Ok(quota) if self.registry.quotas.contains_key(quota.role.as_str()) => {
                 self.reject(request, 400, format!("role '{}' has a quota already", quota.role));
             }
-            Ok(quota) => self.set_quotas(request, asked.force(), vec![quota]),
+            Ok(quota) => self.set_quotas(request, legacy.force(), vec![quota]),
         }
     }
 
     pub(super) fn on_remove_quota(&mut self, request: RequestId, role: &str) {
         if self.registry.quotas.contains_key(role) {
-            let none = QuotaRecord { role: role.to_owned(), ..Default::default() };
-            self.set_quotas(request, true, vec![none]);
+            let empty = QuotaRecord { role: role.to_owned(), ..Default::default() };
+            self.set_quotas(request, true, vec![empty]);
         } else {
             self.reject(request, 400, format!("role '{role}' has no quota"));
         }
@@ -101,54 +104,55 @@ impl Master {
             self.reply(request, Reply::Ok);
             return;
         }
-        let (mut capacity, mut exceeding) = (None, None);
+        let (mut capacity, mut overcommit_error) = (None, None);
         if !force {
-            self.settle_holdings();
-            if let Some(reason) = quotas.iter().find_map(|quota| self.limit_is_passed(quota)) {
+            self.sync_usage();
+            if let Some(reason) = quotas.iter().find_map(|quota| self.describe_exceeded_limit(quota)) {
                 self.reject(request, 400, format!("{reason}; use 'force' to set it anyway"));
                 return;
             }
-            let amounts = self.allocator.cluster();
-            exceeding = self.guarantee_that_exceeds(&quotas, &amounts);
+            let amounts = self.allocator.cluster_totals();
+            overcommit_error = self.describe_overcommit(&quotas, &amounts);
             capacity = Some(Capacity { amounts });
         }
-        let pending = Pending::Settings { request, exceeding };
+        let pending = Pending::Settings { request, overcommit_error };
         self.propose(Operation::SetQuotas(SetQuotas { quotas, capacity }), pending);
     }
 
     /// Describes the guarantee that takes the sum over all roles beyond the cluster's capacity. This only provides the
     /// error message: the deciding check runs when the quotas are applied.
-    fn guarantee_that_exceeds(&self, quotas: &[QuotaRecord], has: &Amounts) -> Option<String> {
+    fn describe_overcommit(&self, quotas: &[QuotaRecord], capacity: &Amounts) -> Option<String> {
         let units = |milli: u64| milli as f64 / 1000.0;
-        let guarantees = quotas.iter().flat_map(|quota| quota.guarantees.iter().map(move |one| (quota, one)));
+        let guarantees =
+            quotas.iter().flat_map(|quota| quota.guarantees.iter().map(move |entry| (quota, entry)));
         guarantees.into_iter().find_map(|(quota, (name, amount))| {
             let amount_of = |quota: &QuotaRecord| quota.guarantees.get(name).copied().unwrap_or_default();
-            let is_set = |role: &str| quotas.iter().any(|one| one.role == role);
-            let kept = self.registry.quotas.values().filter(|one| !is_set(&one.role));
-            let others = kept.map(|one| amount_of(one)).chain(
-                quotas.iter().filter(|one| one.role != quota.role).map(amount_of),
+            let is_set = |role: &str| quotas.iter().any(|entry| entry.role == role);
+            let kept = self.registry.quotas.values().filter(|entry| !is_set(&entry.role));
+            let others = kept.map(|entry| amount_of(entry)).chain(
+                quotas.iter().filter(|entry| entry.role != quota.role).map(amount_of),
             );
             let others = others.fold(0, u64::saturating_add);
-            let has = has.get(name).copied().unwrap_or_default();
-            (others.saturating_add(*amount) > has).then(|| {
+            let capacity = capacity.get(name).copied().unwrap_or_default();
+            (others.saturating_add(*amount) > capacity).then(|| {
                 format!(
                     "guarantees exceed what the cluster has: {} of '{name}' for role '{}' and {} for other roles, of {} in all; \
                      use 'force' to set it anyway",
-                    units(*amount), quota.role, units(others), units(has)
+                    units(*amount), quota.role, units(others), units(capacity)
                 )
             })
         })
     }
 
     /// Describes a limit that is below the role's current usage. Offers do not count, because they can be rescinded.
-    fn limit_is_passed(&self, quota: &QuotaRecord) -> Option<String> {
+    fn describe_exceeded_limit(&self, quota: &QuotaRecord) -> Option<String> {
         let mut used = self.allocator.consumed(&quota.role);
-        for (_, offered) in self.offers_below(&quota.role) {
+        for (_, offered) in self.offers_in_subtree(&quota.role) {
             subtract(&mut used, &unreserved(&offered.resources));
         }
-        let passed =
+        let exceeded =
             quota.limits.iter().find(|(name, limit)| used.get(*name).is_some_and(|used| used > *limit));
-        passed.map(|(name, limit)| {
+        exceeded.map(|(name, limit)| {
             let units = |milli: u64| milli as f64 / 1000.0;
             let used = used.get(name).copied().unwrap_or_default();
             format!(
@@ -160,16 +164,16 @@ impl Master {
         })
     }
 
-    pub(super) fn settings_changed(
+    pub(super) fn on_settings_applied(
         &mut self,
         request: RequestId,
-        exceeding: Option<String>,
+        overcommit_error: Option<String>,
         outcome: &Outcome,
     ) {
         match outcome {
-            Outcome::Refused(refusal) => {
-                let named = exceeding.filter(|_| *refusal == Refusal::Overcommitted);
-                self.reject(request, 400, named.unwrap_or_else(|| refusal.to_string()));
+            Outcome::Rejected(rejection) => {
+                let detailed = overcommit_error.filter(|_| *rejection == RejectReason::Overcommitted);
+                self.reject(request, 400, detailed.unwrap_or_else(|| rejection.to_string()));
             }
             _ => self.reply(request, Reply::Ok),
         }
@@ -183,59 +187,64 @@ impl Master {
             return;
         }
         let (weights, quotas) = self.settings.changed_roles(&self.registry);
-        self.settings = Told { weights: self.registry.weights.clone(), quotas: self.registry.quotas.clone() };
+        self.settings =
+            AppliedSettings { weights: self.registry.weights.clone(), quotas: self.registry.quotas.clone() };
         for role in &weights {
             let weight = self.registry.weights.get(role.as_str()).copied().unwrap_or(1.0);
             if let Err(error) = self.allocator.set_weight(role, weight) {
-                self.setting_unusable(role, &error.to_string());
+                self.log_setting_error(role, &error.to_string());
             }
         }
         for role in &quotas {
-            let none = QuotaRecord::default();
+            let empty = QuotaRecord::default();
             let record = self.registry.quotas.get(role.as_str()).cloned();
-            let quota = record.as_deref().unwrap_or(&none);
+            let quota = record.as_deref().unwrap_or(&empty);
             if let Err(error) = self.allocator.set_quota(role, &quota.guarantees, &quota.limits) {
-                self.setting_unusable(role, &error.to_string());
+                self.log_setting_error(role, &error.to_string());
             }
         }
-        self.settle_holdings();
+        self.sync_usage();
         for role in weights {
-            let ids: Vec<OfferId> = self.offers_below(&role).map(|(id, _)| id.clone()).collect();
+            let ids: Vec<OfferId> = self.offers_in_subtree(&role).map(|(id, _)| id.clone()).collect();
             for id in ids {
                 self.rescind(&id);
             }
         }
         for role in quotas {
-            self.make_room_for_quota(&role);
+            self.rescind_offers_for_quota(&role);
         }
     }
 
-    fn setting_unusable(&mut self, role: &str, reason: &str) {
+    fn log_setting_error(&mut self, role: &str, reason: &str) {
         let fields = vec![("role", role.to_owned()), ("reason", reason.to_owned())];
-        self.note(Level::Warn, "failed to apply the weight or quota of a role", fields);
+        self.log(LogLevel::Warn, "failed to apply the weight or quota of a role", fields);
     }
 
     /// Rescinds offers that conflict with a new quota, so that it takes effect immediately.
-    fn make_room_for_quota(&mut self, role: &str) {
+    fn rescind_offers_for_quota(&mut self, role: &str) {
         let Some(quota) = self.registry.quotas.get(role).cloned() else { return };
         let consumed = self.allocator.consumed(role);
         // Above the limit: rescind the role's own offers.
-        let mut beyond = quota.limits.clone();
-        for (name, limit) in &mut beyond {
+        let mut excess = quota.limits.clone();
+        for (name, limit) in &mut excess {
             *limit = consumed.get(name).copied().unwrap_or_default().saturating_sub(*limit);
         }
-        let own: Vec<_> = self.offers_below(role).map(described).collect();
-        self.rescind_enough(beyond, own);
+        let own: Vec<_> = self.offers_in_subtree(role).map(offer_amounts).collect();
+        self.rescind_enough(excess, own);
         // Below the guarantee, with too little free: rescind offers to roles without a guarantee.
         let mut missing = quota.guarantees.clone();
         subtract(&mut missing, &consumed);
-        subtract(&mut missing, &self.allocator.free_for_all());
-        let promised = |of: &str| {
-            let quota = self.registry.quotas.get(top(of));
+        subtract(&mut missing, &self.allocator.free_unreserved());
+        let has_guarantee = |role_name: &str| {
+            let quota = self.registry.quotas.get(top_level_role(role_name));
             quota.is_some_and(|quota| !quota.guarantees.is_empty())
         };
-        let others: Vec<_> =
-            self.offers.all().filter(|(_, one)| !promised(&one.role)).map(described).collect();
+        let others: Vec<_> = self
+            .offers
+            .all()
+            .filter(|(_, offered)| !has_guarantee(&offered.role))
+            .map(offer_amounts)
+            .collect();
         self.rescind_enough(missing, others);
     }
 
@@ -250,33 +259,36 @@ impl Master {
     }
 
     /// Returns the offers for this role and its descendants.
-    fn offers_below<'a>(&'a self, role: &'a str) -> impl Iterator<Item = (&'a OfferId, &'a Offered)> {
-        self.offers
-            .all()
-            .filter(move |(_, one)| *one.role == *role || role::is_strict_subrole(&one.role, role))
+    fn offers_in_subtree<'a>(
+        &'a self,
+        role: &'a str,
+    ) -> impl Iterator<Item = (&'a OfferId, &'a OutstandingOffer)> {
+        self.offers.all().filter(move |(_, offered)| {
+            *offered.role == *role || role::is_strict_subrole(&offered.role, role)
+        })
     }
 
     /// Returns whether allocation is paused for quota recovery after a leader change.
     ///
     /// With quotas, allocation waits until 80% of the agents have re-registered or the recovery timeout expires. Before
     /// that, role usage may be incomplete and free capacity is underestimated. Unreachable agents are not counted.
-    pub(super) fn awaits_agents(&self) -> bool {
+    pub(super) fn is_recovering_quota(&self) -> bool {
         if self.quota_recovered || self.registry.quotas.is_empty() {
             return false;
         }
         let until_ms = self.lead_since_ms().saturating_add(self.config.quota_recovery_ms);
         let known = self.registry.reachable_agents();
-        let back = self.attachments.connected.len();
-        self.now.cluster_ms < until_ms && back * 5 < known * 4
+        let connected = self.reregistrations.connected.len();
+        self.now.cluster_ms < until_ms && connected * 5 < known * 4
     }
 }
 
 /// Returns the top-level ancestor of a role, or the role itself if it has none.
-fn top(role: &str) -> &str {
+fn top_level_role(role: &str) -> &str {
     role.split('/').next().unwrap_or(role)
 }
 
-fn described((id, offered): (&OfferId, &Offered)) -> (OfferId, Amounts) {
+fn offer_amounts((id, offered): (&OfferId, &OutstandingOffer)) -> (OfferId, Amounts) {
     (id.clone(), unreserved(&offered.resources))
 }
 

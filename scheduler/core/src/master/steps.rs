@@ -14,12 +14,12 @@ const MAX_PART_BYTES: usize = 4 << 20;
 
 /// One step of an ACCEPT.
 #[derive(Debug)]
-pub(super) enum Entry {
+pub(super) enum AcceptStep {
     Launch(Box<LaunchItem>),
     Convert(Box<Convert>),
 }
 
-impl Entry {
+impl AcceptStep {
     pub(super) fn into_launch(self) -> Option<LaunchItem> {
         match self {
             Self::Launch(item) => Some(*item),
@@ -28,7 +28,7 @@ impl Entry {
     }
 
     /// Returns whether this step is in the same task group as the last step of `part`.
-    fn same_group(&self, part: &Part) -> bool {
+    fn is_in_same_group(&self, part: &OperatePart) -> bool {
         let last = part.operate.steps.last().and_then(|step| match &step.step {
             Some(Step::Launch(launch)) => launch.tasks.last(),
             _ => None,
@@ -49,7 +49,7 @@ impl Entry {
 
 /// Steps that are proposed together.
 #[derive(Debug, Default)]
-pub(super) struct Part {
+pub(super) struct OperatePart {
     pub(super) operate: Operate,
     pub(super) tasks: Vec<PendingTask>,
     pub(super) operations: Vec<PendingOperation>,
@@ -60,37 +60,37 @@ pub(super) struct Part {
 
 /// Splits the steps of one ACCEPT into parts. The last part holds all of `amounts`, because it may use resources that
 /// earlier parts create.
-pub(super) fn parts(
+pub(super) fn split(
     framework: &FrameworkId,
     agent: &AgentId,
-    entries: Vec<Entry>,
+    entries: Vec<AcceptStep>,
     tasks: Vec<PendingTask>,
     operations: Vec<PendingOperation>,
     amounts: &Resources,
-) -> Vec<Part> {
+) -> Vec<OperatePart> {
     let (framework_id, agent_id) = (framework.as_str(), agent.as_str());
     let (mut tasks, mut operations) = (tasks.into_iter(), operations.into_iter());
-    let mut parts: Vec<Part> = Vec::new();
+    let mut parts: Vec<OperatePart> = Vec::new();
     for entry in entries {
         let bytes = entry.bytes();
-        let belongs = |part: &Part| part.bytes + bytes <= MAX_PART_BYTES || entry.same_group(part);
-        if !parts.last().is_some_and(belongs) {
+        let fits = |part: &OperatePart| part.bytes + bytes <= MAX_PART_BYTES || entry.is_in_same_group(part);
+        if !parts.last().is_some_and(fits) {
             let operate = Operate {
                 framework_id: framework_id.to_owned(),
                 agent_id: agent_id.to_owned(),
                 steps: Vec::new(),
             };
-            parts.push(Part { operate, ..Part::default() });
+            parts.push(OperatePart { operate, ..OperatePart::default() });
         }
         let Some(part) = parts.last_mut() else { continue };
         part.bytes += bytes;
         let steps = &mut part.operate.steps;
         match entry {
-            Entry::Convert(convert) => {
+            AcceptStep::Convert(convert) => {
                 part.operations.extend(operations.next());
                 steps.push(OperateStep { step: Some(Step::Convert(*convert)) });
             }
-            Entry::Launch(item) => {
+            AcceptStep::Launch(item) => {
                 part.tasks.extend(tasks.next());
                 match steps.last_mut() {
                     Some(OperateStep { step: Some(Step::Launch(launch)) }) => launch.tasks.push(*item),
@@ -122,9 +122,9 @@ mod tests {
     fn steps_keep_their_order_and_are_split_by_size() {
         let launch = |bytes: usize| {
             let task = v1::Task { name: Some("x".repeat(bytes)), ..Default::default() };
-            Entry::Launch(Box::new(LaunchItem { task: Some(task), ..Default::default() }))
+            AcceptStep::Launch(Box::new(LaunchItem { task: Some(task), ..Default::default() }))
         };
-        let convert = || Entry::Convert(Box::default());
+        let convert = || AcceptStep::Convert(Box::default());
         let task = || PendingTask {
             key: crate::ids::TaskKey::new("f", "t"),
             info: Default::default(),
@@ -136,8 +136,8 @@ mod tests {
         let tasks = (0..5).map(|_| task()).collect();
         let operations = (0..2).map(|_| PendingOperation { id: None, kind: Default::default() }).collect();
         let amounts = Resources::parse("cpus:1").unwrap();
-        let parts = parts(&"f".into(), &"a".into(), entries, tasks, operations, &amounts);
-        let shape = |part: &Part| {
+        let parts = split(&"f".into(), &"a".into(), entries, tasks, operations, &amounts);
+        let shape = |part: &OperatePart| {
             let steps = part.operate.steps.iter().map(|step| match &step.step {
                 Some(Step::Launch(launch)) => launch.tasks.len(),
                 _ => 0,

@@ -3,8 +3,8 @@
 use tepui_proto::v1;
 use tepui_proto::v1::scheduler::{Call, Event, event};
 
-use super::core::{Master, Party};
-use super::effect::{Level, LocalChange};
+use super::core::{Master, Peer};
+use super::effect::{LocalChange, LogLevel};
 use super::input::ConnectionId;
 use super::pipeline::{Pending, Subscription};
 use super::timers::Timer;
@@ -21,14 +21,14 @@ impl Master {
         principal: Option<String>,
         driver_token: Option<&str>,
     ) {
-        if !self.serving() {
+        if !self.is_serving() {
             self.close(connection);
             return;
         }
-        match self.check_subscription(&call, principal.as_deref(), driver_token) {
-            Err(message) => self.refuse_stream(connection, message),
+        match self.validate_subscription(&call, principal.as_deref(), driver_token) {
+            Err(message) => self.close_with_error(connection, message),
             Ok((framework, operation)) => {
-                self.connections.insert(connection, Party::Framework(framework.clone()));
+                self.connections.insert(connection, Peer::Framework(framework.clone()));
                 self.frameworks.entry(framework.clone()).or_default().subscribing += 1;
                 self.propose(
                     operation,
@@ -43,23 +43,23 @@ impl Master {
         }
     }
 
-    fn check_subscription(
+    fn validate_subscription(
         &mut self,
         call: &Call,
         principal: Option<&str>,
         driver_token: Option<&str>,
     ) -> Result<(FrameworkId, Operation), String> {
-        validation::call(call).map_err(|rejection| rejection.reason)?;
+        validation::validate_call(call).map_err(|rejection| rejection.reason)?;
         let subscribe = call.subscribe.as_ref().ok_or("'subscribe' is not set")?;
         let info = subscribe.framework_info.as_ref().ok_or("'subscribe.framework_info' is not set")?;
-        let checked = validation::framework(
+        let checked = validation::validate_framework(
             info,
             &subscribe.suppressed_roles,
             subscribe.offer_constraints.as_ref(),
             principal,
         )
         .map_err(|rejection| rejection.reason)?;
-        self.check_listed("framework_info.roles", checked.roles.iter().map(String::as_str))
+        self.validate_listed_roles("framework_info.roles", checked.resolve_roles.iter().map(String::as_str))
             .map_err(|rejection| rejection.reason)?;
         let (mut info, suppressed_roles) = (checked.info, checked.suppressed_roles);
         if !self.config.root_submissions && info.user() == "root" {
@@ -69,9 +69,9 @@ impl Master {
             );
         }
         let offer_constraints = subscribe.offer_constraints.clone();
-        let id: FrameworkId = ids::of(info.id.as_ref());
+        let id: FrameworkId = ids::from_wire(info.id.as_ref());
         if id.as_str().is_empty() {
-            let id = self.mint_framework_id();
+            let id = self.generate_framework_id();
             info.id = Some(id.to_proto());
             let admit = AdmitFramework { info: Some(info), suppressed_roles, offer_constraints };
             return Ok((id, Operation::AdmitFramework(admit)));
@@ -83,7 +83,7 @@ impl Master {
         let session = self.frameworks.get(&id);
         // A proposed removal does not count yet. The subscription follows it in the log, so the outcome of the removal
         // determines the response.
-        if self.registry.completed(&id).is_some() {
+        if self.registry.completed_framework(&id).is_some() {
             return Err(format!("framework {id} has been removed"));
         }
         if let Some(record) = self.registry.frameworks.get(&id) {
@@ -101,22 +101,24 @@ impl Master {
         Ok((id, Operation::UpdateFramework(update)))
     }
 
-    fn mint_framework_id(&mut self) -> FrameworkId {
-        let id = format!("{}-{:04}", self.identity.master_id, self.minted_frameworks);
-        self.minted_frameworks += 1;
+    fn generate_framework_id(&mut self) -> FrameworkId {
+        let id = format!("{}-{:04}", self.identity.master_id, self.next_framework_id);
+        self.next_framework_id += 1;
         FrameworkId::from(id)
     }
 
-    pub(super) fn subscribed(&mut self, subscription: Subscription, outcome: &Outcome) {
+    pub(super) fn on_subscription_applied(&mut self, subscription: Subscription, outcome: &Outcome) {
         let Subscription { framework: id, connection, stream_id, driver_token } = subscription;
-        self.subscription_ended(&id);
-        if let Outcome::Refused(refusal) = outcome {
-            let message = match refusal {
-                _ if self.registry.completed(&id).is_some() => format!("framework {id} has been removed"),
+        self.finish_subscription(&id);
+        if let Outcome::Rejected(rejection) = outcome {
+            let message = match rejection {
+                _ if self.registry.completed_framework(&id).is_some() => {
+                    format!("framework {id} has been removed")
+                }
                 other => format!("framework {id} was not admitted: {other}"),
             };
             if self.connections.contains_key(&connection) {
-                self.refuse_stream(connection, message);
+                self.close_with_error(connection, message);
             }
             return;
         }
@@ -130,58 +132,58 @@ impl Master {
         // The driver's next generation may have been launched in the meantime.
         if let Err(message) = self.supervisor.authorize(&self.registry, &id, driver_token.as_deref()) {
             if self.connections.contains_key(&connection) {
-                self.refuse_stream(connection, message);
+                self.close_with_error(connection, message);
             }
-            self.framework_is_away(&id);
+            self.disconnect_framework(&id);
             return;
         }
-        if let Some(old) = self.live(&id) {
-            self.part_from(&id);
-            self.refuse_stream(old, "framework failed over");
+        if let Some(old) = self.framework_stream(&id) {
+            self.deactivate_framework(&id);
+            self.close_with_error(old, "framework failed over");
         }
         if !self.connections.contains_key(&connection) {
             // The framework disconnected before it was admitted.
-            self.framework_is_away(&id);
+            self.disconnect_framework(&id);
             return;
         }
-        self.frameworks.entry(id.clone()).or_default().live =
-            Some(super::frameworks::Live { connection, stream_id });
+        self.frameworks.entry(id.clone()).or_default().stream =
+            Some(super::frameworks::FrameworkStream { connection, stream_id });
         self.timers.cancel(&Timer::Framework(id.clone()));
         self.view.connected_frameworks.insert(id.clone());
-        self.tell_allocator_framework(&id);
-        if outcome.described_anew() {
-            self.tell_agents_of(&id);
+        self.sync_allocator_framework(&id);
+        if outcome.has_info_changed() {
+            self.send_framework_info_to_agents(&id);
         }
         let event = self.subscribed_event(&id);
         self.send_to_framework(connection, event);
         self.send_heartbeat(connection);
-        self.tell_operations(&id);
-        self.note(Level::Info, "framework subscribed", vec![("framework_id", id.to_string())]);
-        self.changed(LocalChange::Framework(id));
+        self.resend_operation_statuses(&id);
+        self.log(LogLevel::Info, "framework subscribed", vec![("framework_id", id.to_string())]);
+        self.notify_changed(LocalChange::Framework(id));
     }
 
     /// Records that a subscription proposal has completed or failed.
-    fn subscription_ended(&mut self, id: &FrameworkId) {
+    fn finish_subscription(&mut self, id: &FrameworkId) {
         if let Some(session) = self.frameworks.get_mut(id) {
             session.subscribing = session.subscribing.saturating_sub(1);
         }
         let idle = |session: &super::frameworks::FrameworkSession| {
-            session.live.is_none() && session.subscribing == 0 && !session.removing
+            session.stream.is_none() && session.subscribing == 0 && !session.removing
         };
         if !self.registry.frameworks.contains_key(id) && self.frameworks.get(id).is_some_and(idle) {
             self.frameworks.remove(id);
         }
     }
 
-    pub(super) fn subscription_failed(&mut self, subscription: &Subscription) {
-        self.subscription_ended(&subscription.framework);
+    pub(super) fn on_subscription_failed(&mut self, subscription: &Subscription) {
+        self.finish_subscription(&subscription.framework);
         if self.connections.contains_key(&subscription.connection) {
             // Close without ERROR, so that the framework retries.
             self.close(subscription.connection);
         }
         let id = &subscription.framework;
         match self.registry.frameworks.get(id) {
-            Some(record) if self.registry.framework_connected(record) => self.framework_is_away(id),
+            Some(record) if self.registry.is_framework_connected(record) => self.disconnect_framework(id),
             // The framework was already disconnected. A failed subscription leaves its failover deadline unchanged.
             _ => self.arm_framework_deadline(id),
         }
@@ -201,12 +203,12 @@ impl Master {
     }
 
     /// Sends the updated `FrameworkInfo` to the agents that run the framework, for use in future launches.
-    pub(super) fn tell_agents_of(&mut self, id: &FrameworkId) {
+    pub(super) fn send_framework_info_to_agents(&mut self, id: &FrameworkId) {
         let Some(info) = self.registry.frameworks.get(id).and_then(|record| record.info.clone()) else {
             return;
         };
         for agent in self.agents_running(id) {
-            self.send_to_agent(&agent, update_framework(info.clone()));
+            self.send_to_agent(&agent, update_framework_event(info.clone()));
         }
     }
 
@@ -220,7 +222,7 @@ impl Master {
     }
 }
 
-fn update_framework(info: v1::FrameworkInfo) -> tepui_proto::tepui::agent_link::Event {
+fn update_framework_event(info: v1::FrameworkInfo) -> tepui_proto::tepui::agent_link::Event {
     use tepui_proto::tepui::agent_link::{Event, event::Type};
     Event { r#type: Some(Type::UpdateFramework as i32), update_framework: Some(info), ..Default::default() }
 }

@@ -7,7 +7,7 @@ use tepui_proto::tepui::agent_link::{Event, event};
 use tepui_proto::v1;
 
 use super::core::Master;
-use super::drivers::{Context, Request, Supervisor, Tag};
+use super::drivers::{Context, ProposalTag, Request, Supervisor};
 use super::effect::Effect;
 use super::pipeline::{Pending, PendingLaunch, PendingTask};
 use crate::allocator::Demand;
@@ -16,31 +16,34 @@ use crate::registry::{self, LaunchDriver, Operation, role_of};
 
 impl Master {
     /// Calls the supervisor, then performs its requests in order.
-    pub(super) fn supervise<R>(&mut self, call: impl FnOnce(&mut Supervisor, &mut Context<'_>) -> R) -> R {
+    pub(super) fn with_supervisor<R>(
+        &mut self,
+        call: impl FnOnce(&mut Supervisor, &mut Context<'_>) -> R,
+    ) -> R {
         let mut requests = Vec::new();
         let mut context = Context {
             now: self.now,
             registry: &self.registry,
             config: &self.config,
-            mint: &mut self.mint,
+            id_generator: &mut self.id_generator,
             requests: &mut requests,
         };
         let result = call(&mut self.supervisor, &mut context);
         for request in requests {
-            self.perform(request);
+            self.perform_supervisor_request(request);
         }
         result
     }
 
-    fn perform(&mut self, request: Request) {
+    fn perform_supervisor_request(&mut self, request: Request) {
         match request {
             Request::Propose { operation, tag } => self.propose_for_supervisor(operation, tag),
             Request::Reply { request, reply } => self.reply(request, reply),
             Request::CloseFramework { framework_id, message } => {
-                if let Some(connection) = self.live(&framework_id) {
-                    self.part_from(&framework_id);
-                    self.refuse_stream(connection, message);
-                    self.framework_is_away(&framework_id);
+                if let Some(connection) = self.framework_stream(&framework_id) {
+                    self.deactivate_framework(&framework_id);
+                    self.close_with_error(connection, message);
+                    self.disconnect_framework(&framework_id);
                 }
             }
             Request::RemoveFramework { framework_id, reason } => {
@@ -49,29 +52,29 @@ impl Master {
                     self.propose_framework_removal(&framework_id, &reason, None);
                 }
             }
-            Request::MakeRoom { demand } => self.make_room(&demand),
+            Request::RescindOffers { demand } => self.rescind_offers_for_driver(&demand),
             Request::KillTask { task, kill_policy } => self.kill_task(&task, kill_policy),
             Request::Acknowledge { agent_id, task, uuid } => {
                 // If this is dropped, the update is acknowledged when the agent retries it.
                 let _ = self.acknowledge(&agent_id, &task, uuid);
             }
-            Request::Note(note) => self.out.push(Effect::Log(note)),
+            Request::Log(event) => self.effects.push(Effect::Log(event)),
         }
     }
 
     /// Rescinds the offers of the first agent on which that frees enough resources for a driver.
-    fn make_room(&mut self, demand: &Demand) {
+    fn rescind_offers_for_driver(&mut self, demand: &Demand) {
         let mut offered: BTreeMap<AgentId, Resources> = BTreeMap::new();
         for (_, offer) in self.offers.all() {
             *offered.entry(offer.agent.clone()).or_default() += &offer.resources;
         }
-        let agent = offered.iter().find(|(agent, more)| self.allocator.would_meet(demand, agent, more));
+        let agent = offered.iter().find(|(agent, more)| self.allocator.would_fit(demand, agent, more));
         if let Some((agent, _)) = agent {
-            self.withdraw_offers_of_agent(agent);
+            self.rescind_offers_on(agent);
         }
     }
 
-    fn propose_for_supervisor(&mut self, operation: Operation, tag: Tag) {
+    fn propose_for_supervisor(&mut self, operation: Operation, tag: ProposalTag) {
         let pending = match &operation {
             Operation::LaunchDriver(launch) => match pending_launch(launch, tag.clone()) {
                 Some(pending) => Pending::Launch(pending),
@@ -80,13 +83,13 @@ impl Master {
             _ => Pending::Supervisor(tag),
         };
         if let Pending::Launch(launch) = &pending {
-            self.holdings.touch(&launch.agent.clone());
+            self.usage.mark_dirty(&launch.agent.clone());
         }
         self.propose(operation, pending);
     }
 }
 
-fn pending_launch(launch: &LaunchDriver, tag: Tag) -> Option<PendingLaunch> {
+fn pending_launch(launch: &LaunchDriver, tag: ProposalTag) -> Option<PendingLaunch> {
     let item = launch.item.as_ref()?;
     let info: v1::TaskInfo = item.info.clone()?;
     let key = TaskKey::new(crate::ids::DRIVERS_FRAMEWORK, item.task.as_ref()?.task_id.as_ref()?.value());
@@ -96,7 +99,7 @@ fn pending_launch(launch: &LaunchDriver, tag: Tag) -> Option<PendingLaunch> {
         agent: launch.agent_id.as_str().into(),
         role: role_of(resources),
         amounts: registry::unallocated(resources),
-        brings: Default::default(),
+        new_executors: Default::default(),
         tasks: vec![PendingTask { key, info, killed: false, group: 0 }],
         operations: Vec::new(),
         request: None,

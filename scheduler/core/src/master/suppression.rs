@@ -12,27 +12,27 @@ use crate::registry::{Operation, SuppressRoles};
 use crate::validation;
 
 impl Master {
-    pub(super) fn on_revive(&mut self, id: &FrameworkId, asked: &[String]) {
-        if let Some(roles) = self.roles_meant(id, "revive", asked) {
-            let changed = self.differing(id, &roles, false);
+    pub(super) fn on_revive(&mut self, id: &FrameworkId, requested: &[String]) {
+        if let Some(roles) = self.resolve_roles(id, "revive", requested) {
+            let changed = self.roles_to_change(id, &roles, false);
             self.allocator.revive(id, &roles);
-            self.revive_inverse(id);
+            self.revive_inverse_offers(id);
             self.record_suppression(id, changed, false);
         }
     }
 
-    pub(super) fn on_suppress(&mut self, id: &FrameworkId, asked: &[String]) {
-        if let Some(roles) = self.roles_meant(id, "suppress", asked) {
-            let changed = self.differing(id, &roles, true);
+    pub(super) fn on_suppress(&mut self, id: &FrameworkId, requested: &[String]) {
+        if let Some(roles) = self.resolve_roles(id, "suppress", requested) {
+            let changed = self.roles_to_change(id, &roles, true);
             self.allocator.suppress(id, &roles);
             self.record_suppression(id, changed, true);
         }
     }
 
     /// Returns the roles that a call applies to. If it names an unsubscribed role, the whole call is ignored.
-    fn roles_meant(&mut self, id: &FrameworkId, call: &str, asked: &[String]) -> Option<Vec<String>> {
+    fn resolve_roles(&mut self, id: &FrameworkId, call: &str, requested: &[String]) -> Option<Vec<String>> {
         let record = self.registry.frameworks.get(id)?;
-        match validation::roles(record, asked) {
+        match validation::resolve_roles(record, requested) {
             Ok(roles) => Some(roles),
             Err(rejection) => {
                 self.warn(format!("'{call}' is ignored as a whole: {}", rejection.reason));
@@ -41,7 +41,7 @@ impl Master {
         }
     }
 
-    fn differing(&self, id: &FrameworkId, roles: &[String], suppressed: bool) -> Vec<String> {
+    fn roles_to_change(&self, id: &FrameworkId, roles: &[String], suppressed: bool) -> Vec<String> {
         let known = self.allocator.suppressed_roles(id);
         roles.iter().filter(|role| known.contains(role.as_str()) != suppressed).cloned().collect()
     }
@@ -55,13 +55,13 @@ impl Master {
 
     /// Resynchronizes the allocator with the registry, because a concurrent subscription or update may have overwritten
     /// the suppressed roles.
-    pub(super) fn suppression_applied(&mut self, id: &FrameworkId) {
+    pub(super) fn on_suppression_applied(&mut self, id: &FrameworkId) {
         let Some(record) = self.registry.frameworks.get(id) else { return };
         let recorded: BTreeSet<&str> = record.suppressed_roles.iter().map(String::as_str).collect();
         let known = self.allocator.suppressed_roles(id);
-        let agrees = known.len() == recorded.len() && known.iter().all(|role| recorded.contains(&**role));
-        if !agrees && !self.pipeline.holds_suppression(id) {
-            self.tell_allocator_framework(id);
+        let in_sync = known.len() == recorded.len() && known.iter().all(|role| recorded.contains(&**role));
+        if !in_sync && !self.proposals.has_suppression(id) {
+            self.sync_allocator_framework(id);
         }
     }
 }

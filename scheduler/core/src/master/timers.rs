@@ -18,13 +18,13 @@ pub(super) enum Timer {
     /// Sends the next ping on an agent's stream.
     Ping(ConnectionId),
     /// Times out a request for an agent's full state.
-    Untold(ConnectionId),
+    FullStateTimeout(ConnectionId),
     /// Completes more agent re-registrations.
-    Attachments,
+    Reregistrations,
     /// Proposes a partly filled batch of agent re-registrations.
-    AttachEntry,
+    ReregistrationBatch,
     /// Processes more reconciliation requests.
-    Questions,
+    Reconciliation,
     OfferExpiry(OfferId),
     /// Proposes the open batch of reports.
     Reports,
@@ -49,7 +49,7 @@ pub(super) enum Timer {
 }
 
 impl Timer {
-    fn is_single(&self) -> bool {
+    fn is_unique(&self) -> bool {
         self.is_deadline()
             || matches!(
                 self,
@@ -66,7 +66,7 @@ impl Timer {
 pub(super) struct Timers {
     due: BTreeSet<(u64, Timer)>,
     /// Due times of the timers that are armed at most once, so that they can be rescheduled and canceled.
-    single: BTreeMap<Timer, u64>,
+    unique: BTreeMap<Timer, u64>,
     /// Number of framework and agent deadlines. While any is armed, cluster time must be committed.
     deadlines: usize,
     /// Number of agent deadlines.
@@ -75,9 +75,9 @@ pub(super) struct Timers {
 
 impl Timers {
     pub(super) fn arm(&mut self, at_ms: u64, timer: Timer) {
-        if timer.is_single() {
+        if timer.is_unique() {
             self.cancel(&timer);
-            self.single.insert(timer.clone(), at_ms);
+            self.unique.insert(timer.clone(), at_ms);
             self.deadlines += usize::from(timer.is_deadline());
             self.agents += usize::from(matches!(timer, Timer::Agent(_)));
         }
@@ -86,7 +86,7 @@ impl Timers {
 
     /// Cancels a timer of a kind that is armed at most once.
     pub(super) fn cancel(&mut self, timer: &Timer) {
-        if let Some(at_ms) = self.single.remove(timer) {
+        if let Some(at_ms) = self.unique.remove(timer) {
             self.deadlines -= usize::from(timer.is_deadline());
             self.agents -= usize::from(matches!(timer, Timer::Agent(_)));
             self.due.remove(&(at_ms, timer.clone()));
@@ -99,7 +99,7 @@ impl Timers {
             return None;
         }
         let (_, timer) = self.due.pop_first()?;
-        if self.single.remove(&timer).is_some() {
+        if self.unique.remove(&timer).is_some() {
             self.deadlines -= usize::from(timer.is_deadline());
             self.agents -= usize::from(matches!(timer, Timer::Agent(_)));
         }
@@ -108,7 +108,7 @@ impl Timers {
 
     /// Returns the agents with an armed deadline, which are the disconnected ones.
     pub(super) fn agents_awaited(&self) -> impl Iterator<Item = &AgentId> {
-        let timers = self.single.range(Timer::Agent(AgentId::from(""))..);
+        let timers = self.unique.range(Timer::Agent(AgentId::from(""))..);
         timers.map_while(|(timer, _)| match timer {
             Timer::Agent(id) => Some(id),
             _ => None,

@@ -3,7 +3,7 @@
 use tepui_proto::v1::{self, TaskState};
 
 use super::core::Master;
-use super::fleet::drain_status;
+use super::fleet::rewrite_drain_status;
 use super::reports::Acknowledgement;
 use crate::ids::{self, AgentId, DRIVERS_FRAMEWORK, FrameworkId, TaskKey};
 
@@ -15,8 +15,8 @@ impl Master {
         mut status: v1::TaskStatus,
         latest: Option<TaskState>,
     ) {
-        let key = TaskKey { framework: framework.clone(), task: ids::of(status.task_id.as_ref()) };
-        self.questions.has_repeated(agent, &key);
+        let key = TaskKey { framework: framework.clone(), task: ids::from_wire(status.task_id.as_ref()) };
+        self.reconcile_queue.record_resend(agent, &key);
         status.agent_id.get_or_insert_with(|| agent.to_proto());
         let latest = latest.unwrap_or_else(|| status.state());
         let uuid = status.uuid.clone().filter(|uuid| !uuid.is_empty());
@@ -27,31 +27,31 @@ impl Master {
             // A task with the same ID runs on another agent. This copy was sent a kill, and its updates are not
             // forwarded.
             if let Some(acknowledgement) = acknowledgement {
-                self.pass_on(acknowledgement);
+                self.forward_ack(acknowledgement);
             }
             return;
         }
         let Some(owner) = self.registry.frameworks.get(framework).cloned() else {
-            self.orphan_status(agent, &key, status, latest, acknowledgement);
+            self.on_orphan_status(agent, &key, status, latest, acknowledgement);
             return;
         };
-        let aware = owner.partition_aware() || framework.as_str() == DRIVERS_FRAMEWORK;
-        status.state = Some(status.state().for_framework(aware) as i32);
-        let latest = latest.for_framework(aware);
-        let here = self.registry.agents.get(agent).map(|record| &**record);
-        let latest = drain_status(&self.registry, here, framework, &mut status, latest);
+        let partition_aware = owner.is_partition_aware() || framework.as_str() == DRIVERS_FRAMEWORK;
+        status.state = Some(status.state().for_framework(partition_aware) as i32);
+        let latest = latest.for_framework(partition_aware);
+        let agent_record = self.registry.agents.get(agent).map(|record| &**record);
+        let latest = rewrite_drain_status(&self.registry, agent_record, framework, &mut status, latest);
         // A retried update may carry a newer latest state, such as a terminal one that frees resources.
-        let known = self.reports.seen(&key).map(|seen| seen.latest);
+        let known = self.reports.pending(&key).map(|report| report.latest);
         let known = known.or_else(|| record.as_ref().map(|record| record.state()));
-        let repeated = uuid.is_some() && uuid == self.last_uuid(&key) && known == Some(latest);
-        if !repeated && (record.is_some() || self.pipeline.holds_task(&key)) {
+        let is_duplicate = uuid.is_some() && uuid == self.last_uuid(&key) && known == Some(latest);
+        if !is_duplicate && (record.is_some() || self.proposals.has_task(&key)) {
             self.report_status(agent, &key, status.clone(), latest);
         }
-        self.tell(framework, status, latest);
+        self.send_update(framework, status, latest);
     }
 
     /// Handles an update for a removed framework. The master acknowledges it on the framework's behalf.
-    fn orphan_status(
+    fn on_orphan_status(
         &mut self,
         agent: &AgentId,
         key: &TaskKey,
@@ -63,17 +63,17 @@ impl Master {
         if charged && (latest.is_terminal() || status.state().is_terminal()) {
             self.report_status(agent, key, status, latest);
             if let Some(acknowledgement) = acknowledgement {
-                self.pass_on_later(acknowledgement);
+                self.forward_ack_after_commit(acknowledgement);
             }
         } else if let Some(acknowledgement) = acknowledgement {
-            self.pass_on(acknowledgement);
+            self.forward_ack(acknowledgement);
         }
     }
 
     /// Returns the UUID of the update last sent to the framework.
     pub(super) fn last_uuid(&self, key: &TaskKey) -> Option<bytes::Bytes> {
-        match self.reports.seen(key) {
-            Some(seen) => seen.status.uuid.clone(),
+        match self.reports.pending(key) {
+            Some(report) => report.status.uuid.clone(),
             None => {
                 let uuid = self.registry.tasks.get(key)?.status_uuid();
                 (!uuid.is_empty()).then(|| bytes::Bytes::copy_from_slice(&uuid))

@@ -179,7 +179,7 @@ pub fn agent(
     let address = url.address.unwrap_or_default();
     response::get_agents::Agent {
         agent_info: record.info.as_deref().cloned(),
-        active: Some(registry.agent_connected(record) && !record.deactivated),
+        active: Some(registry.is_agent_connected(record) && !record.deactivated),
         version: Some(record.version.clone()),
         pid: Some(format!("slave(1)@{}:{}", address.ip(), address.port())),
         registered_time: time(record.registered_wall_ms),
@@ -205,9 +205,9 @@ fn frameworks(registry: &Registry, local: Option<&LocalView>) -> response::GetFr
     }
     let mut result = response::GetFrameworks::default();
     for (id, record) in &registry.frameworks {
-        let mut shown = framework(registry, record, local);
-        shown.allocated_resources = held.remove(id).unwrap_or_default();
-        result.frameworks.push(shown);
+        let mut entry = framework(registry, record, local);
+        entry.allocated_resources = held.remove(id).unwrap_or_default();
+        result.frameworks.push(entry);
     }
     for record in &registry.completed_frameworks {
         result.completed_frameworks.push(framework(registry, record, None));
@@ -222,11 +222,11 @@ pub fn framework(
     local: Option<&LocalView>,
 ) -> response::get_frameworks::Framework {
     let id = record.id();
-    let connected = registry.framework_connected(record) || record.internal;
+    let connected = registry.is_framework_connected(record) || record.internal;
     let offers: Vec<v1::Offer> = local
         .into_iter()
         .flat_map(|local| local.offers.values())
-        .filter(|offer| offer.framework_id.as_ref().is_some_and(|of| of.value() == id.as_str()))
+        .filter(|offer| offer.framework_id.as_ref().is_some_and(|owner| owner.value() == id.as_str()))
         .map(|offer| v1::Offer::clone(offer))
         .collect();
     let time = |wall_ms: u64| (wall_ms > 0).then(|| time_info(wall_ms));
@@ -250,21 +250,21 @@ fn tasks(registry: &Registry) -> response::GetTasks {
         if registry.is_orphan(key) {
             continue;
         }
-        let shown = shown(record);
+        let task = task_of(record);
         if record.unreachable_wall_ms.is_some() {
-            result.unreachable_tasks.extend(shown);
+            result.unreachable_tasks.extend(task);
         } else {
-            result.tasks.extend(shown);
+            result.tasks.extend(task);
         }
     }
     for history in registry.history.values() {
-        result.completed_tasks.extend(history.iter().filter_map(|record| shown(record)));
+        result.completed_tasks.extend(history.iter().filter_map(|record| task_of(record)));
     }
     result
 }
 
-fn shown(row: &TaskRow) -> Option<v1::Task> {
-    row.read().task
+fn task_of(row: &TaskRow) -> Option<v1::Task> {
+    row.decode().task
 }
 
 fn executors(registry: &Registry) -> response::GetExecutors {

@@ -10,13 +10,13 @@ use super::effect::Reply;
 /// Maximum number of reasons listed for one call.
 const MAX_REASONS: usize = 4;
 /// Maximum length of a reason in characters. Some reasons quote the caller's input.
-const MAX_CHARACTERS: usize = 400;
+const MAX_REASON_CHARS: usize = 400;
 
 /// The warnings of the current call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Warnings {
     reasons: Vec<String>,
-    more: usize,
+    omitted: usize,
 }
 
 impl Warnings {
@@ -25,11 +25,11 @@ impl Warnings {
             return;
         }
         if self.reasons.len() == MAX_REASONS {
-            self.more += 1;
+            self.omitted += 1;
             return;
         }
         let mut reason = reason;
-        if let Some((end, _)) = reason.char_indices().nth(MAX_CHARACTERS) {
+        if let Some((end, _)) = reason.char_indices().nth(MAX_REASON_CHARS) {
             reason.truncate(end);
             reason.push_str("...");
         }
@@ -38,8 +38,8 @@ impl Warnings {
 
     fn text(self) -> Option<String> {
         let mut text = self.reasons.join("; ");
-        if self.more > 0 {
-            text.push_str(&format!("; and {} more", self.more));
+        if self.omitted > 0 {
+            text.push_str(&format!("; and {} more", self.omitted));
         }
         (!text.is_empty()).then_some(text)
     }
@@ -52,8 +52,8 @@ impl Master {
     }
 
     /// Returns the 202 reply for the call just handled, with its warnings.
-    pub(super) fn accepted(&mut self) -> Reply {
-        std::mem::take(&mut self.warnings).text().map_or(Reply::Accepted, Reply::Warned)
+    pub(super) fn accepted_reply(&mut self) -> Reply {
+        std::mem::take(&mut self.warnings).text().map_or(Reply::Accepted, Reply::AcceptedWithWarning)
     }
 }
 

@@ -15,7 +15,7 @@ use crate::ids::AgentId;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AgentIndex {
     /// Agents by the boot ID that they registered with.
-    boots: OrdSet<(Arc<str>, AgentId)>,
+    by_boot_id: OrdSet<(Arc<str>, AgentId)>,
     /// Agents that are being drained and are not empty yet.
     pub draining: OrdSet<AgentId>,
     pub unreachable: OrdSet<AgentId>,
@@ -24,7 +24,7 @@ pub struct AgentIndex {
 impl AgentIndex {
     fn add(&mut self, id: &AgentId, record: &AgentRecord) {
         if !record.boot_id.is_empty() {
-            self.boots.insert((Arc::from(record.boot_id.as_str()), id.clone()));
+            self.by_boot_id.insert((Arc::from(record.boot_id.as_str()), id.clone()));
         }
         if is_draining(record) {
             self.draining.insert(id.clone());
@@ -36,7 +36,7 @@ impl AgentIndex {
 
     fn remove(&mut self, id: &AgentId, record: &AgentRecord) {
         if !record.boot_id.is_empty() {
-            self.boots.remove(&(Arc::from(record.boot_id.as_str()), id.clone()));
+            self.by_boot_id.remove(&(Arc::from(record.boot_id.as_str()), id.clone()));
         }
         if is_draining(record) {
             self.draining.remove(id);
@@ -51,10 +51,10 @@ fn is_draining(record: &AgentRecord) -> bool {
     record.drain.as_ref().is_some_and(|drain| !drain.drained)
 }
 
-fn same(one: &AgentRecord, other: &AgentRecord) -> bool {
-    one.boot_id == other.boot_id
-        && is_draining(one) == is_draining(other)
-        && one.unreachable_ms.is_some() == other.unreachable_ms.is_some()
+fn has_same_index_keys(left: &AgentRecord, right: &AgentRecord) -> bool {
+    left.boot_id == right.boot_id
+        && is_draining(left) == is_draining(right)
+        && left.unreachable_ms.is_some() == right.unreachable_ms.is_some()
 }
 
 impl Registry {
@@ -65,7 +65,7 @@ impl Registry {
             None => self.agents.remove(id),
         };
         if let (Some(old), Some(new)) = (&old, &new)
-            && same(old, new)
+            && has_same_index_keys(old, new)
         {
             return;
         }
@@ -78,9 +78,9 @@ impl Registry {
     }
 
     /// Returns the agent that registered with this boot ID.
-    pub fn agent_of_boot(&self, boot_id: &str) -> Option<&AgentId> {
+    pub fn agent_by_boot_id(&self, boot_id: &str) -> Option<&AgentId> {
         let first = (Arc::from(boot_id), AgentId::from(""));
-        let (boot, agent) = self.agent_index.boots.range(first..).next()?;
+        let (boot, agent) = self.agent_index.by_boot_id.range(first..).next()?;
         (**boot == *boot_id).then_some(agent)
     }
 
@@ -90,7 +90,7 @@ impl Registry {
     }
 
     /// Rebuilds the indexes from the agent table.
-    pub(in crate::registry) fn agent_index_anew(&self) -> AgentIndex {
+    pub(in crate::registry) fn build_agent_index(&self) -> AgentIndex {
         let mut index = AgentIndex::default();
         self.agents.iter().for_each(|(id, record)| index.add(id, record));
         index

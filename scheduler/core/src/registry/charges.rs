@@ -19,7 +19,7 @@ use crate::ids::{self, ExecutorId, FrameworkId};
 pub type Client = (FrameworkId, Arc<str>);
 
 /// Number of existing amounts that a new one is compared with, so that equal amounts can share storage.
-const LOOKED_AT: usize = 16;
+const MAX_SHARING_CANDIDATES: usize = 16;
 
 #[derive(Clone, Debug, Default)]
 pub struct AgentCharges {
@@ -75,7 +75,7 @@ impl AgentCharges {
     }
 
     pub(super) fn charge(&mut self, row: &TaskRow) {
-        let (client, amounts) = needs(row);
+        let (client, amounts) = task_charge(row);
         self.add(&client, &amounts);
     }
 
@@ -86,14 +86,14 @@ impl AgentCharges {
     ) -> BTreeMap<Client, Resources> {
         let mut held = self.by_client.clone();
         for row in ended.filter(|row| row.is_charged()) {
-            let (client, amounts) = needs(row);
+            let (client, amounts) = task_charge(row);
             subtract(&mut held, &client, &amounts);
         }
         held
     }
 
     pub(super) fn release(&mut self, row: &TaskRow) {
-        let (client, amounts) = needs(row);
+        let (client, amounts) = task_charge(row);
         if mutant!("released-twice") {
             self.subtract(&client, &amounts);
         }
@@ -102,7 +102,7 @@ impl AgentCharges {
 
     /// Returns whether the free part of `total` covers a task's `needs`, plus its executor unless that is already
     /// running.
-    pub(super) fn leaves_room_for(
+    pub(super) fn has_room_for(
         &self,
         needs: &Resources,
         framework: &FrameworkId,
@@ -115,7 +115,7 @@ impl AgentCharges {
             return false;
         }
         let Some(info) = executor else { return true };
-        let executor: ExecutorId = ids::of(info.executor_id.as_ref());
+        let executor: ExecutorId = ids::from_wire(info.executor_id.as_ref());
         self.holds_executor(framework, &executor)
             || free.less(needs).covers(&amounts::unallocated(&info.resources))
     }
@@ -129,7 +129,8 @@ impl AgentCharges {
                     // share storage. Only a few are compared, however many frameworks the agent has. Volumes are
                     // excluded: they compare equal regardless of their mount path, and each framework must see its own.
                     let plain = amounts.iter().all(|(identity, _)| identity.disk().is_none());
-                    let mut known = self.by_client.values().take(if plain { LOOKED_AT } else { 0 });
+                    let mut known =
+                        self.by_client.values().take(if plain { MAX_SHARING_CANDIDATES } else { 0 });
                     let same = known.find(|held| *held == amounts);
                     self.by_client.insert(client.clone(), same.unwrap_or(amounts).clone());
                 }
@@ -164,13 +165,13 @@ impl TaskRow {
 
 /// Returns the role that a task's resources were allocated to.
 pub fn role_of(resources: &[v1::Resource]) -> Arc<str> {
-    let role = resources.iter().find_map(|one| one.allocation_info.as_ref()?.role.as_deref());
+    let role = resources.iter().find_map(|resource| resource.allocation_info.as_ref()?.role.as_deref());
     Arc::from(role.unwrap_or("*"))
 }
 
-fn needs(row: &TaskRow) -> (Client, Resources) {
+fn task_charge(row: &TaskRow) -> (Client, Resources) {
     let resources: Vec<v1::Resource> =
-        row.resources().filter_map(|one| v1::Resource::decode(one).ok()).collect();
+        row.resources().filter_map(|bytes| v1::Resource::decode(bytes).ok()).collect();
     ((row.key.framework.clone(), role_of(&resources)), amounts::unallocated(&resources))
 }
 

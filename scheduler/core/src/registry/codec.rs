@@ -44,7 +44,7 @@ pub enum CodecError {
     #[error("decode envelope: {source}")]
     BadEnvelope { source: prost::DecodeError },
     #[error("not a registry snapshot: wrong magic number")]
-    NoMark,
+    BadMagic,
     #[error("snapshot is truncated in {what} at byte {offset}")]
     Truncated { what: &'static str, offset: u64 },
     #[error("read snapshot at byte {offset}: {source}")]
@@ -53,14 +53,14 @@ pub enum CodecError {
     UnknownKind { record: u64, offset: u64, kind: u8 },
     #[error("decode snapshot record {record} of kind {kind} at byte {offset}: {source}")]
     BadRecord { record: u64, offset: u64, kind: u8, source: prost::DecodeError },
-    #[error("snapshot trailer declares {told} records, but {found} were read")]
-    WrongCount { told: u64, found: u64 },
+    #[error("snapshot trailer declares {declared} records, but {found} were read")]
+    WrongCount { declared: u64, found: u64 },
     #[error("snapshot's checksum does not match its {length} bytes")]
     WrongChecksum { length: u64 },
-    #[error("snapshot declares state hash {told}, but the restored state has hash {found}")]
-    WrongState { told: StateDigest, found: StateDigest },
+    #[error("snapshot declares state hash {declared}, but the restored state has hash {found}")]
+    WrongStateHash { declared: StateDigest, found: StateDigest },
     #[error("snapshot has unexpected data after its trailer at byte {offset}")]
-    Surplus { offset: u64 },
+    TrailingData { offset: u64 },
 }
 
 /// The registry's fields that are not tables. A snapshot contains this record twice: first, and again at the end with
@@ -82,7 +82,7 @@ pub(super) struct Meta {
     #[prost(uint32, tag = "81")]
     feature_level: u32,
     #[prost(uint64, tag = "85")]
-    checkpoint: u64,
+    consistency_checks: u64,
     /// Hash of the whole state, computed with the algorithm `state_hash_version`.
     #[prost(bytes = "vec", optional, tag = "86")]
     state_hash: Option<Vec<u8>>,
@@ -151,33 +151,36 @@ impl Registry {
     /// Returns the errors of `out`.
     pub fn write_snapshot(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut writer = Writer { out, hash: Sha256::new(), records: 0 };
-        writer.bytes(MAGIC)?;
-        writer.bytes(&FORMAT.to_be_bytes())?;
-        writer.record(kind::META, &self.meta())?;
-        writer.all(kind::AGENT, self.agents.values())?;
+        writer.write_bytes(MAGIC)?;
+        writer.write_bytes(&FORMAT.to_be_bytes())?;
+        writer.write_record(kind::META, &self.meta())?;
+        writer.write_records(kind::AGENT, self.agents.values())?;
         for (agent_id, at_ms) in &self.gone_agents {
-            writer.record(kind::GONE_AGENT, &GoneAgent { agent_id: agent_id.to_string(), at_ms: *at_ms })?;
+            writer.write_record(
+                kind::GONE_AGENT,
+                &GoneAgent { agent_id: agent_id.to_string(), at_ms: *at_ms },
+            )?;
         }
-        writer.all(kind::FRAMEWORK, self.frameworks.values())?;
-        writer.all(kind::COMPLETED_FRAMEWORK, &self.completed_frameworks)?;
-        writer.rows(kind::TASK, self.tasks.values())?;
+        writer.write_records(kind::FRAMEWORK, self.frameworks.values())?;
+        writer.write_records(kind::COMPLETED_FRAMEWORK, &self.completed_frameworks)?;
+        writer.write_rows(kind::TASK, self.tasks.values())?;
         for history in self.history.values() {
-            writer.rows(kind::HISTORY, history)?;
+            writer.write_rows(kind::HISTORY, history)?;
         }
-        writer.all(kind::DRIVER, self.drivers.values())?;
-        writer.all(kind::REGISTER, self.registers.values())?;
+        writer.write_records(kind::DRIVER, self.drivers.values())?;
+        writer.write_records(kind::REGISTER, self.registers.values())?;
         if *self.maintenance != MaintenanceRecord::default() {
-            writer.record(kind::MAINTENANCE, self.maintenance.as_ref())?;
+            writer.write_record(kind::MAINTENANCE, self.maintenance.as_ref())?;
         }
         for (role, weight) in &self.weights {
-            writer.record(kind::WEIGHT, &WeightRecord { role: role.to_string(), weight: *weight })?;
+            writer.write_record(kind::WEIGHT, &WeightRecord { role: role.to_string(), weight: *weight })?;
         }
-        writer.all(kind::QUOTA, self.quotas.values())?;
-        writer.all(kind::OPERATION, self.operations.values())?;
-        writer.all(kind::EXECUTOR, self.executors.values())?;
-        let hash = StateHash::of(self).digest();
+        writer.write_records(kind::QUOTA, self.quotas.values())?;
+        writer.write_records(kind::OPERATION, self.operations.values())?;
+        writer.write_records(kind::EXECUTOR, self.executors.values())?;
+        let hash = StateHash::compute(self).digest();
         let state_hash_version = STATE_HASH_VERSION;
-        writer.record(
+        writer.write_record(
             kind::META,
             &Meta { state_hash: Some(hash.0.to_vec()), state_hash_version, ..self.meta() },
         )?;
@@ -192,9 +195,9 @@ impl Registry {
             cluster_ms: self.cluster_ms,
             wall_ms: self.wall_ms,
             leader: self.leader.as_deref().cloned(),
-            former_clusters: self.former_clusters.iter().map(|one| FormerCluster::clone(one)).collect(),
+            former_clusters: self.former_clusters.iter().map(|former| FormerCluster::clone(former)).collect(),
             feature_level: self.feature_level,
-            checkpoint: self.checkpoint,
+            consistency_checks: self.consistency_checks,
             state_hash: None,
             state_hash_version: 0,
             generation_floor: self.generation_floor,
@@ -207,48 +210,48 @@ impl Registry {
     /// Reports what is wrong with the snapshot and where.
     pub fn read_snapshot(input: &mut dyn Read) -> Result<Self, CodecError> {
         let mut reader = Reader { input, hash: Sha256::new(), offset: 0 };
-        let mut mark = [0; MAGIC.len()];
-        reader.exact(&mut mark, "its magic number")?;
-        if mark != *MAGIC {
-            return Err(CodecError::NoMark);
+        let mut magic = [0; MAGIC.len()];
+        reader.read_exact(&mut magic, "its magic number")?;
+        if magic != *MAGIC {
+            return Err(CodecError::BadMagic);
         }
         let mut format = [0; 4];
-        reader.exact(&mut format, "its format number")?;
+        reader.read_exact(&mut format, "its format number")?;
         check_format(&format)?;
         let mut registry = Self::default();
-        let mut told = None;
+        let mut declared = None;
         let mut records = 0;
         loop {
             let offset = reader.offset;
             let mut kind = [0];
-            reader.exact(&mut kind, "the kind of a record")?;
+            reader.read_exact(&mut kind, "the kind of a record")?;
             if kind[0] == TRAILER {
                 break;
             }
-            let body = reader.body()?;
-            registry.restore(kind[0], body, &mut told).map_err(|error| match error {
+            let body = reader.read_body()?;
+            registry.restore(kind[0], body, &mut declared).map_err(|error| match error {
                 None => CodecError::UnknownKind { record: records, offset, kind: kind[0] },
                 Some(source) => CodecError::BadRecord { record: records, offset, kind: kind[0], source },
             })?;
             records += 1;
         }
-        reader.trailer(records)?;
-        registry.check_hash(told)?;
+        reader.read_trailer(records)?;
+        registry.check_hash(declared)?;
         Ok(registry)
     }
 
     /// Verifies the restored state against the snapshot's state hash, if it has one of this build's version.
-    fn check_hash(&self, told: Option<StateDigest>) -> Result<(), CodecError> {
-        let Some(told) = told else { return Ok(()) };
-        let found = StateHash::of(self).digest();
-        if found == told { Ok(()) } else { Err(CodecError::WrongState { told, found }) }
+    fn check_hash(&self, declared: Option<StateDigest>) -> Result<(), CodecError> {
+        let Some(declared) = declared else { return Ok(()) };
+        let found = StateHash::compute(self).digest();
+        if found == declared { Ok(()) } else { Err(CodecError::WrongStateHash { declared, found }) }
     }
 
     fn restore(
         &mut self,
         kind: u8,
         body: Bytes,
-        told: &mut Option<StateDigest>,
+        declared: &mut Option<StateDigest>,
     ) -> Result<(), Option<prost::DecodeError>> {
         match kind {
             kind::META => {
@@ -260,10 +263,10 @@ impl Registry {
                 self.leader = meta.leader.map(Arc::new);
                 self.former_clusters = meta.former_clusters.into_iter().map(Arc::new).collect();
                 self.feature_level = meta.feature_level;
-                self.checkpoint = meta.checkpoint;
+                self.consistency_checks = meta.consistency_checks;
                 self.generation_floor = meta.generation_floor;
                 let hash = meta.state_hash.filter(|_| meta.state_hash_version == STATE_HASH_VERSION);
-                *told = hash.as_deref().and_then(StateDigest::from_slice);
+                *declared = hash.as_deref().and_then(StateDigest::from_slice);
             }
             kind::AGENT => {
                 let record = AgentRecord::decode(body)?;
@@ -338,41 +341,45 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    fn bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
+    fn write_bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.hash.update(bytes);
         self.out.write_all(bytes)
     }
 
-    fn record(&mut self, kind: u8, record: &impl Message) -> io::Result<()> {
-        self.raw(kind, &record.encode_to_vec())
+    fn write_record(&mut self, kind: u8, record: &impl Message) -> io::Result<()> {
+        self.write_raw(kind, &record.encode_to_vec())
     }
 
-    fn raw(&mut self, kind: u8, body: &[u8]) -> io::Result<()> {
+    fn write_raw(&mut self, kind: u8, body: &[u8]) -> io::Result<()> {
         let length = u32::try_from(body.len()).map_err(|_| {
             io::Error::new(io::ErrorKind::InvalidData, "cannot write a record larger than 4 GiB")
         })?;
-        self.bytes(&[kind])?;
-        self.bytes(&length.to_be_bytes())?;
-        self.bytes(body)?;
+        self.write_bytes(&[kind])?;
+        self.write_bytes(&length.to_be_bytes())?;
+        self.write_bytes(body)?;
         self.records += 1;
         Ok(())
     }
 
-    fn all<'a, R: Message + 'a>(
+    fn write_records<'a, R: Message + 'a>(
         &mut self,
         kind: u8,
         records: impl IntoIterator<Item = &'a Arc<R>>,
     ) -> io::Result<()> {
-        records.into_iter().try_for_each(|record| self.record(kind, record.as_ref()))
+        records.into_iter().try_for_each(|record| self.write_record(kind, record.as_ref()))
     }
 
-    fn rows<'a>(&mut self, kind: u8, rows: impl IntoIterator<Item = &'a Arc<TaskRow>>) -> io::Result<()> {
-        rows.into_iter().try_for_each(|row| self.raw(kind, &row.packed()))
+    fn write_rows<'a>(
+        &mut self,
+        kind: u8,
+        rows: impl IntoIterator<Item = &'a Arc<TaskRow>>,
+    ) -> io::Result<()> {
+        rows.into_iter().try_for_each(|row| self.write_raw(kind, &row.packed()))
     }
 
     fn finish(mut self) -> io::Result<()> {
-        self.bytes(&[TRAILER])?;
-        self.bytes(&self.records.to_be_bytes())?;
+        self.write_bytes(&[TRAILER])?;
+        self.write_bytes(&self.records.to_be_bytes())?;
         let hash = self.hash.finalize();
         self.out.write_all(&hash)?;
         self.out.flush()
@@ -386,21 +393,21 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    fn exact(&mut self, bytes: &mut [u8], what: &'static str) -> Result<(), CodecError> {
-        self.input.read_exact(bytes).map_err(|source| self.failed(source, what))?;
+    fn read_exact(&mut self, bytes: &mut [u8], what: &'static str) -> Result<(), CodecError> {
+        self.input.read_exact(bytes).map_err(|source| self.map_io_error(source, what))?;
         self.hash.update(&*bytes);
         self.offset += bytes.len() as u64;
         Ok(())
     }
 
-    fn body(&mut self) -> Result<Bytes, CodecError> {
+    fn read_body(&mut self) -> Result<Bytes, CodecError> {
         let what = "a record";
         let mut length = [0; 4];
-        self.exact(&mut length, what)?;
+        self.read_exact(&mut length, what)?;
         let length = u64::from(u32::from_be_bytes(length));
         let mut body = Vec::new();
         let read = (&mut *self.input).take(length).read_to_end(&mut body);
-        let read = read.map_err(|source| self.failed(source, what))?;
+        let read = read.map_err(|source| self.map_io_error(source, what))?;
         if read as u64 != length {
             return Err(CodecError::Truncated { what, offset: self.offset + read as u64 });
         }
@@ -409,29 +416,29 @@ impl Reader<'_> {
         Ok(body.into())
     }
 
-    fn trailer(mut self, records: u64) -> Result<(), CodecError> {
+    fn read_trailer(mut self, records: u64) -> Result<(), CodecError> {
         let mut count = [0; 8];
-        self.exact(&mut count, "its trailer")?;
-        let told = u64::from_be_bytes(count);
+        self.read_exact(&mut count, "its trailer")?;
+        let declared = u64::from_be_bytes(count);
         let expected: [u8; 32] = self.hash.clone().finalize().into();
         let length = self.offset;
         let mut hash = [0; 32];
-        self.exact(&mut hash, "its checksum")?;
+        self.read_exact(&mut hash, "its checksum")?;
         if hash != expected {
             return Err(CodecError::WrongChecksum { length });
         }
-        if told != records {
-            return Err(CodecError::WrongCount { told, found: records });
+        if declared != records {
+            return Err(CodecError::WrongCount { declared, found: records });
         }
-        let mut surplus = [0];
-        match self.input.read(&mut surplus) {
+        let mut extra = [0];
+        match self.input.read(&mut extra) {
             Ok(0) => Ok(()),
-            Ok(_) => Err(CodecError::Surplus { offset: self.offset }),
+            Ok(_) => Err(CodecError::TrailingData { offset: self.offset }),
             Err(source) => Err(CodecError::Io { offset: self.offset, source }),
         }
     }
 
-    fn failed(&self, source: io::Error, what: &'static str) -> CodecError {
+    fn map_io_error(&self, source: io::Error, what: &'static str) -> CodecError {
         if source.kind() == io::ErrorKind::UnexpectedEof {
             CodecError::Truncated { what, offset: self.offset }
         } else {

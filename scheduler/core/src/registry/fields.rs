@@ -7,14 +7,14 @@ use prost::Message;
 use prost::encoding::{self, WireType};
 use tepui_proto::json::packed::fields;
 
-/// Returns the encoded messages in the fields with tag `wanted`.
-pub(super) fn messages(message: &[u8], wanted: u32) -> impl Iterator<Item = &[u8]> {
-    fields(message).filter(move |(number, _)| *number == wanted).map(|(_, value)| value.bytes)
+/// Returns the encoded messages in the fields with tag `tag`.
+pub(super) fn messages(message: &[u8], tag: u32) -> impl Iterator<Item = &[u8]> {
+    fields(message).filter(move |(number, _)| *number == tag).map(|(_, value)| value.bytes)
 }
 
 /// Returns the encoded fields of a message, except those with these tags.
-pub(super) fn without<'a>(message: &'a [u8], left_out: &[u32]) -> Vec<&'a [u8]> {
-    fields(message).filter(|(number, _)| !left_out.contains(number)).map(|(_, value)| value.field).collect()
+pub(super) fn without<'a>(message: &'a [u8], excluded: &[u32]) -> Vec<&'a [u8]> {
+    fields(message).filter(|(number, _)| !excluded.contains(number)).map(|(_, value)| value.field).collect()
 }
 
 /// Encodes `message` as a field with this tag.

@@ -1,7 +1,7 @@
 //! Operations and records for agent and machine administration: draining, deactivation, maintenance, pruning and fast
 //! re-registration.
 //!
-//! The operations are applied in `apply/fleet.rs`, `apply/machines.rs` and `apply/attach.rs`. The queries here only
+//! The operations are applied in `apply/fleet.rs`, `apply/machines.rs` and `apply/fast_reregistration.rs`. The queries here only
 //! read the records.
 
 use std::sync::Arc;
@@ -86,9 +86,9 @@ impl Registry {
         if self.machines.is_empty() {
             return None;
         }
-        let (hostname, ip, nothing) =
+        let (hostname, ip, empty) =
             (Arc::<str>::from(hostname.to_ascii_lowercase()), Arc::<str>::from(ip), Arc::<str>::from(""));
-        let keys = [(hostname.clone(), ip.clone()), (hostname, nothing.clone()), (nothing, ip)];
+        let keys = [(hostname.clone(), ip.clone()), (hostname, empty.clone()), (empty, ip)];
         let found = keys.iter().filter_map(|key| self.machines.get(key));
         found.reduce(|best, other| if other.down && !best.down { other } else { best })
     }
@@ -122,7 +122,7 @@ impl Registry {
         if framework.as_str() == DRIVERS_FRAMEWORK {
             return TaskState::TaskGoneByOperator;
         }
-        let aware = self.frameworks.get(framework).is_some_and(|record| record.partition_aware());
+        let aware = self.frameworks.get(framework).is_some_and(|record| record.is_partition_aware());
         if drain.mark_gone && aware { TaskState::TaskGoneByOperator } else { state }
     }
 }
@@ -195,17 +195,17 @@ pub struct PruneAgents {
 
 /// Re-registers a batch of agents whose state digests match the registry, without comparing their tasks one by one.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct AttachAgents {
+pub struct FastReregisterAgents {
     #[prost(message, repeated, tag = "1")]
-    pub agents: Vec<AttachAgent>,
+    pub agents: Vec<FastReregisterAgent>,
 }
 
-/// One agent of an `AttachAgents` batch.
+/// One agent of an `FastReregisterAgents` batch.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct AttachAgent {
+pub struct FastReregisterAgent {
     #[prost(string, tag = "1")]
     pub agent_id: String,
     /// The state digest that the agent computed.
     #[prost(bytes = "bytes", tag = "2")]
-    pub standing: Bytes,
+    pub state_digest: Bytes,
 }

@@ -20,13 +20,13 @@ use super::operation::Operation;
 pub const FEATURE_LEVEL: u32 = 5;
 
 /// The level from which masters run consistency checks.
-pub const CHECKPOINTS_LEVEL: u32 = 2;
+pub const CONSISTENCY_CHECK_LEVEL: u32 = 2;
 
 /// The level from which agents can re-register by state digest, in batches.
-pub const ATTACH_LEVEL: u32 = 2;
+pub const FAST_REREGISTER_LEVEL: u32 = 2;
 
 /// The minimum level of a cluster that this build bootstraps from existing state.
-pub const REFOUND_LEVEL: u32 = 3;
+pub const BOOTSTRAP_LEVEL: u32 = 3;
 
 /// The level from which drivers can be replaced on request.
 const REPLACE_LEVEL: u32 = 4;
@@ -71,10 +71,10 @@ impl Operation {
             | Operation::StopMaintenance(_)
             | Operation::PruneAgents(_) => 0,
             Operation::RaiseLevel(_) => 1,
-            Operation::Refound(_) => REFOUND_LEVEL,
+            Operation::Bootstrap(_) => BOOTSTRAP_LEVEL,
             Operation::ReplaceDriver(_) => REPLACE_LEVEL,
-            Operation::Checkpoint(_) => CHECKPOINTS_LEVEL,
-            Operation::AttachAgents(_) => ATTACH_LEVEL,
+            Operation::ConsistencyCheck(_) => CONSISTENCY_CHECK_LEVEL,
+            Operation::FastReregisterAgents(_) => FAST_REREGISTER_LEVEL,
         }
     }
 
@@ -87,7 +87,7 @@ impl Operation {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{AttachAgents, Checkpoint, RaiseLevel, Refound, Tick};
+    use super::super::{Bootstrap, ConsistencyCheck, FastReregisterAgents, RaiseLevel, Tick};
     use super::*;
 
     #[test]
@@ -95,9 +95,9 @@ mod tests {
         let all = [
             (Operation::Tick(Tick {}), 0),
             (Operation::RaiseLevel(RaiseLevel { level: 7 }), 0),
-            (Operation::Refound(Refound::default()), 3),
-            (Operation::Checkpoint(Checkpoint::default()), 2),
-            (Operation::AttachAgents(AttachAgents::default()), 2),
+            (Operation::Bootstrap(Bootstrap::default()), 3),
+            (Operation::ConsistencyCheck(ConsistencyCheck::default()), 2),
+            (Operation::FastReregisterAgents(FastReregisterAgents::default()), 2),
         ];
         for (operation, from) in all {
             for level in 0..=FEATURE_LEVEL {

@@ -18,7 +18,7 @@ pub const MAX_FORMER_CLUSTERS: usize = 16;
 /// Bootstraps a new cluster from the state of another. Never proposed in a running cluster: it is applied offline,
 /// before the first master starts.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Refound {
+pub struct Bootstrap {
     /// ID of the new cluster. It must not have been used before.
     #[prost(string, tag = "1")]
     pub cluster_id: String,

@@ -37,20 +37,20 @@ pub use apply::{
     drivers::MAX_ATTEMPTS, drivers::MAX_DRIVERS, frameworks::failover_timeout_ms, state_store::MAX_KEY_BYTES,
     state_store::MAX_REGISTER_BYTES, state_store::MAX_REGISTERS,
 };
-pub use audit::{Checkpoint, HashWord, Verdict};
+pub use audit::{ConsistencyCheck, ConsistencyVerdict, HashReport};
 pub use charges::{AgentCharges, Client, role_of};
 pub use codec::{CodecError, decode_envelope, encode_envelope};
 pub use fleet::*;
-pub use invariants::Checked;
-pub use levels::{ATTACH_LEVEL, CHECKPOINTS_LEVEL, FEATURE_LEVEL, REFOUND_LEVEL};
+pub use invariants::InvariantChecker;
+pub use levels::{BOOTSTRAP_LEVEL, CONSISTENCY_CHECK_LEVEL, FAST_REREGISTER_LEVEL, FEATURE_LEVEL};
 pub use lineage::*;
 pub use operation::*;
-pub use outcome::{CasResult, Change, Kind, Outcome, Refusal, Reregistered};
+pub use outcome::{CasResult, Change, ChangeKind, Outcome, RejectReason, Reregistered};
 pub use records::*;
 pub use settings::*;
 pub use shared::Shared;
 pub use state_hash::{STATE_HASH_VERSION, StateDigest, StateHash};
 pub use supervision::*;
-pub(crate) use tables::changed;
+pub(crate) use tables::changed_keys;
 pub use tables::{OperationKey, RegisterKey, Registry};
 pub use task_row::TaskRow;

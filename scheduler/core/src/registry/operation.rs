@@ -8,13 +8,13 @@ use tepui_proto::tepui::agent_link;
 use tepui_proto::v1;
 use tepui_proto::v1::scheduler::OfferConstraints;
 
-use super::audit::Checkpoint;
-use super::lineage::{RaiseLevel, Refound};
+use super::audit::ConsistencyCheck;
+use super::lineage::{Bootstrap, RaiseLevel};
 use super::settings::{SetQuotas, SetWeights};
 use super::supervision::{KillDriver, LaunchDriver, ObserveDriver, ReplaceDriver, StateCas, SubmitDriver};
 
 use super::fleet::{
-    ActivateAgent, AttachAgents, DrainAgent, DrainedAgent, MarkGone, PruneAgents, StartMaintenance,
+    ActivateAgent, DrainAgent, DrainedAgent, FastReregisterAgents, MarkGone, PruneAgents, StartMaintenance,
     StopMaintenance, UpdateSchedule,
 };
 
@@ -99,7 +99,7 @@ pub enum Operation {
     #[prost(message, tag = "75")]
     ReregisterMore(ReregisterMore),
     #[prost(message, tag = "95")]
-    AttachAgents(AttachAgents),
+    FastReregisterAgents(FastReregisterAgents),
     #[prost(message, tag = "40")]
     SetWeights(SetWeights),
     #[prost(message, tag = "41")]
@@ -121,11 +121,11 @@ pub enum Operation {
     #[prost(message, tag = "57")]
     PruneAgents(PruneAgents),
     #[prost(message, tag = "80")]
-    Refound(Refound),
+    Bootstrap(Bootstrap),
     #[prost(message, tag = "81")]
     RaiseLevel(RaiseLevel),
     #[prost(message, tag = "85")]
-    Checkpoint(Checkpoint),
+    ConsistencyCheck(ConsistencyCheck),
 }
 
 /// Starts a leadership: increments the epoch, regardless of the envelope's epoch.

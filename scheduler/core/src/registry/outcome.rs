@@ -16,18 +16,18 @@ pub enum Outcome {
     TookLead { epoch: u64 },
     /// The operation was applied.
     Done,
-    /// A framework was updated. `anew` is whether its `FrameworkInfo` changed.
-    FrameworkUpdated { anew: bool },
+    /// A framework was updated. `info_changed` is whether its `FrameworkInfo` changed.
+    FrameworkUpdated { info_changed: bool },
     /// The operation is not valid in the current state; nothing changed except the time.
-    Refused(Refusal),
+    Rejected(RejectReason),
     /// One result per task of a `Launch`, in order, or the single result of a `LaunchDriver`.
-    Launched(Vec<Result<u64, Refusal>>),
+    Launched(Vec<Result<u64, RejectReason>>),
     /// One result per conversion and per task of an `Operate`, in order.
-    Operated { conversions: Vec<Result<(), Refusal>>, launches: Vec<Result<u64, Refusal>> },
+    Operated { conversions: Vec<Result<(), RejectReason>>, launches: Vec<Result<u64, RejectReason>> },
     /// An agent re-registered with its tasks.
     Reregistered(Reregistered),
-    /// One result per agent of an `AttachAgents`, in order.
-    Attached(Vec<Result<(), Refusal>>),
+    /// One result per agent of an `FastReregisterAgents`, in order.
+    FastReregistered(Vec<Result<(), RejectReason>>),
     /// Machines were taken down: the removed agents, and the status updates to send to frameworks.
     MachinesDown { agents: Vec<AgentId>, lost: Vec<(FrameworkId, v1::TaskStatus)> },
     /// The status updates to send to frameworks for an agent that was lost or removed.
@@ -40,8 +40,8 @@ pub enum Outcome {
 
 impl Outcome {
     /// Returns whether the updated `FrameworkInfo` must be sent to agents.
-    pub fn described_anew(&self) -> bool {
-        *self == Self::FrameworkUpdated { anew: true }
+    pub fn has_info_changed(&self) -> bool {
+        *self == Self::FrameworkUpdated { info_changed: true }
     }
 }
 
@@ -61,7 +61,7 @@ pub struct Reregistered {
 /// The `Display` text of a rejected conversion is stored in its operation status and enters the state hash, so those
 /// texts must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum RejectReason {
     Malformed,
     UnknownFramework,
     CompletedFramework,
@@ -89,10 +89,10 @@ pub enum Refusal {
     MachineDown,
     WrongMachineMode,
     Overcommitted,
-    StandsOtherwise,
+    DigestMismatch,
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for RejectReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Malformed => "malformed operation",
@@ -122,7 +122,7 @@ impl fmt::Display for Refusal {
             Self::MachineDown => "machine is down for maintenance",
             Self::WrongMachineMode => "machine is not in the required maintenance mode",
             Self::Overcommitted => "guarantees exceed what the cluster has",
-            Self::StandsOtherwise => "the agent's state digest does not match the registry",
+            Self::DigestMismatch => "the agent's state digest does not match the registry",
         })
     }
 }
@@ -154,7 +154,7 @@ pub enum Change {
 
 /// The kind of object in a [`Change`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum ChangeKind {
     Agent,
     Framework,
     Task,
@@ -165,15 +165,15 @@ pub enum Kind {
 }
 
 impl Change {
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> ChangeKind {
         match self {
-            Self::Agent(_) => Kind::Agent,
-            Self::Framework(_) => Kind::Framework,
-            Self::Task(_) => Kind::Task,
-            Self::Driver(_) => Kind::Driver,
-            Self::Register { .. } => Kind::Register,
-            Self::Leadership => Kind::Leadership,
-            Self::Cluster => Kind::Cluster,
+            Self::Agent(_) => ChangeKind::Agent,
+            Self::Framework(_) => ChangeKind::Framework,
+            Self::Task(_) => ChangeKind::Task,
+            Self::Driver(_) => ChangeKind::Driver,
+            Self::Register { .. } => ChangeKind::Register,
+            Self::Leadership => ChangeKind::Leadership,
+            Self::Cluster => ChangeKind::Cluster,
         }
     }
 }

@@ -98,12 +98,12 @@ pub struct AgentRecord {
 
 impl AgentRecord {
     /// Returns whether the agent is draining or drained, and therefore rejects launches.
-    pub fn draining(&self) -> bool {
+    pub fn is_draining(&self) -> bool {
         self.drain.is_some()
     }
 
     pub fn id(&self) -> AgentId {
-        ids::of(self.info.as_ref().and_then(|info| info.id.as_ref()))
+        ids::from_wire(self.info.as_ref().and_then(|info| info.id.as_ref()))
     }
 
     /// Returns the agent's total resources, including conversions.
@@ -154,13 +154,13 @@ pub struct FrameworkRecord {
 
 impl FrameworkRecord {
     pub fn id(&self) -> FrameworkId {
-        ids::of(self.info.as_ref().and_then(|info| info.id.as_ref()))
+        ids::from_wire(self.info.as_ref().and_then(|info| info.id.as_ref()))
     }
 
     /// Returns the roles that the framework subscribes to: `roles` with MULTI_ROLE, else `role` (default `*`).
     pub fn roles(&self) -> Vec<String> {
         let Some(info) = &self.info else { return Vec::new() };
-        if self.can(v1::framework_info::capability::Type::MultiRole) {
+        if self.has_capability(v1::framework_info::capability::Type::MultiRole) {
             info.roles.clone()
         } else {
             vec![info.role.clone().filter(|role| !role.is_empty()).unwrap_or_else(|| "*".to_owned())]
@@ -168,14 +168,14 @@ impl FrameworkRecord {
     }
 
     /// Returns whether the framework declared this capability.
-    pub fn can(&self, capability: v1::framework_info::capability::Type) -> bool {
+    pub fn has_capability(&self, capability: v1::framework_info::capability::Type) -> bool {
         let declared = self.info.iter().flat_map(|info| &info.capabilities);
-        declared.into_iter().any(|one| one.r#type == Some(capability as i32))
+        declared.into_iter().any(|entry| entry.r#type == Some(capability as i32))
     }
 
     /// Returns whether the framework understands DROPPED, UNREACHABLE, GONE, GONE_BY_OPERATOR and UNKNOWN.
-    pub fn partition_aware(&self) -> bool {
-        self.can(v1::framework_info::capability::Type::PartitionAware)
+    pub fn is_partition_aware(&self) -> bool {
+        self.has_capability(v1::framework_info::capability::Type::PartitionAware)
     }
 }
 
@@ -234,7 +234,7 @@ impl ExecutorRecord {
         ExecutorKey {
             agent: AgentId::from(self.agent_id.as_str()),
             framework: FrameworkId::from(self.framework_id.as_str()),
-            executor: ids::of(self.info.as_ref().and_then(|info| info.executor_id.as_ref())),
+            executor: ids::from_wire(self.info.as_ref().and_then(|info| info.executor_id.as_ref())),
         }
     }
 }
@@ -253,18 +253,18 @@ pub struct KillMarker {
 impl TaskRecord {
     pub fn key(&self) -> TaskKey {
         TaskKey {
-            framework: ids::of(self.task.as_ref().and_then(|task| task.framework_id.as_ref())),
-            task: ids::of(self.task.as_ref().and_then(|task| task.task_id.as_ref())),
+            framework: ids::from_wire(self.task.as_ref().and_then(|task| task.framework_id.as_ref())),
+            task: ids::from_wire(self.task.as_ref().and_then(|task| task.task_id.as_ref())),
         }
     }
 
     pub fn agent_id(&self) -> AgentId {
-        ids::of(self.task.as_ref().and_then(|task| task.agent_id.as_ref()))
+        ids::from_wire(self.task.as_ref().and_then(|task| task.agent_id.as_ref()))
     }
 
     /// Returns the key of the task's custom executor.
     pub fn executor_key(&self) -> Option<ExecutorKey> {
-        let executor = ids::of(self.executor.as_ref()?.executor_id.as_ref());
+        let executor = ids::from_wire(self.executor.as_ref()?.executor_id.as_ref());
         Some(ExecutorKey { agent: self.agent_id(), framework: self.key().framework, executor })
     }
 
@@ -332,7 +332,7 @@ impl DriverRecord {
     }
 
     /// Returns whether the driver is FINISHED, FAILED or KILLED.
-    pub fn ended(&self) -> bool {
+    pub fn has_ended(&self) -> bool {
         use operator::DriverState::{DriverFailed, DriverFinished, DriverKilled};
         matches!(self.state(), DriverFinished | DriverFailed | DriverKilled)
     }
@@ -390,7 +390,7 @@ impl OperationRecord {
     }
 
     /// Converts the record to the `Operation` message of the master and agent APIs.
-    pub fn shown(&self) -> v1::Operation {
+    pub fn to_proto(&self) -> v1::Operation {
         v1::Operation {
             framework_id: Some(FrameworkId::from(self.framework_id.as_str()).to_proto()),
             agent_id: Some(AgentId::from(self.agent_id.as_str()).to_proto()),

@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use tepui_proto::role;
 
 /// Valid range of a weight. Outside it, shares could no longer be distinguished.
-pub const WEIGHTS: std::ops::RangeInclusive<f64> = 1e-6..=1e9;
+pub const WEIGHT_RANGE: std::ops::RangeInclusive<f64> = 1e-6..=1e9;
 
 /// Maximum number of roles with a weight, and of roles with a quota.
-pub const MAX_ROLES_SET: usize = 10_000;
+pub const MAX_CONFIGURED_ROLES: usize = 10_000;
 
 /// Maximum length of a role name, in bytes.
 pub const MAX_ROLE_BYTES: usize = 1024;
@@ -24,7 +24,7 @@ const MAX_AMOUNT_MILLI: u64 = 1_000_000_000_000_000;
 pub const MAX_OTHER_KINDS: usize = 4;
 
 /// The standard resource kinds, which every quota may name.
-pub const USUAL_KINDS: [&str; 4] = ["cpus", "mem", "disk", "gpus"];
+pub const STANDARD_KINDS: [&str; 4] = ["cpus", "mem", "disk", "gpus"];
 
 /// Maximum length of a resource name in a quota, in bytes.
 const MAX_NAME_BYTES: usize = 128;
@@ -84,7 +84,7 @@ impl QuotaRecord {
     ///
     /// # Errors
     /// Returns a message fragment for the first violated rule, naming the field.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), String> {
         check_role(&self.role)?;
         if self.role == role::ANY {
             return Err("role '*' cannot have a quota".to_owned());
@@ -101,16 +101,16 @@ impl QuotaRecord {
                         name.len()
                     ));
                 }
-                if *amount > most_of(name) {
+                if *amount > max_amount(name) {
                     return Err(format!("{what} of role '{}' are too large: '{name}'", self.role));
                 }
             }
         }
-        let beyond = self
+        let exceeding = self
             .guarantees
             .iter()
             .find(|(name, amount)| self.limits.get(name.as_str()).is_some_and(|limit| limit < *amount));
-        match beyond {
+        match exceeding {
             Some((name, _)) => Err(format!("guarantees of role '{}' exceed its limits: '{name}'", self.role)),
             None => Ok(()),
         }
@@ -122,23 +122,23 @@ impl WeightRecord {
     ///
     /// # Errors
     /// Returns a message fragment for the first violated rule, naming the field.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), String> {
         check_role(&self.role)?;
-        if WEIGHTS.contains(&self.weight) {
+        if WEIGHT_RANGE.contains(&self.weight) {
             return Ok(());
         }
         Err(format!(
             "weight of role '{}' is {}, not a number from {:?} to {:?}",
             self.role,
             self.weight,
-            WEIGHTS.start(),
-            WEIGHTS.end()
+            WEIGHT_RANGE.start(),
+            WEIGHT_RANGE.end()
         ))
     }
 }
 
 /// Returns the maximum amount of a resource in a quota, in thousandths.
-fn most_of(name: &str) -> u64 {
+fn max_amount(name: &str) -> u64 {
     if matches!(name, "mem" | "disk") { MAX_MEGABYTES_MILLI } else { MAX_AMOUNT_MILLI }
 }
 
@@ -153,7 +153,7 @@ fn check_role(name: &str) -> Result<(), String> {
 pub(super) fn kinds_fit<'a>(quotas: impl Iterator<Item = &'a QuotaRecord>) -> bool {
     let names = quotas.flat_map(|quota| quota.guarantees.keys().chain(quota.limits.keys()));
     let other: BTreeSet<&str> =
-        names.map(String::as_str).filter(|name| !USUAL_KINDS.contains(name)).collect();
+        names.map(String::as_str).filter(|name| !STANDARD_KINDS.contains(name)).collect();
     other.len() <= MAX_OTHER_KINDS
 }
 
@@ -171,8 +171,8 @@ mod tests {
 
     #[test]
     fn quotas_are_for_top_level_roles_and_consistent() {
-        assert_eq!(quota("a", 1, 1).check(), Ok(()));
-        for (bad, says) in [
+        assert_eq!(quota("a", 1, 1).validate(), Ok(()));
+        for (bad, expected) in [
             (quota("a/b", 1, 1), "nested"),
             (quota("*", 1, 1), "'*'"),
             (quota("-a", 1, 1), "begins with"),
@@ -180,17 +180,17 @@ mod tests {
             (quota("a", 2, 1), "exceed"),
             (quota("a", 1, MAX_AMOUNT_MILLI + 1), "too large"),
         ] {
-            let reason = bad.check().unwrap_err();
-            assert!(reason.contains(says), "{reason}");
+            let reason = bad.validate().unwrap_err();
+            assert!(reason.contains(expected), "{reason}");
         }
         let mut unlimited = quota("a", 7, 1);
         unlimited.limits.clear();
-        assert_eq!(unlimited.check(), Ok(()));
+        assert_eq!(unlimited.validate(), Ok(()));
     }
 
     #[test]
     fn weights_are_positive_numbers() {
-        let check = |weight| WeightRecord { role: "a/b".to_owned(), weight }.check();
+        let check = |weight| WeightRecord { role: "a/b".to_owned(), weight }.validate();
         assert_eq!(check(0.5), Ok(()));
         for bad in [0.0, -1.0, f64::NAN, f64::INFINITY] {
             assert!(check(bad).unwrap_err().contains("weight"), "{bad}");

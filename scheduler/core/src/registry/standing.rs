@@ -12,12 +12,12 @@ impl Registry {
     ///
     /// Returns `None` if the agent must send its full state regardless of its digest: it was marked unreachable, or the
     /// registry has entries that await its report.
-    pub fn standing(&self, id: &AgentId) -> Option<Bytes> {
+    pub fn agent_state_digest(&self, id: &AgentId) -> Option<Bytes> {
         let agent = self.agents.get(id)?;
         if agent.unreachable_ms.is_some() || !agent.orphaned.is_empty() {
             return None;
         }
-        let mut standing = StateDigest::new(AgentFacts {
+        let mut hasher = StateDigest::new(AgentFacts {
             boot_id: &agent.boot_id,
             version: &agent.version,
             ip: &agent.ip,
@@ -29,7 +29,7 @@ impl Registry {
             if row.unreachable_wall_ms.is_some() || self.is_orphan(key) {
                 return None;
             }
-            standing.task(TaskFacts {
+            hasher.task(TaskFacts {
                 framework: key.framework.as_str(),
                 task: key.task.as_str(),
                 launch_seq: row.launch_seq,
@@ -41,8 +41,8 @@ impl Registry {
             if !executor.confirmed || !self.frameworks.contains_key(&key.framework) {
                 return None;
             }
-            standing.executor(key.framework.as_str(), key.executor.as_str());
+            hasher.executor(key.framework.as_str(), key.executor.as_str());
         }
-        Some(standing.digest())
+        Some(hasher.digest())
     }
 }

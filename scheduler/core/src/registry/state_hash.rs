@@ -54,13 +54,13 @@ impl fmt::Debug for StateDigest {
 /// The hash of a registry, stored with that registry so that hashing a later state costs only the difference.
 #[derive(Clone, Debug, Default)]
 pub struct StateHash {
-    of: Registry,
-    sum: Sum,
+    compute: Registry,
+    sum: HashSum,
 }
 
 impl StateHash {
     /// Hashes a registry from scratch.
-    pub fn of(registry: &Registry) -> StateHash {
+    pub fn compute(registry: &Registry) -> StateHash {
         let mut hash = StateHash::default();
         hash.advance(registry);
         hash
@@ -68,9 +68,9 @@ impl StateHash {
 
     /// Updates the hash to that of `registry`, which is usually a later state but may be any.
     pub fn advance(&mut self, registry: &Registry) {
-        let before = std::mem::replace(&mut self.of, registry.clone());
+        let before = std::mem::replace(&mut self.compute, registry.clone());
         let (old, new) = (&before, registry);
-        let mut rows = Rows { sum: &mut self.sum, buffer: Vec::new() };
+        let mut rows = RowHasher { sum: &mut self.sum, buffer: Vec::new() };
         rows.records(kind::AGENT, &old.agents, &new.agents);
         rows.records(kind::FRAMEWORK, &old.frameworks, &new.frameworks);
         rows.records(kind::TASK, &old.tasks, &new.tasks);
@@ -92,7 +92,7 @@ impl StateHash {
 
     /// Returns the registry that was hashed.
     pub fn registry(&self) -> &Registry {
-        &self.of
+        &self.compute
     }
 
     /// Returns the value to compare with other replicas.
@@ -102,14 +102,14 @@ impl StateHash {
         for lane in self.sum.0 {
             hash.update(lane.to_be_bytes());
         }
-        let mut single = |bytes: Vec<u8>| {
+        let mut add_field = |bytes: Vec<u8>| {
             hash.update((bytes.len() as u64).to_be_bytes());
             hash.update(bytes);
         };
-        single(self.of.meta().encode_to_vec());
-        single(self.of.maintenance.encode_to_vec());
-        for record in &self.of.completed_frameworks {
-            single(record.encode_to_vec());
+        add_field(self.compute.meta().encode_to_vec());
+        add_field(self.compute.maintenance.encode_to_vec());
+        for record in &self.compute.completed_frameworks {
+            add_field(record.encode_to_vec());
         }
         StateDigest(hash.finalize().into())
     }
@@ -117,36 +117,36 @@ impl StateHash {
 
 /// Sum of the row hashes, modulo 2^64 in each lane.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Sum([u64; LANES]);
+struct HashSum([u64; LANES]);
 
 /// A hashable row. The hash input is its snapshot encoding.
 trait Row {
-    fn put(&self, bytes: &mut Vec<u8>);
+    fn encode_into(&self, bytes: &mut Vec<u8>);
 }
 
 impl<M: Message> Row for M {
-    fn put(&self, bytes: &mut Vec<u8>) {
+    fn encode_into(&self, bytes: &mut Vec<u8>) {
         // Encoding into a `Vec` cannot fail.
         let _ = self.encode(bytes);
     }
 }
 
 impl Row for TaskRow {
-    fn put(&self, bytes: &mut Vec<u8>) {
+    fn encode_into(&self, bytes: &mut Vec<u8>) {
         bytes.extend_from_slice(&self.packed());
     }
 }
 
-struct Rows<'a> {
-    sum: &'a mut Sum,
+struct RowHasher<'a> {
+    sum: &'a mut HashSum,
     buffer: Vec<u8>,
 }
 
-impl Rows<'_> {
+impl RowHasher<'_> {
     fn lanes(&mut self, kind: u8, row: &impl Row) -> [u64; LANES] {
         self.buffer.clear();
         self.buffer.push(kind);
-        row.put(&mut self.buffer);
+        row.encode_into(&mut self.buffer);
         let hash: [u8; 32] = Sha256::digest(&self.buffer).into();
         let mut lanes = [0; LANES];
         for (lane, bytes) in lanes.iter_mut().zip(hash.chunks_exact(8)) {
@@ -209,12 +209,12 @@ impl Rows<'_> {
         old: &OrdMap<K, Vector<Arc<TaskRow>>>,
         new: &OrdMap<K, Vector<Arc<TaskRow>>>,
     ) {
-        let nothing = Vector::new();
+        let empty = Vector::new();
         for (key, before) in old {
-            self.history(before, new.get(key).unwrap_or(&nothing));
+            self.history(before, new.get(key).unwrap_or(&empty));
         }
         for (_, after) in new.iter().filter(|(key, _)| !old.contains_key(*key)) {
-            self.history(&nothing, after);
+            self.history(&empty, after);
         }
     }
 
@@ -224,14 +224,14 @@ impl Rows<'_> {
         if old.ptr_eq(new) {
             return;
         }
-        let same = |one: &&Arc<TaskRow>, other: &&Arc<TaskRow>| Arc::ptr_eq(one, other) || one == other;
-        let left = new.front().and_then(|first| old.iter().position(|one| same(&one, &first)));
-        let left = left.unwrap_or(old.len());
-        let kept = old.iter().skip(left).zip(new).take_while(|(one, other)| same(one, other)).count();
+        let same = |row: &&Arc<TaskRow>, other: &&Arc<TaskRow>| Arc::ptr_eq(row, other) || row == other;
+        let evicted = new.front().and_then(|first| old.iter().position(|row| same(&row, &first)));
+        let evicted = evicted.unwrap_or(old.len());
+        let kept = old.iter().skip(evicted).zip(new).take_while(|(row, other)| same(row, other)).count();
         old.iter()
-            .take(left)
-            .chain(old.iter().skip(left + kept))
-            .for_each(|one| self.remove(kind::HISTORY, one.as_ref()));
-        new.iter().skip(kept).for_each(|one| self.add(kind::HISTORY, one.as_ref()));
+            .take(evicted)
+            .chain(old.iter().skip(evicted + kept))
+            .for_each(|row| self.remove(kind::HISTORY, row.as_ref()));
+        new.iter().skip(kept).for_each(|row| self.add(kind::HISTORY, row.as_ref()));
     }
 }

@@ -57,7 +57,7 @@ pub struct Registry {
     /// Wall-clock time of the last applied envelope, in Unix milliseconds, for display.
     pub wall_ms: u64,
     /// Number of consistency checks so far.
-    pub checkpoint: u64,
+    pub consistency_checks: u64,
     /// The leader of the current epoch.
     pub leader: Option<Arc<LeaderRecord>>,
     pub agents: OrdMap<AgentId, Arc<AgentRecord>>,
@@ -93,26 +93,26 @@ pub struct Registry {
     /// the cost of an agent's re-registration.
     pub tasks_by_agent: OrdMap<AgentId, OrdMap<TaskKey, Arc<TaskRow>>>,
     /// Derived: launches that their agent has not confirmed, by agent and launch sequence number.
-    pub untaken: OrdSet<(AgentId, u64, TaskKey)>,
+    pub undelivered: OrdSet<(AgentId, u64, TaskKey)>,
     /// Derived: the resources held by the live tasks and executors of each agent.
     pub charges: OrdMap<AgentId, Arc<AgentCharges>>,
 }
 
 impl Registry {
     /// Returns whether this cluster has that ID or was bootstrapped from the cluster that had it.
-    pub fn continues(&self, cluster_id: &str) -> bool {
+    pub fn is_or_succeeds(&self, cluster_id: &str) -> bool {
         *self.cluster_id == *cluster_id
             || self.former_clusters.iter().any(|former| former.cluster_id == cluster_id)
     }
 
     /// Returns whether the agent is registered with the current leader.
-    pub fn agent_connected(&self, agent: &AgentRecord) -> bool {
+    pub fn is_agent_connected(&self, agent: &AgentRecord) -> bool {
         self.epoch > 0 && agent.connected_epoch == self.epoch
     }
 
     /// Returns whether an agent is charged for more than it has. This happens if it re-registers with fewer resources,
     /// or with a task whose resources were reallocated.
-    pub fn is_overfull(&self, id: &AgentId) -> bool {
+    pub fn is_overcommitted(&self, id: &AgentId) -> bool {
         let (Some(agent), Some(charges)) = (self.agents.get(id), self.charges.get(id)) else { return false };
         !amounts::unallocated(agent.total()).covers(&charges.total)
     }
@@ -125,24 +125,24 @@ impl Registry {
 
     /// Returns whether the agent is known from an earlier leadership and has not contacted this leader yet, so that its
     /// liveness is unknown.
-    pub fn agent_awaited(&self, agent: &AgentRecord) -> bool {
+    pub fn is_agent_awaited(&self, agent: &AgentRecord) -> bool {
         let left_since = agent.disconnected_ms.is_some_and(|left_ms| left_ms >= self.lead_since_ms());
-        agent.unreachable_ms.is_none() && !self.agent_connected(agent) && !left_since
+        agent.unreachable_ms.is_none() && !self.is_agent_connected(agent) && !left_since
     }
 
     /// Returns whether the framework is subscribed to the current leader.
-    pub fn framework_connected(&self, framework: &FrameworkRecord) -> bool {
+    pub fn is_framework_connected(&self, framework: &FrameworkRecord) -> bool {
         self.epoch > 0 && framework.connected_epoch == self.epoch
     }
 
     /// Returns a completed framework, if it is still kept.
-    pub fn completed(&self, id: &FrameworkId) -> Option<&Arc<FrameworkRecord>> {
+    pub fn completed_framework(&self, id: &FrameworkId) -> Option<&Arc<FrameworkRecord>> {
         self.completed_frameworks.iter().find(|record| {
             record
                 .info
                 .as_ref()
                 .and_then(|info| info.id.as_ref())
-                .is_some_and(|one| one.value() == id.as_str())
+                .is_some_and(|stored| stored.value() == id.as_str())
         })
     }
 
@@ -153,7 +153,7 @@ impl Registry {
 
     /// Returns the decoded record of a task.
     pub fn task(&self, key: &TaskKey) -> Option<TaskRecord> {
-        self.tasks.get(key).map(|row| row.read())
+        self.tasks.get(key).map(|row| row.decode())
     }
 
     /// Returns the keys of a framework's tasks, in order.
@@ -220,7 +220,7 @@ impl Registry {
     }
 
     /// Returns whether this executor has a live task.
-    pub fn executor_is_used(&self, key: &ExecutorKey) -> bool {
+    pub fn is_executor_used(&self, key: &ExecutorKey) -> bool {
         self.tasks_between(&key.framework, &key.agent).any(|task| task.is_charged() && task.uses(key))
     }
 
@@ -258,7 +258,7 @@ impl Registry {
 }
 
 /// Returns the keys whose values differ. The cost is proportional to the parts that the two maps do not share.
-pub(crate) fn changed<'a, K: Ord + Clone, V: Clone + PartialEq>(
+pub(crate) fn changed_keys<'a, K: Ord + Clone, V: Clone + PartialEq>(
     before: &'a OrdMap<K, V>,
     after: &'a OrdMap<K, V>,
 ) -> impl Iterator<Item = &'a K> {

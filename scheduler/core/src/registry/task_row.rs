@@ -36,21 +36,21 @@ pub struct TaskRow {
     /// The agent has not confirmed the launch yet, so the record still has the full `TaskInfo`.
     pub undelivered: bool,
     /// A kill was requested.
-    pub kill_asked: bool,
+    pub kill_requested: bool,
     /// The task's custom executor.
     pub executor: Option<ExecutorId>,
     /// The state last forwarded to the framework, if any.
-    pub told: Option<TaskState>,
+    pub forwarded_state: Option<TaskState>,
     state: TaskState,
-    uuid: Uuid,
-    /// The encoded record, without its `last_status` if `is_last`.
+    uuid: StatusUuid,
+    /// The encoded record, without its `last_status` if `last_status_elided`.
     packed: Box<[u8]>,
     /// The record's `last_status` equals the last of the task's statuses and is stored only there. This is nearly
     /// always the case.
-    is_last: bool,
+    last_status_elided: bool,
     /// Number of resources and statuses, if the record has a task. Used to size the vectors for decoding: growing them
     /// would over-allocate, beyond the sizes that the memory allocator has ready.
-    lists: Option<(u16, u16)>,
+    list_lengths: Option<(u16, u16)>,
 }
 
 /// Field numbers of `TaskRecord`.
@@ -72,7 +72,7 @@ mod of_task {
 }
 
 /// Field number of `TaskStatus::state`.
-const STATE_OF_STATUS: u32 = 2;
+const STATUS_STATE_FIELD: u32 = 2;
 
 /// Returns the encoded task within an encoded record.
 fn task_in(record: &[u8]) -> &[u8] {
@@ -81,23 +81,23 @@ fn task_in(record: &[u8]) -> &[u8] {
 
 /// Returns the state of an encoded status.
 fn state_in(status: &[u8]) -> Option<i32> {
-    fields(status).find(|(number, _)| *number == STATE_OF_STATUS).map(|(_, value)| value.int())
+    fields(status).find(|(number, _)| *number == STATUS_STATE_FIELD).map(|(_, value)| value.int())
 }
 
 /// UUID of the last known update from the agent.
 #[derive(Clone, Copy, PartialEq)]
-enum Uuid {
+enum StatusUuid {
     None,
-    Short([u8; 16]),
+    Standard([u8; 16]),
     /// Not the 16 bytes that agents use; stored only in the encoded record.
-    Unusual,
+    Nonstandard,
 }
 
-impl Uuid {
-    fn of(uuid: Option<&Bytes>) -> Uuid {
+impl StatusUuid {
+    fn new(uuid: Option<&Bytes>) -> StatusUuid {
         match uuid {
-            Some(uuid) => <[u8; 16]>::try_from(&**uuid).map_or(Uuid::Unusual, Uuid::Short),
-            None => Uuid::None,
+            Some(uuid) => <[u8; 16]>::try_from(&**uuid).map_or(StatusUuid::Nonstandard, StatusUuid::Standard),
+            None => StatusUuid::None,
         }
     }
 }
@@ -108,8 +108,10 @@ impl TaskRow {
         let task = record.task.as_ref();
         let bytes = record.encode_to_vec();
         let last = messages(&bytes, of_record::LAST_STATUS).next();
-        let is_last = last.is_some() && last == messages(task_in(&bytes), of_task::STATUSES).last();
-        let packed = if is_last { without(&bytes, &[of_record::LAST_STATUS]).concat() } else { bytes };
+        let last_status_elided =
+            last.is_some() && last == messages(task_in(&bytes), of_task::STATUSES).last();
+        let packed =
+            if last_status_elided { without(&bytes, &[of_record::LAST_STATUS]).concat() } else { bytes };
         TaskRow {
             key,
             agent,
@@ -117,14 +119,15 @@ impl TaskRow {
             group_seq: record.group_seq,
             unreachable_wall_ms: record.unreachable_wall_ms,
             undelivered: record.info.is_some(),
-            kill_asked: record.kill.is_some(),
+            kill_requested: record.kill.is_some(),
             executor: record.executor_key().map(|key| key.executor),
-            told: task.and_then(|task| TaskState::try_from(task.status_update_state?).ok()),
+            forwarded_state: task.and_then(|task| TaskState::try_from(task.status_update_state?).ok()),
             state: record.state(),
-            uuid: Uuid::of(task.and_then(|task| task.status_update_uuid.as_ref())),
+            uuid: StatusUuid::new(task.and_then(|task| task.status_update_uuid.as_ref())),
             packed: packed.into_boxed_slice(),
-            is_last,
-            lists: task.map(|task| (short(task.resources.len()), short(task.statuses.len()))),
+            last_status_elided,
+            list_lengths: task
+                .map(|task| (saturating_u16(task.resources.len()), saturating_u16(task.statuses.len()))),
         }
     }
 
@@ -151,35 +154,35 @@ impl TaskRow {
             group_seq: 0,
             unreachable_wall_ms: None,
             undelivered: item.info.is_some(),
-            kill_asked: false,
-            executor: executor.map(|info| ids::of(info.executor_id.as_ref())),
-            told: None,
+            kill_requested: false,
+            executor: executor.map(|info| ids::from_wire(info.executor_id.as_ref())),
+            forwarded_state: None,
             state: TaskState::TaskStaging,
-            uuid: Uuid::None,
+            uuid: StatusUuid::None,
             packed: parts.concat().into_boxed_slice(),
-            is_last: false,
-            lists: Some((short(task.resources.len()), 0)),
+            last_status_elided: false,
+            list_lengths: Some((saturating_u16(task.resources.len()), 0)),
         }
     }
 
-    /// Returns the row after `status` was forwarded: in `state`, no longer unreachable, and delivered if `taken`.
+    /// Returns the row after `status` was forwarded: in `state`, no longer unreachable, and delivered if `delivered`.
     /// Equivalent to applying `write_status` to the record.
-    pub(super) fn with_status(&self, status: &TaskStatus, state: TaskState, taken: bool) -> TaskRow {
+    pub(super) fn with_status(&self, status: &TaskStatus, state: TaskState, delivered: bool) -> TaskRow {
         let status = match status.data {
             None => Cow::Borrowed(status),
             Some(_) => Cow::Owned(TaskStatus { data: None, ..status.clone() }),
         };
         let uuid = status.uuid.clone().filter(|uuid| !uuid.is_empty());
-        let known = Uuid::of(uuid.as_ref());
-        let now = Task { state: Some(state as i32), ..Default::default() }.encode_to_vec();
+        let status_uuid = StatusUuid::new(uuid.as_ref());
+        let state_field = Task { state: Some(state as i32), ..Default::default() }.encode_to_vec();
         let newest = field(of_task::STATUSES, &*status);
         let forwarded =
             Task { status_update_state: status.state, status_update_uuid: uuid, ..Default::default() };
         let forwarded = forwarded.encode_to_vec();
 
         let task: Vec<(u32, Value<'_>)> = fields(task_in(&self.packed)).collect();
-        let old = |wanted: Range<u32>| {
-            task.iter().filter(move |(number, _)| wanted.contains(number)).map(|(_, value)| value.field)
+        let old = |tags: Range<u32>| {
+            task.iter().filter(move |(number, _)| tags.contains(number)).map(|(_, value)| value.field)
         };
         let mut statuses: Vec<&[u8]> = old(of_task::STATUSES..of_task::STATUSES + 1).collect();
         let last = task.iter().rfind(|(number, _)| *number == of_task::STATUSES);
@@ -193,41 +196,41 @@ impl TaskRow {
 
         let mut parts: Vec<&[u8]> = Vec::with_capacity(task.len() + 10);
         parts.extend(old(0..of_task::STATE));
-        parts.push(&now);
+        parts.push(&state_field);
         parts.extend(old(of_task::RESOURCES..of_task::STATUSES));
         parts.extend(&statuses);
         parts.push(&forwarded);
         parts.extend(old(of_task::LABELS..u32::MAX));
-        let head = head(of_record::TASK, parts.iter().map(|part| part.len()).sum());
-        parts.insert(0, &head);
+        let header = head(of_record::TASK, parts.iter().map(|part| part.len()).sum());
+        parts.insert(0, &header);
         let replaced = [of_record::TASK, of_record::UNREACHABLE, of_record::LAST_STATUS, of_record::INFO];
-        parts.extend(without(&self.packed, if taken { &replaced } else { &replaced[..3] }));
+        parts.extend(without(&self.packed, if delivered { &replaced } else { &replaced[..3] }));
         TaskRow {
             unreachable_wall_ms: None,
-            undelivered: self.undelivered && !taken,
-            told: status.state.and_then(|state| TaskState::try_from(state).ok()),
+            undelivered: self.undelivered && !delivered,
+            forwarded_state: status.state.and_then(|state| TaskState::try_from(state).ok()),
             state,
-            uuid: known,
-            is_last: true,
-            lists: self.lists.map(|(resources, _)| (resources, short(statuses.len()))),
-            ..self.made_of(&parts)
+            uuid: status_uuid,
+            last_status_elided: true,
+            list_lengths: self.list_lengths.map(|(resources, _)| (resources, saturating_u16(statuses.len()))),
+            ..self.with_bytes(&parts)
         }
     }
 
     /// Returns the row after the agent has confirmed the launch.
-    pub(super) fn taken(&self) -> TaskRow {
+    pub(super) fn delivered(&self) -> TaskRow {
         let parts = without(&self.packed, &[of_record::INFO]);
-        TaskRow { undelivered: false, ..self.made_of(&parts) }
+        TaskRow { undelivered: false, ..self.with_bytes(&parts) }
     }
 
     /// Returns the row for history, without the fields that only the agent needed.
-    pub(super) fn ended(&self) -> TaskRow {
+    pub(super) fn for_history(&self) -> TaskRow {
         let parts = without(&self.packed, &[of_record::INFO, of_record::EXECUTOR]);
-        TaskRow { undelivered: false, executor: None, ..self.made_of(&parts) }
+        TaskRow { undelivered: false, executor: None, ..self.with_bytes(&parts) }
     }
 
     /// Returns a row with new bytes and this row's decoded fields.
-    fn made_of(&self, parts: &[&[u8]]) -> TaskRow {
+    fn with_bytes(&self, parts: &[&[u8]]) -> TaskRow {
         TaskRow {
             key: self.key.clone(),
             agent: self.agent.clone(),
@@ -238,21 +241,21 @@ impl TaskRow {
     }
 
     /// Decodes the record.
-    pub fn read(&self) -> TaskRecord {
-        let task = self.lists.map(|(resources, statuses)| Task {
+    pub fn decode(&self) -> TaskRecord {
+        let task = self.list_lengths.map(|(resources, statuses)| Task {
             resources: Vec::with_capacity(resources.into()),
             // Callers often append one status.
             statuses: Vec::with_capacity(usize::from(statuses) + 1),
             ..Default::default()
         });
         let mut record = TaskRecord { task, ..Default::default() };
-        let read = record.merge(&*self.packed);
-        debug_assert!(read.is_ok(), "a row holds a valid encoded record");
-        if read.is_err() {
+        let result = record.merge(&*self.packed);
+        debug_assert!(result.is_ok(), "a row holds a valid encoded record");
+        if result.is_err() {
             // Return an empty record instead of a partial one.
             return TaskRecord::default();
         }
-        if self.is_last {
+        if self.last_status_elided {
             record.last_status = record.task.as_ref().and_then(|task| task.statuses.last().cloned());
         }
         record
@@ -260,7 +263,7 @@ impl TaskRow {
 
     /// Decodes only the record's last status.
     pub fn last_status(&self) -> Option<TaskStatus> {
-        let status = if self.is_last {
+        let status = if self.last_status_elided {
             messages(task_in(&self.packed), of_task::STATUSES).last()
         } else {
             messages(&self.packed, of_record::LAST_STATUS).next()
@@ -270,7 +273,7 @@ impl TaskRow {
 
     /// Returns the encoded task, and the encoded last status if the task has no statuses. For callers that render tasks
     /// without decoding them.
-    pub fn lying(&self) -> Option<(&[u8], Option<&[u8]>)> {
+    pub fn encoded_parts(&self) -> Option<(&[u8], Option<&[u8]>)> {
         let task = messages(&self.packed, of_record::TASK).next()?;
         let last = messages(&self.packed, of_record::LAST_STATUS).next();
         Some((task, last.filter(|_| messages(task, of_task::STATUSES).next().is_none())))
@@ -278,14 +281,14 @@ impl TaskRow {
 
     /// Returns the full encoding of the record.
     pub(super) fn packed(&self) -> Cow<'_, [u8]> {
-        if !self.is_last {
+        if !self.last_status_elided {
             return Cow::Borrowed(&self.packed);
         }
         let last = messages(task_in(&self.packed), of_task::STATUSES).last().unwrap_or_default();
         let before = fields(&self.packed).take_while(|(number, _)| *number < of_record::LAST_STATUS);
-        let (before, behind) = self.packed.split_at(before.map(|(_, value)| value.field.len()).sum());
-        let head = head(of_record::LAST_STATUS, last.len());
-        Cow::Owned([before, head.as_slice(), last, behind].concat())
+        let (before, after) = self.packed.split_at(before.map(|(_, value)| value.field.len()).sum());
+        let header = head(of_record::LAST_STATUS, last.len());
+        Cow::Owned([before, header.as_slice(), last, after].concat())
     }
 
     /// Returns the encoding of each of the task's resources.
@@ -309,18 +312,18 @@ impl TaskRow {
     /// Returns the UUID of the last known update from the agent; empty if there is none.
     pub fn status_uuid(&self) -> Cow<'_, [u8]> {
         match &self.uuid {
-            Uuid::None => Cow::default(),
-            Uuid::Short(uuid) => Cow::from(&uuid[..]),
-            Uuid::Unusual => {
-                let task = self.read().task.unwrap_or_default();
+            StatusUuid::None => Cow::default(),
+            StatusUuid::Standard(uuid) => Cow::from(&uuid[..]),
+            StatusUuid::Nonstandard => {
+                let task = self.decode().task.unwrap_or_default();
                 Cow::from(task.status_update_uuid.unwrap_or_default().to_vec())
             }
         }
     }
 
     /// Returns whether the last known update from the agent has this UUID.
-    pub(super) fn sent_last(&self, uuid: &[u8]) -> bool {
-        self.uuid != Uuid::None && *self.status_uuid() == *uuid
+    pub(super) fn has_status_uuid(&self, uuid: &[u8]) -> bool {
+        self.uuid != StatusUuid::None && *self.status_uuid() == *uuid
     }
 
     /// Returns the key of the task's custom executor.
@@ -335,7 +338,7 @@ impl TaskRow {
     }
 }
 
-fn short(length: usize) -> u16 {
+fn saturating_u16(length: usize) -> u16 {
     u16::try_from(length).unwrap_or(u16::MAX)
 }
 
@@ -347,7 +350,7 @@ impl From<TaskRecord> for TaskRow {
 
 impl fmt::Debug for TaskRow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.read().fmt(f)
+        self.decode().fmt(f)
     }
 }
 
@@ -409,31 +412,31 @@ mod tests {
     fn a_row_agrees_with_its_record() {
         let record = record();
         let row = TaskRow::from(record.clone());
-        assert_eq!(row.read(), record);
+        assert_eq!(row.decode(), record);
         assert_eq!(row.last_status(), record.last_status);
         assert_eq!(*row.packed(), *record.encode_to_vec());
         assert!(row.packed.len() < row.packed().len(), "the last status is kept once");
-        let task = row.read().task.unwrap_or_default();
+        let task = row.decode().task.unwrap_or_default();
         assert_eq!((task.resources.capacity(), task.statuses.capacity()), (2, 2), "vectors are presized");
         assert_eq!((row.key(), row.agent_id()), (record.key(), record.agent_id()));
         assert_eq!((row.state(), row.launch_seq, row.group_seq), (record.state(), 4, 3));
-        assert_eq!((row.unreachable_wall_ms, row.undelivered, row.kill_asked), (Some(9), true, false));
+        assert_eq!((row.unreachable_wall_ms, row.undelivered, row.kill_requested), (Some(9), true, false));
         assert_eq!(*row.status_uuid(), *testing::uuid(7));
         let executor = record.executor_key().expect("the task has an executor");
         assert!(row.uses(&executor) && row.executor_key() == Some(executor));
-        assert_eq!(row.told, Some(TaskState::TaskRunning));
+        assert_eq!(row.forwarded_state, Some(TaskState::TaskRunning));
         let mut odd = record.clone();
         odd.kill = Some(KillMarker::default());
         if let Some(task) = &mut odd.task {
             task.status_update_uuid = Some("odd".into());
         }
         let odd = TaskRow::from(odd);
-        assert!(odd.kill_asked && *odd.status_uuid() == *b"odd");
+        assert!(odd.kill_requested && *odd.status_uuid() == *b"odd");
         let status = record.last_status.clone().unwrap_or_default();
         let other = v1::TaskStatus { message: Some("more".repeat(50)), ..status };
         let mut older = record.clone();
         older.task.as_mut().unwrap().statuses.push(other.clone());
-        assert_eq!(TaskRow::from(older.clone()).read(), older, "the last status is not the task's last");
+        assert_eq!(TaskRow::from(older.clone()).decode(), older, "the last status is not the task's last");
         for last_status in [Some(other), Some(v1::TaskStatus::default()), None] {
             for (group_seq, kept) in [(0, true), (1 << 40, true), (3, false)] {
                 let mut record = TaskRecord { group_seq, last_status: last_status.clone(), ..record.clone() };
@@ -441,12 +444,17 @@ mod tests {
                     record.task.as_mut().unwrap().statuses.extend(last_status.clone());
                 }
                 let row = TaskRow::from(record.clone());
-                assert_eq!((row.read(), &*row.packed()), (record.clone(), &*record.encode_to_vec()));
+                assert_eq!((row.decode(), &*row.packed()), (record.clone(), &*record.encode_to_vec()));
                 assert_eq!(row.last_status(), record.last_status);
             }
         }
         let bare = TaskRow::from(TaskRecord { info: None, executor: None, task: None, ..record });
         assert!(bare.status_uuid().is_empty());
-        assert!(!bare.undelivered && bare.told.is_none() && bare.executor_key().is_none() && bare != row);
+        assert!(
+            !bare.undelivered
+                && bare.forwarded_state.is_none()
+                && bare.executor_key().is_none()
+                && bare != row
+        );
     }
 }

@@ -34,10 +34,10 @@ const IP: &str = "10.0.0.9";
 
 impl AgentPeer {
     /// Returns the agent's state digest.
-    pub fn standing(&self) -> Bytes {
+    pub fn state_digest(&self) -> Bytes {
         let mut info = self.info.clone();
         info.id = Some(self.id.to_proto());
-        let mut standing = StateDigest::new(AgentFacts {
+        let mut hasher = StateDigest::new(AgentFacts {
             boot_id: &self.boot_id,
             version: VERSION,
             ip: IP,
@@ -47,7 +47,7 @@ impl AgentPeer {
         let mut tasks: Vec<&AgentTask> = self.tasks.iter().collect();
         tasks.sort_by_key(|own| (framework_of(own.framework_id.as_ref()), id_of(own)));
         for own in tasks {
-            standing.task(TaskFacts {
+            hasher.task(TaskFacts {
                 framework: framework_of(own.framework_id.as_ref()),
                 task: id_of(own),
                 launch_seq: own.launch_seq(),
@@ -55,19 +55,19 @@ impl AgentPeer {
                 uuid: own.latest_status.as_ref().map(|status| status.uuid()).unwrap_or_default(),
             });
         }
-        let name = |one: &AgentExecutor| {
-            let id = one.executor.as_ref().and_then(|info| info.executor_id.as_ref());
-            (framework_of(one.framework_id.as_ref()).to_owned(), id.map_or("", |id| id.value()).to_owned())
+        let name = |entry: &AgentExecutor| {
+            let id = entry.executor.as_ref().and_then(|info| info.executor_id.as_ref());
+            (framework_of(entry.framework_id.as_ref()).to_owned(), id.map_or("", |id| id.value()).to_owned())
         };
         let mut executors: Vec<_> = self.executors.iter().map(name).collect();
         executors.sort();
         for (framework, executor) in executors {
-            standing.executor(&framework, &executor);
+            hasher.executor(&framework, &executor);
         }
-        standing.digest()
+        hasher.digest()
     }
 
-    fn word(&self) -> call::Register {
+    fn full_state(&self) -> call::Register {
         call::Register {
             boot_id: Some(self.boot_id.clone()),
             agent_info: Some(self.info.clone()),
@@ -109,7 +109,7 @@ impl Harness {
     /// Registers or re-registers an agent and consumes the response.
     pub fn register(&mut self, peer: &mut AgentPeer) {
         self.send_register(peer);
-        let event = self.order(peer);
+        let event = self.agent_event(peer);
         assert_eq!(event.r#type(), event::Type::Registered, "{event:?}");
         peer.id = AgentId::from(&event.registered.unwrap().agent_id.unwrap());
     }
@@ -120,7 +120,7 @@ impl Harness {
         peer.stream_id = format!("agent-stream-{}", peer.connection);
         let call = Call {
             r#type: Some(call::Type::Register as i32),
-            register: Some(peer.word()),
+            register: Some(peer.full_state()),
             ..self.agent_call_of(peer)
         };
         self.to_agents.entry(peer.connection).or_default();
@@ -132,17 +132,17 @@ impl Harness {
     }
 
     /// Opens a stream with ATTACH and this state digest without reading any event.
-    pub fn attach(&mut self, peer: &mut AgentPeer, standing: Bytes) {
+    pub fn send_reregister(&mut self, peer: &mut AgentPeer, digest: Bytes) {
         peer.connection = self.next_id();
         peer.stream_id = format!("agent-stream-{}", peer.connection);
-        let attach = call::Attach { standing: Some(standing), ..Default::default() };
+        let attach = call::Attach { standing: Some(digest), ..Default::default() };
         let call = Call {
             r#type: Some(call::Type::Attach as i32),
             attach: Some(attach),
             ..self.agent_call_of(peer)
         };
         self.to_agents.entry(peer.connection).or_default();
-        self.input(Input::AgentAttach {
+        self.input(Input::AgentReregister {
             connection: peer.connection,
             stream_id: peer.stream_id.clone(),
             call,
@@ -150,9 +150,9 @@ impl Harness {
     }
 
     /// Responds to TELL_ALL with the agent's full state. Returns the HTTP status.
-    pub fn tell(&mut self, peer: &AgentPeer) -> u16 {
+    pub fn send_full_state(&mut self, peer: &AgentPeer) -> u16 {
         let kind = Some(call::Type::Tell as i32);
-        self.agent_call(peer, Call { r#type: kind, register: Some(peer.word()), ..Default::default() })
+        self.agent_call(peer, Call { r#type: kind, register: Some(peer.full_state()), ..Default::default() })
     }
 
     fn agent_call_of(&self, peer: &AgentPeer) -> Call {
@@ -175,48 +175,48 @@ impl Harness {
             register: call.register,
             resources_version: call.resources_version,
             more: (call.more.into_iter())
-                .map(|one| Call { r#type: one.r#type, update: one.update, ..self.agent_call_of(peer) })
+                .map(|entry| Call { r#type: entry.r#type, update: entry.update, ..self.agent_call_of(peer) })
                 .collect(),
             ..self.agent_call_of(peer)
         };
         self.input(Input::AgentCall { request, stream_id: Some(peer.stream_id.clone()), call });
         match self.reply(request) {
-            Some(Reply::Accepted | Reply::Warned(_)) => 202,
+            Some(Reply::Accepted | Reply::AcceptedWithWarning(_)) => 202,
             Some(Reply::Rejected { status, .. }) => status,
             other => panic!("unexpected reply: {other:?}"),
         }
     }
 
     /// Pops the next event for the agent.
-    pub fn order(&mut self, peer: &AgentPeer) -> Event {
-        self.try_order(peer).expect("an event for the agent")
+    pub fn agent_event(&mut self, peer: &AgentPeer) -> Event {
+        self.try_agent_event(peer).expect("an event for the agent")
     }
 
-    pub fn try_order(&mut self, peer: &AgentPeer) -> Option<Event> {
+    pub fn try_agent_event(&mut self, peer: &AgentPeer) -> Option<Event> {
         self.to_agents.get_mut(&peer.connection)?.pop_front()
     }
 
     /// Pops all pending events for the agent, skipping pings.
-    pub fn orders(&mut self, peer: &AgentPeer) -> Vec<Event> {
-        let mut orders = Vec::new();
-        while let Some(order) = self.try_order(peer) {
-            if order.r#type() != event::Type::Ping {
-                orders.push(order);
+    pub fn agent_events(&mut self, peer: &AgentPeer) -> Vec<Event> {
+        let mut events = Vec::new();
+        while let Some(received) = self.try_agent_event(peer) {
+            if received.r#type() != event::Type::Ping {
+                events.push(received);
             }
         }
-        orders
+        events
     }
 
     /// Pops all pending events for the agent, skipping pings, and returns their types.
-    pub fn order_types(&mut self, peer: &AgentPeer) -> Vec<event::Type> {
-        self.orders(peer).iter().map(Event::r#type).collect()
+    pub fn agent_event_types(&mut self, peer: &AgentPeer) -> Vec<event::Type> {
+        self.agent_events(peer).iter().map(Event::r#type).collect()
     }
 
     /// Pops the next event, which must be a RUN_TASK, and accepts the launch.
     pub fn take_launch(&mut self, peer: &mut AgentPeer) -> event::RunTask {
-        let order = self.order(peer);
-        assert_eq!(order.r#type(), event::Type::RunTask, "{order:?}");
-        let run = *order.run_task.unwrap();
+        let received = self.agent_event(peer);
+        assert_eq!(received.r#type(), event::Type::RunTask, "{received:?}");
+        let run = *received.run_task.unwrap();
         let framework = run.framework.clone().unwrap();
         assert!(run.launch_seq() > peer.accepted_launch_seq, "launches arrive in order");
         let group = run.task_group.clone().unwrap_or_default().tasks;
@@ -224,13 +224,13 @@ impl Harness {
             peer.accepted_launch_seq = launch_seq;
             if let Some(executor) = &task.executor {
                 let id =
-                    |one: &AgentExecutor| one.executor.as_ref().and_then(|info| info.executor_id.clone());
+                    |entry: &AgentExecutor| entry.executor.as_ref().and_then(|info| info.executor_id.clone());
                 let new = AgentExecutor {
                     framework_id: framework.id.clone(),
                     executor: Some(crate::registry::without_data(executor)),
                     container_id: None,
                 };
-                if !peer.executors.iter().any(|one| id(one) == id(&new)) {
+                if !peer.executors.iter().any(|entry| id(entry) == id(&new)) {
                     peer.executors.push(new);
                 }
             }
@@ -250,9 +250,9 @@ impl Harness {
 
     /// Pops the next event, which must be an UPDATE_RESOURCES, and confirms it.
     pub fn take_resources(&mut self, peer: &mut AgentPeer) -> event::UpdateResources {
-        let order = self.order(peer);
-        assert_eq!(order.r#type(), event::Type::UpdateResources, "{order:?}");
-        let update = order.update_resources.unwrap();
+        let received = self.agent_event(peer);
+        assert_eq!(received.r#type(), event::Type::UpdateResources, "{received:?}");
+        let update = received.update_resources.unwrap();
         peer.resources.clone_from(&update.resources);
         peer.resources_version = update.version();
         let call = Call {
@@ -296,20 +296,20 @@ impl Harness {
     }
 
     /// Removes a task from the agent's state.
-    pub fn forget(&mut self, peer: &mut AgentPeer, task: &str) {
+    pub fn remove_task(&mut self, peer: &mut AgentPeer, task: &str) {
         peer.tasks.retain(|own| id_of(own) != task);
     }
 
     /// Reports that an executor exited with this wait status.
-    pub fn executor_exits(
+    pub fn report_executor_exit(
         &mut self,
         peer: &mut AgentPeer,
         framework: &FrameworkId,
         executor: &str,
         status: i32,
     ) {
-        peer.executors.retain(|one| {
-            let id = one.executor.as_ref().and_then(|info| info.executor_id.as_ref());
+        peer.executors.retain(|entry| {
+            let id = entry.executor.as_ref().and_then(|info| info.executor_id.as_ref());
             id.is_none_or(|id| id.value() != executor)
         });
         let exited = call::ExecutorExited {

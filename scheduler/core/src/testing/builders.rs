@@ -11,7 +11,7 @@ pub fn resources(text: &str) -> Vec<v1::Resource> {
 }
 
 /// Returns whether `list` equals the resources in `text`, in either reservation format.
-pub fn amount_to(list: &[v1::Resource], text: &str) -> bool {
+pub fn equals_resources(list: &[v1::Resource], text: &str) -> bool {
     let read = Resources::from_proto(list).expect("resources of a message").unallocated();
     read == Resources::parse(text).expect("resources of a test")
 }

@@ -53,7 +53,7 @@ impl Harness {
             principal: None,
             driver_token: driver_token.map(str::to_owned),
         });
-        let id = crate::ids::of(info.id.as_ref());
+        let id = crate::ids::from_wire(info.id.as_ref());
         FrameworkPeer { id, connection, stream_id, info }
     }
 
@@ -63,7 +63,7 @@ impl Harness {
     }
 
     /// Sends a call and returns the reply, or `None` if it is waiting for a commit while the log is held.
-    pub fn ask(&mut self, peer: &FrameworkPeer, mut call: Call) -> Option<Reply> {
+    pub fn send_call(&mut self, peer: &FrameworkPeer, mut call: Call) -> Option<Reply> {
         call.framework_id = Some(peer.id.to_proto());
         let request = self.next_id();
         let stream_id = Some(peer.stream_id.clone());
@@ -73,8 +73,8 @@ impl Harness {
 
     /// Sends a call and returns its HTTP status.
     pub fn call(&mut self, peer: &FrameworkPeer, call: Call) -> u16 {
-        match self.ask(peer, call) {
-            Some(Reply::Accepted | Reply::Warned(_)) => 202,
+        match self.send_call(peer, call) {
+            Some(Reply::Accepted | Reply::AcceptedWithWarning(_)) => 202,
             Some(Reply::Ok) => 200,
             Some(Reply::Rejected { status, .. }) => status,
             other => panic!("unexpected reply: {other:?}"),
@@ -136,8 +136,10 @@ impl Harness {
     /// Pops all pending updates as (task, state). Skips offers and panics on any other event.
     pub fn updates(&mut self, peer: &FrameworkPeer) -> Vec<(String, TaskState)> {
         let statuses = self.statuses(peer);
-        let told = statuses.iter().map(|one| (one.task_id.as_ref().unwrap().value().to_owned(), one.state()));
-        told.collect()
+        let pairs = statuses
+            .iter()
+            .map(|status| (status.task_id.as_ref().unwrap().value().to_owned(), status.state()));
+        pairs.collect()
     }
 
     /// Pops all pending updates. Skips offers and panics on any other event.
@@ -238,7 +240,7 @@ impl Harness {
     }
 
     /// Sends a call that has only a type.
-    pub fn bare(&mut self, peer: &FrameworkPeer, kind: call::Type) -> u16 {
+    pub fn bare_call(&mut self, peer: &FrameworkPeer, kind: call::Type) -> u16 {
         self.call(peer, Call { r#type: Some(kind as i32), ..Default::default() })
     }
 }

@@ -7,17 +7,17 @@ use prost::Message;
 use tepui_proto::tepui::{agent_link, operator};
 use tepui_proto::v1;
 
-use super::shown::Shown;
+use super::shown::DisplayTracker;
 use crate::master::{
-    Config, ConnectionId, Effect, Input, Master, MasterIdentity, Note, Now, OperatorCall, ProposalId, Reply,
-    RequestId,
+    Config, ConnectionId, Effect, Input, LogEvent, Master, MasterIdentity, Now, OperatorCall, ProposalId,
+    Reply, RequestId,
 };
 use crate::registry::{
     Envelope, FEATURE_LEVEL, Operation, RaiseLevel, Registry, decode_envelope, encode_envelope,
 };
 
 /// Maximum size of one entry in the real log, in bytes.
-pub const LONGEST_COMMAND: usize = 16 << 20;
+pub const MAX_ENTRY_BYTES: usize = 16 << 20;
 
 /// A leading master, a standby and their in-memory log, with the events and replies that the leader produced.
 #[derive(Debug)]
@@ -34,15 +34,15 @@ pub struct Harness {
     /// While true, proposals wait for [`Harness::commit`].
     pub held: bool,
     pub queue: VecDeque<(ProposalId, Envelope)>,
-    pub notes: Vec<Note>,
+    pub log_events: Vec<LogEvent>,
     /// Region and zone of the masters elected from now on.
     pub domain: Option<v1::DomainInfo>,
     pub(super) to_frameworks: BTreeMap<ConnectionId, VecDeque<v1::scheduler::Event>>,
     pub(super) to_agents: BTreeMap<ConnectionId, VecDeque<agent_link::Event>>,
-    pub(super) shown: Shown,
+    pub(super) display: DisplayTracker,
     pub(super) closed: BTreeSet<ConnectionId>,
     /// Proposals that exceed the log's entry size limit.
-    too_long: Vec<(ProposalId, usize)>,
+    oversized: Vec<(ProposalId, usize)>,
     replies: BTreeMap<RequestId, Reply>,
     wake_ms: Option<u64>,
     last_id: u64,
@@ -63,11 +63,11 @@ impl Harness {
 
     /// Creates a serving master with this configuration.
     pub fn with(config: Config) -> Self {
-        Self::of_level(config, FEATURE_LEVEL)
+        Self::at_level(config, FEATURE_LEVEL)
     }
 
     /// Creates a serving master in a cluster at this feature level.
-    pub fn of_level(config: Config, level: u32) -> Self {
+    pub fn at_level(config: Config, level: u32) -> Self {
         let mut harness = Self {
             master: Master::new(config.clone()),
             standby: Master::new(config.clone()),
@@ -77,13 +77,13 @@ impl Harness {
             log: Vec::new(),
             held: false,
             queue: VecDeque::new(),
-            notes: Vec::new(),
+            log_events: Vec::new(),
             domain: None,
             to_frameworks: BTreeMap::new(),
             to_agents: BTreeMap::new(),
-            shown: Shown::default(),
+            display: DisplayTracker::default(),
             closed: BTreeSet::new(),
-            too_long: Vec::new(),
+            oversized: Vec::new(),
             replies: BTreeMap::new(),
             wake_ms: None,
             last_id: 0,
@@ -150,14 +150,14 @@ impl Harness {
             for effect in effects {
                 self.perform(effect);
             }
-            for (proposal, bytes) in std::mem::take(&mut self.too_long) {
+            for (proposal, bytes) in std::mem::take(&mut self.oversized) {
                 let reason = format!("a command of {bytes} bytes is longer than the log takes");
                 inputs.push_back(Input::ProposalFailed { proposal, unknown: false, reason });
             }
             if !self.held && !self.queue.is_empty() {
                 inputs.push_back(self.apply_all());
             }
-            self.check_shown();
+            self.check_display_state();
         }
     }
 
@@ -165,10 +165,11 @@ impl Harness {
         match effect {
             Effect::Propose { proposal, envelope } => {
                 let level = self.registry.feature_level;
-                let known = envelope.operation.as_ref().is_some_and(|one| one.may_be_proposed(level));
+                let known =
+                    envelope.operation.as_ref().is_some_and(|operation| operation.may_be_proposed(level));
                 assert!(known, "not every master of level {level} can apply {envelope:?}");
                 match envelope.encoded_len() {
-                    bytes if bytes > LONGEST_COMMAND => self.too_long.push((proposal, bytes)),
+                    bytes if bytes > MAX_ENTRY_BYTES => self.oversized.push((proposal, bytes)),
                     _ => self.queue.push_back((proposal, *envelope)),
                 }
             }
@@ -180,7 +181,7 @@ impl Harness {
             Effect::ToAgent { connection, event } => {
                 assert_eq!(event.format, Some(1), "an agent event has no format");
                 assert!(event.epoch.is_some_and(|epoch| epoch > 0), "an agent event has no epoch");
-                if !self.closed.contains(&connection) && !self.shown.take(connection, &event) {
+                if !self.closed.contains(&connection) && !self.display.intercept(connection, &event) {
                     self.to_agents.entry(connection).or_default().push_back(event);
                 }
             }
@@ -192,7 +193,7 @@ impl Harness {
             }
             Effect::WakeAt { cluster_ms } => self.wake_ms = Some(cluster_ms),
             Effect::Changed(_) => {}
-            Effect::Log(note) => self.notes.push(note),
+            Effect::Log(entry) => self.log_events.push(entry),
         }
     }
 
@@ -224,7 +225,7 @@ impl Harness {
                 "a standby produced effects: {effects:?}"
             );
             self.standby.check_invariants();
-            if !self.standby.behind() {
+            if !self.standby.is_behind() {
                 break;
             }
         }
@@ -249,7 +250,7 @@ impl Harness {
     }
 
     /// Commits the first `count` held proposals without notifying the master.
-    pub fn commit_unheard(&mut self, count: usize) {
+    pub fn commit_silently(&mut self, count: usize) {
         self.apply_first(count);
     }
 
@@ -277,13 +278,13 @@ impl Harness {
             if next_ms > end_ms {
                 break;
             }
-            self.pass(next_ms - self.now.cluster_ms);
+            self.advance_clock(next_ms - self.now.cluster_ms);
             self.input(Input::Tick);
         }
-        self.pass(end_ms - self.now.cluster_ms);
+        self.advance_clock(end_ms - self.now.cluster_ms);
     }
 
-    fn pass(&mut self, ms: u64) {
+    fn advance_clock(&mut self, ms: u64) {
         self.now.cluster_ms += ms;
         self.now.wall_ms += ms;
     }
@@ -324,7 +325,7 @@ impl Harness {
 
 impl Harness {
     /// Returns the number of tasks in each committed launch.
-    pub fn log_of_launches(&self) -> Vec<usize> {
+    pub fn launch_sizes(&self) -> Vec<usize> {
         let envelopes = self.log.iter().filter_map(|bytes| decode_envelope(bytes.clone()).ok());
         let launches = envelopes.filter_map(|envelope| match envelope.operation {
             Some(Operation::Launch(launch)) => Some(launch.tasks.len()),

@@ -13,12 +13,12 @@ mod shown;
 
 pub use agents::AgentPeer;
 pub use builders::{
-    agent_info, amount_to, driver_spec, executor_task, framework_info, launch, launch_group, resources, task,
-    uuid,
+    agent_info, driver_spec, equals_resources, executor_task, framework_info, launch, launch_group,
+    resources, task, uuid,
 };
 pub use frameworks::FrameworkPeer;
-pub use harness::{Harness, LONGEST_COMMAND};
+pub use harness::{Harness, MAX_ENTRY_BYTES};
 pub use operations::{
-    create, destroy, grow, named, operation, reserve, reserved, shared, shrink, unreserve, volume,
+    create, destroy, grow, operation, reserve, reserved, shared, shrink, unreserve, volume, with_id,
 };
-pub use shown::AgentShown;
+pub use shown::AgentDisplayState;

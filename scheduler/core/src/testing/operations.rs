@@ -14,8 +14,8 @@ use super::builders::resources;
 /// Returns these resources with a stack of dynamic reservations, one per role.
 pub fn reserved(text: &str, roles: &[&str]) -> Vec<Resource> {
     let mut list = resources(text);
-    for one in &mut list {
-        one.reservations.extend(roles.iter().map(|role| ReservationInfo {
+    for resource in &mut list {
+        resource.reservations.extend(roles.iter().map(|role| ReservationInfo {
             r#type: Some(reservation_info::Type::Dynamic as i32),
             role: Some((*role).to_owned()),
             ..Default::default()
@@ -76,6 +76,6 @@ pub fn shrink(volume: Resource, subtract: f64) -> Operation {
 }
 
 /// Sets an operation's ID, which requests operation feedback.
-pub fn named(id: &str, operation: Operation) -> Operation {
+pub fn with_id(id: &str, operation: Operation) -> Operation {
     Operation { id: Some(OperationId { value: Some(id.to_owned()) }), ..operation }
 }

@@ -16,27 +16,27 @@ use crate::master::ConnectionId;
 use crate::registry::OperationKey;
 
 /// The comparison is skipped above this many agents, because it would dominate a test's run time.
-const COMPARED_AGENTS: usize = 50;
+const MAX_COMPARED_AGENTS: usize = 50;
 
 /// The informational state of all agents. It survives the end of an agent's stream.
 #[derive(Debug, Default)]
-pub(super) struct Shown {
-    agents: BTreeMap<AgentId, AgentShown>,
+pub(super) struct DisplayTracker {
+    agents: BTreeMap<AgentId, AgentDisplayState>,
     registered: BTreeMap<ConnectionId, AgentId>,
     events: BTreeMap<ConnectionId, VecDeque<Event>>,
 }
 
 /// The drain state and operations that one agent exposes.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct AgentShown {
+pub struct AgentDisplayState {
     pub drain: Option<v1::DrainConfig>,
     /// Start of the drain, in Unix milliseconds.
     pub drain_start_ms: Option<u64>,
     pub operations: BTreeMap<OperationKey, v1::Operation>,
 }
 
-impl AgentShown {
-    fn take(&mut self, event: &Event) {
+impl AgentDisplayState {
+    fn apply(&mut self, event: &Event) {
         if let Some(update) = event.update_drain {
             (self.drain, self.drain_start_ms) = (update.config, update.start_wall_ms);
         }
@@ -57,9 +57,9 @@ impl AgentShown {
     }
 }
 
-impl Shown {
+impl DisplayTracker {
     /// Consumes an event if it is informational, and returns whether it was.
-    pub(super) fn take(&mut self, connection: ConnectionId, event: &Event) -> bool {
+    pub(super) fn intercept(&mut self, connection: ConnectionId, event: &Event) -> bool {
         if let Some(id) = event.registered.as_ref().and_then(|registered| registered.agent_id.as_ref()) {
             let id = AgentId::from(id);
             self.agents.entry(id.clone()).or_default();
@@ -69,7 +69,7 @@ impl Shown {
             return false;
         }
         let agent = self.registered.get(&connection).expect("REGISTERED comes first");
-        self.agents.entry(agent.clone()).or_default().take(event);
+        self.agents.entry(agent.clone()).or_default().apply(event);
         self.events.entry(connection).or_default().push_back(event.clone());
         true
     }
@@ -77,39 +77,41 @@ impl Shown {
 
 impl Harness {
     /// Pops the agent's informational events.
-    pub fn news(&mut self, peer: &AgentPeer) -> Vec<Event> {
-        self.shown.events.remove(&peer.connection).unwrap_or_default().into()
+    pub fn display_events(&mut self, peer: &AgentPeer) -> Vec<Event> {
+        self.display.events.remove(&peer.connection).unwrap_or_default().into()
     }
 
     /// Returns the agent's current informational state.
-    pub fn shown(&self, peer: &AgentPeer) -> AgentShown {
-        self.shown.agents.get(&peer.id).cloned().unwrap_or_default()
+    pub fn display_state(&self, peer: &AgentPeer) -> AgentDisplayState {
+        self.display.agents.get(&peer.id).cloned().unwrap_or_default()
     }
 
     /// Simulates an agent restart, which recovers the drain state from disk but loses the operations.
-    pub fn forget_shown(&mut self, peer: &AgentPeer) {
-        if let Some(shown) = self.shown.agents.get_mut(&peer.id) {
-            shown.operations.clear();
+    pub fn reset_display_state(&mut self, peer: &AgentPeer) {
+        if let Some(state) = self.display.agents.get_mut(&peer.id) {
+            state.operations.clear();
         }
     }
 
     /// Panics if a registered agent's informational state differs from the leader's.
-    pub(super) fn check_shown(&self) {
-        if !self.master.serving() || self.shown.agents.len() > COMPARED_AGENTS {
+    pub(super) fn check_display_state(&self) {
+        if !self.master.is_serving() || self.display.agents.len() > MAX_COMPARED_AGENTS {
             return;
         }
         let registry = self.master.registry();
-        let here = self.shown.registered.iter().filter(|(connection, _)| !self.closed.contains(*connection));
-        for (_, id) in here {
+        let connected =
+            self.display.registered.iter().filter(|(connection, _)| !self.closed.contains(*connection));
+        for (_, id) in connected {
             let Some(record) = registry.agents.get(id) else { continue };
             let drain = record.drain.as_ref().filter(|drain| !drain.drained);
-            let on = registry.operations.iter().filter(|(_, operation)| operation.agent_id == id.as_str());
-            let expected = AgentShown {
+            let on_agent =
+                registry.operations.iter().filter(|(_, operation)| operation.agent_id == id.as_str());
+            let expected = AgentDisplayState {
                 drain: drain.and_then(|drain| drain.info().config),
                 drain_start_ms: drain.map(|drain| drain.start_wall_ms),
-                operations: on.map(|(key, record)| (key.clone(), record.shown())).collect(),
+                operations: on_agent.map(|(key, record)| (key.clone(), record.to_proto())).collect(),
             };
-            assert_eq!(self.shown.agents.get(id), Some(&expected), "informational state of agent {id}");
+            assert_eq!(self.display.agents.get(id), Some(&expected), "informational state of agent {id}");
         }
     }
 }

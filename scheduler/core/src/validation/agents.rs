@@ -10,32 +10,32 @@ use tepui_proto::v1;
 use tepui_proto::wire::WireMessage;
 
 use super::Rejection;
-use super::calls::{id, uuid};
+use super::calls::{check_id, check_uuid};
 
 /// The version of the agent protocol that this master supports.
 pub const AGENT_LINK_FORMAT: u32 = 1;
 /// Maximum number of calls that an agent may batch in one request. The master handles all of them in one step.
-pub const AGENT_CALLS_TOGETHER: u32 = 64;
+pub const MAX_AGENT_BATCH_CALLS: u32 = 64;
 
 /// Validates an agent call without reference to cluster state.
 ///
 /// # Errors
 /// Names the first invalid field.
-pub fn agent_call(call: &Call) -> Result<(), Rejection> {
-    if call.more.len() >= AGENT_CALLS_TOGETHER as usize {
-        return Err(Rejection::new(format!("'more' has more than {} calls", AGENT_CALLS_TOGETHER - 1)));
+pub fn validate_agent_call(call: &Call) -> Result<(), Rejection> {
+    if call.more.len() >= MAX_AGENT_BATCH_CALLS as usize {
+        return Err(Rejection::new(format!("'more' has more than {} calls", MAX_AGENT_BATCH_CALLS - 1)));
     }
-    let alone = |call: &Call| matches!(call.r#type(), Type::Register | Type::Attach | Type::Tell);
+    let unbatchable = |call: &Call| matches!(call.r#type(), Type::Register | Type::Attach | Type::Tell);
     for (index, next) in call.more.iter().enumerate() {
-        if alone(call) || alone(next) || !next.more.is_empty() || next.agent_id != call.agent_id {
+        if unbatchable(call) || unbatchable(next) || !next.more.is_empty() || next.agent_id != call.agent_id {
             return Err(Rejection::new(format!("'more[{index}]' cannot be batched with the preceding call")));
         }
-        one_call(next)?;
+        check_call(next)?;
     }
-    one_call(call)
+    check_call(call)
 }
 
-fn one_call(call: &Call) -> Result<(), Rejection> {
+fn check_call(call: &Call) -> Result<(), Rejection> {
     match call.format {
         Some(AGENT_LINK_FORMAT) => {}
         Some(other) => {
@@ -50,12 +50,12 @@ fn one_call(call: &Call) -> Result<(), Rejection> {
     }
     let absent = |member: &str| Rejection::new(format!("'{member}' is not set"));
     if call.r#type() != Type::Register {
-        id("agent_id", call.agent_id.as_ref().map(v1::AgentId::value))?;
+        check_id("agent_id", call.agent_id.as_ref().map(v1::AgentId::value))?;
     }
     match call.r#type() {
         Type::Unknown => Err(absent("type")),
         Type::Register | Type::Tell => {
-            register(call, call.register.as_ref().ok_or_else(|| absent("register"))?)
+            check_register(call, call.register.as_ref().ok_or_else(|| absent("register"))?)
         }
         Type::Attach => {
             let attach = call.attach.as_ref().ok_or_else(|| absent("attach"))?;
@@ -63,28 +63,31 @@ fn one_call(call: &Call) -> Result<(), Rejection> {
         }
         Type::Update => {
             let update = call.update.as_ref().ok_or_else(|| absent("update"))?;
-            id("update.framework_id", update.framework_id.as_ref().map(v1::FrameworkId::value))?;
+            check_id("update.framework_id", update.framework_id.as_ref().map(v1::FrameworkId::value))?;
             let status = update.status.as_ref().ok_or_else(|| absent("update.status"))?;
-            self::status("update.status", status)
+            self::check_status("update.status", status)
         }
         Type::ExecutorExited => {
             let exited = call.executor_exited.as_ref().ok_or_else(|| absent("executor_exited"))?;
-            id("executor_exited.framework_id", exited.framework_id.as_ref().map(v1::FrameworkId::value))?;
-            id("executor_exited.executor_id", exited.executor_id.as_ref().map(v1::ExecutorId::value))
+            check_id(
+                "executor_exited.framework_id",
+                exited.framework_id.as_ref().map(v1::FrameworkId::value),
+            )?;
+            check_id("executor_exited.executor_id", exited.executor_id.as_ref().map(v1::ExecutorId::value))
         }
         Type::Message => {
             let message = call.message.as_ref().ok_or_else(|| absent("message"))?;
-            id("message.framework_id", message.framework_id.as_ref().map(v1::FrameworkId::value))?;
-            id("message.executor_id", message.executor_id.as_ref().map(v1::ExecutorId::value))
+            check_id("message.framework_id", message.framework_id.as_ref().map(v1::FrameworkId::value))?;
+            check_id("message.executor_id", message.executor_id.as_ref().map(v1::ExecutorId::value))
         }
         Type::ResourcesAccepted if call.resources_version.is_none() => Err(absent("resources_version")),
         Type::Pong | Type::Unregister | Type::Accepted | Type::ResourcesAccepted => Ok(()),
     }
 }
 
-fn register(call: &Call, register: &Register) -> Result<(), Rejection> {
+fn check_register(call: &Call, register: &Register) -> Result<(), Rejection> {
     if let Some(agent_id) = &call.agent_id {
-        id("agent_id", Some(agent_id.value()))?;
+        check_id("agent_id", Some(agent_id.value()))?;
     }
     if register.boot_id().is_empty() {
         return Err(Rejection::new("'register.boot_id' is not set"));
@@ -97,13 +100,13 @@ fn register(call: &Call, register: &Register) -> Result<(), Rejection> {
     if !(1..=65_535).contains(&info.port()) {
         return Err(Rejection::new(format!("'register.agent_info.port' is {}, not a port", info.port())));
     }
-    resources("register.agent_info.resources", &info.resources)?;
-    super::own_resources("register.agent_info.resources", &info.resources)?;
-    resources("register.resources", &register.resources)?;
-    resources("register.orphaned_volumes", &register.orphaned_volumes)?;
+    check_resources("register.agent_info.resources", &info.resources)?;
+    super::validate_agent_resources("register.agent_info.resources", &info.resources)?;
+    check_resources("register.resources", &register.resources)?;
+    check_resources("register.orphaned_volumes", &register.orphaned_volumes)?;
     let mut seen = BTreeSet::new();
     for task in &register.tasks {
-        agent_task(task)?;
+        check_agent_task(task)?;
         let info = task.task.as_ref();
         let framework_id = task.framework_id.as_ref().map_or("", v1::FrameworkId::value);
         let task_id = info.and_then(|info| info.task_id.as_ref()).map_or("", v1::TaskId::value);
@@ -112,38 +115,38 @@ fn register(call: &Call, register: &Register) -> Result<(), Rejection> {
         }
     }
     for framework in &register.frameworks {
-        id("register.frameworks.id", framework.id.as_ref().map(v1::FrameworkId::value))?;
+        check_id("register.frameworks.id", framework.id.as_ref().map(v1::FrameworkId::value))?;
     }
     Ok(())
 }
 
-fn agent_task(task: &AgentTask) -> Result<(), Rejection> {
-    id("register.tasks.framework_id", task.framework_id.as_ref().map(v1::FrameworkId::value))?;
+fn check_agent_task(task: &AgentTask) -> Result<(), Rejection> {
+    check_id("register.tasks.framework_id", task.framework_id.as_ref().map(v1::FrameworkId::value))?;
     let info = task.task.as_ref().ok_or_else(|| Rejection::new("'register.tasks.task' is not set"))?;
-    id("register.tasks.task.task_id", info.task_id.as_ref().map(v1::TaskId::value))?;
-    resources("register.tasks.task.resources", &info.resources)?;
+    check_id("register.tasks.task.task_id", info.task_id.as_ref().map(v1::TaskId::value))?;
+    check_resources("register.tasks.task.resources", &info.resources)?;
     if let Some(executor) = &info.executor {
-        id(
+        check_id(
             "register.tasks.task.executor.executor_id",
             executor.executor_id.as_ref().map(v1::ExecutorId::value),
         )?;
-        resources("register.tasks.task.executor.resources", &executor.resources)?;
+        check_resources("register.tasks.task.executor.resources", &executor.resources)?;
     }
     for status in [&task.unacknowledged, &task.latest_status].into_iter().flatten() {
-        self::status("register.tasks.status", status)?;
+        self::check_status("register.tasks.status", status)?;
     }
     Ok(())
 }
 
-fn status(field: &str, status: &v1::TaskStatus) -> Result<(), Rejection> {
-    id(&format!("{field}.task_id"), status.task_id.as_ref().map(v1::TaskId::value))?;
+fn check_status(field: &str, status: &v1::TaskStatus) -> Result<(), Rejection> {
+    check_id(&format!("{field}.task_id"), status.task_id.as_ref().map(v1::TaskId::value))?;
     match &status.uuid {
-        Some(given) => uuid(&format!("{field}.uuid"), Some(given)),
+        Some(given) => check_uuid(&format!("{field}.uuid"), Some(given)),
         None => Ok(()),
     }
 }
 
-fn resources(field: &str, resources: &[v1::Resource]) -> Result<(), Rejection> {
+fn check_resources(field: &str, resources: &[v1::Resource]) -> Result<(), Rejection> {
     Resources::from_proto(resources)
         .map(drop)
         .map_err(|error| Rejection::new(format!("'{field}' is not valid: {error}")))
@@ -182,12 +185,12 @@ mod tests {
     }
 
     fn reason(call: &Call) -> String {
-        agent_call(call).unwrap_err().reason
+        validate_agent_call(call).unwrap_err().reason
     }
 
     #[test]
     fn an_unknown_format_is_rejected_with_its_number() {
-        assert_eq!(agent_call(&registration()), Ok(()));
+        assert_eq!(validate_agent_call(&registration()), Ok(()));
         let reason = reason(&Call { format: Some(7), ..registration() });
         assert!(reason.contains('7') && reason.contains("format 1"), "{reason}");
     }
@@ -237,7 +240,7 @@ mod tests {
             update: Some(update),
             ..Default::default()
         };
-        assert_eq!(agent_call(&call), Ok(()));
+        assert_eq!(validate_agent_call(&call), Ok(()));
         call.update.as_mut().unwrap().status.as_mut().unwrap().uuid = Some(Bytes::from_static(b"x"));
         assert!(reason(&call).contains("uuid"));
         call.agent_id = None;
@@ -253,7 +256,7 @@ mod tests {
             ..Default::default()
         };
         let with = |call: &Call, more: Vec<Call>| Call { more, ..call.clone() };
-        assert_eq!(agent_call(&with(&pong, vec![pong.clone(); 63])), Ok(()));
+        assert_eq!(validate_agent_call(&with(&pong, vec![pong.clone(); 63])), Ok(()));
         assert!(reason(&with(&pong, vec![pong.clone(); 64])).contains("more than 63"));
         assert!(reason(&with(&registration(), vec![pong.clone()])).contains("more[0]"));
         assert!(reason(&with(&pong, vec![pong.clone(), registration()])).contains("more[1]"));

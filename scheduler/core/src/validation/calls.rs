@@ -17,26 +17,26 @@ const UUID_BYTES: usize = 16;
 ///
 /// # Errors
 /// Names the first invalid field, with status 400, or 501 for a type that this version does not know.
-pub fn call(call: &Call) -> Result<(), Rejection> {
+pub fn validate_call(call: &Call) -> Result<(), Rejection> {
     let Some(number) = call.r#type else { return Err(Rejection::new("'type' is not set")) };
-    let known = Type::try_from(number).unwrap_or(Type::Unknown);
-    member(call, known)?;
+    let kind = Type::try_from(number).unwrap_or(Type::Unknown);
+    check_payload_present(call, kind)?;
     if let Some(field) = call.missing() {
         return Err(Rejection::new(format!("required field '{field}' is not set")));
     }
-    if known == Type::Subscribe {
-        return subscribe(call);
+    if kind == Type::Subscribe {
+        return check_subscribe(call);
     }
-    id("framework_id", call.framework_id.as_ref().and_then(|id| id.value.as_deref()))?;
-    if known == Type::Unknown {
+    check_id("framework_id", call.framework_id.as_ref().and_then(|id| id.value.as_deref()))?;
+    if kind == Type::Unknown {
         return Err(Rejection { status: 501, reason: format!("call type {number} is not implemented") });
     }
-    members(call, known)
+    check_payload(call, kind)
 }
 
 /// Checks that the payload field for the call's `type` is set.
-fn member(call: &Call, known: Type) -> Result<(), Rejection> {
-    let (name, present) = match known {
+fn check_payload_present(call: &Call, kind: Type) -> Result<(), Rejection> {
+    let (name, present) = match kind {
         Type::Subscribe => ("subscribe", call.subscribe.is_some()),
         Type::Accept => ("accept", call.accept.is_some()),
         Type::Decline => ("decline", call.decline.is_some()),
@@ -59,7 +59,7 @@ fn member(call: &Call, known: Type) -> Result<(), Rejection> {
     if present { Ok(()) } else { Err(Rejection::new(format!("'{name}' is not set"))) }
 }
 
-fn subscribe(call: &Call) -> Result<(), Rejection> {
+fn check_subscribe(call: &Call) -> Result<(), Rejection> {
     let outer = call.framework_id.as_ref().map_or("", v1::FrameworkId::value);
     let info = call.subscribe.as_ref().and_then(|subscribe| subscribe.framework_info.as_ref());
     let inner = info.and_then(|info| info.id.as_ref()).map_or("", v1::FrameworkId::value);
@@ -69,19 +69,28 @@ fn subscribe(call: &Call) -> Result<(), Rejection> {
     Ok(())
 }
 
-fn members(call: &Call, known: Type) -> Result<(), Rejection> {
-    match known {
+fn check_payload(call: &Call, kind: Type) -> Result<(), Rejection> {
+    match kind {
         Type::Acknowledge => {
-            let it = call.acknowledge.as_ref();
-            uuid("acknowledge.uuid", it.and_then(|it| it.uuid.as_deref()))?;
-            id("acknowledge.agent_id", it.and_then(|it| it.agent_id.as_ref()).map(v1::AgentId::value))?;
-            id("acknowledge.task_id", it.and_then(|it| it.task_id.as_ref()).map(v1::TaskId::value))
+            let payload = call.acknowledge.as_ref();
+            check_uuid("acknowledge.uuid", payload.and_then(|payload| payload.uuid.as_deref()))?;
+            check_id(
+                "acknowledge.agent_id",
+                payload.and_then(|payload| payload.agent_id.as_ref()).map(v1::AgentId::value),
+            )?;
+            check_id(
+                "acknowledge.task_id",
+                payload.and_then(|payload| payload.task_id.as_ref()).map(v1::TaskId::value),
+            )
         }
         Type::AcknowledgeOperationStatus => {
-            let it = call.acknowledge_operation_status.as_ref();
-            uuid("acknowledge_operation_status.uuid", it.and_then(|it| it.uuid.as_deref()))?;
-            let agent = it.and_then(|it| it.agent_id.as_ref()).map(v1::AgentId::value);
-            id("acknowledge_operation_status.agent_id", agent)
+            let payload = call.acknowledge_operation_status.as_ref();
+            check_uuid(
+                "acknowledge_operation_status.uuid",
+                payload.and_then(|payload| payload.uuid.as_deref()),
+            )?;
+            let agent = payload.and_then(|payload| payload.agent_id.as_ref()).map(v1::AgentId::value);
+            check_id("acknowledge_operation_status.agent_id", agent)
         }
         Type::UpdateFramework => {
             let info = call.update_framework.as_ref().and_then(|update| update.framework_info.as_ref());
@@ -112,13 +121,13 @@ fn members(call: &Call, known: Type) -> Result<(), Rejection> {
 }
 
 /// Validates an ID. The error names `field`.
-pub(crate) fn id(field: &str, value: Option<&str>) -> Result<(), Rejection> {
+pub(crate) fn check_id(field: &str, value: Option<&str>) -> Result<(), Rejection> {
     let value = value.ok_or_else(|| Rejection::new(format!("'{field}' is not set")))?;
     validate_id(value).map_err(|error| Rejection::new(format!("'{field}' is not valid: {error}")))
 }
 
 /// Checks that a UUID has 16 raw bytes. The error names `field`.
-pub(crate) fn uuid(field: &str, value: Option<&[u8]>) -> Result<(), Rejection> {
+pub(crate) fn check_uuid(field: &str, value: Option<&[u8]>) -> Result<(), Rejection> {
     match value.map(<[u8]>::len) {
         Some(UUID_BYTES) => Ok(()),
         Some(bytes) => Err(Rejection::new(format!("'{field}' has {bytes} bytes instead of {UUID_BYTES}"))),
@@ -132,7 +141,7 @@ mod tests {
 
     use super::*;
 
-    fn of(kind: Type) -> Call {
+    fn call_of(kind: Type) -> Call {
         Call {
             r#type: Some(kind as i32),
             framework_id: Some(v1::FrameworkId { value: Some("f".into()) }),
@@ -140,15 +149,18 @@ mod tests {
         }
     }
 
-    fn reason(of: &Call) -> String {
-        call(of).unwrap_err().reason
+    fn reason(call: &Call) -> String {
+        validate_call(call).unwrap_err().reason
     }
 
     #[test]
     fn a_type_is_needed_and_must_be_known() {
         assert_eq!(reason(&Call::default()), "'type' is not set");
-        assert_eq!(call(&of(Type::Unknown)).unwrap_err().status, 501);
-        assert_eq!(call(&Call { r#type: Some(99), ..of(Type::Accept) }).unwrap_err().status, 501);
+        assert_eq!(validate_call(&call_of(Type::Unknown)).unwrap_err().status, 501);
+        assert_eq!(
+            validate_call(&Call { r#type: Some(99), ..call_of(Type::Accept) }).unwrap_err().status,
+            501
+        );
     }
 
     #[test]
@@ -170,20 +182,20 @@ mod tests {
             (Type::UpdateFramework, "update_framework"),
         ];
         for (kind, member) in table {
-            assert_eq!(reason(&of(kind)), format!("'{member}' is not set"));
+            assert_eq!(reason(&call_of(kind)), format!("'{member}' is not set"));
         }
         for kind in [Type::Teardown, Type::Revive, Type::Suppress] {
-            assert_eq!(call(&of(kind)), Ok(()));
+            assert_eq!(validate_call(&call_of(kind)), Ok(()));
         }
     }
 
     #[test]
     fn all_but_subscribe_need_a_framework_id() {
-        let mut nameless = of(Type::Revive);
-        nameless.framework_id = None;
-        assert_eq!(reason(&nameless), "'framework_id' is not set");
-        nameless.framework_id = Some(v1::FrameworkId { value: Some("../x".into()) });
-        assert!(reason(&nameless).starts_with("'framework_id' is not valid"));
+        let mut without_id = call_of(Type::Revive);
+        without_id.framework_id = None;
+        assert_eq!(reason(&without_id), "'framework_id' is not set");
+        without_id.framework_id = Some(v1::FrameworkId { value: Some("../x".into()) });
+        assert!(reason(&without_id).starts_with("'framework_id' is not valid"));
     }
 
     #[test]
@@ -194,24 +206,24 @@ mod tests {
             id: Some(v1::FrameworkId { value: Some("f".into()) }),
             ..Default::default()
         };
-        let mut subscribe = of(Type::Subscribe);
+        let mut subscribe = call_of(Type::Subscribe);
         subscribe.subscribe =
             Some(v1::scheduler::call::Subscribe { framework_info: Some(info), ..Default::default() });
-        assert_eq!(call(&subscribe), Ok(()));
+        assert_eq!(validate_call(&subscribe), Ok(()));
         subscribe.framework_id = None;
         assert!(reason(&subscribe).contains("differs"));
     }
 
     #[test]
     fn uuids_are_sixteen_raw_bytes() {
-        let mut acknowledge = of(Type::Acknowledge);
+        let mut acknowledge = call_of(Type::Acknowledge);
         let mut body = v1::scheduler::call::Acknowledge {
             agent_id: Some(v1::AgentId { value: Some("a".into()) }),
             task_id: Some(v1::TaskId { value: Some("t".into()) }),
             uuid: Some(Bytes::from_static(b"0123456789abcdef")),
         };
         acknowledge.acknowledge = Some(body.clone());
-        assert_eq!(call(&acknowledge), Ok(()));
+        assert_eq!(validate_call(&acknowledge), Ok(()));
         body.uuid = Some(Bytes::from_static(b"short"));
         acknowledge.acknowledge = Some(body.clone());
         assert_eq!(reason(&acknowledge), "'acknowledge.uuid' has 5 bytes instead of 16");
@@ -222,7 +234,7 @@ mod tests {
 
     #[test]
     fn an_operation_acknowledgement_needs_an_agent_id_and_a_valid_uuid() {
-        let mut acknowledge = of(Type::AcknowledgeOperationStatus);
+        let mut acknowledge = call_of(Type::AcknowledgeOperationStatus);
         let body = v1::scheduler::call::AcknowledgeOperationStatus {
             agent_id: Some(v1::AgentId { value: Some("a".into()) }),
             uuid: Some(Bytes::from_static(b"0123456789abcdef")),
@@ -230,7 +242,7 @@ mod tests {
             ..Default::default()
         };
         acknowledge.acknowledge_operation_status = Some(body.clone());
-        assert_eq!(call(&acknowledge), Ok(()));
+        assert_eq!(validate_call(&acknowledge), Ok(()));
         let without = v1::scheduler::call::AcknowledgeOperationStatus { agent_id: None, ..body.clone() };
         acknowledge.acknowledge_operation_status = Some(without);
         assert_eq!(reason(&acknowledge), "'acknowledge_operation_status.agent_id' is not set");

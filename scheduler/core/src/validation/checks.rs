@@ -8,15 +8,15 @@ use tepui_proto::v1::{
 use super::Rejection;
 
 /// Validates a command: it needs a `value`, and valid URIs and environment variables.
-pub(crate) fn command(field: &str, command: &CommandInfo) -> Result<(), Rejection> {
+pub(crate) fn validate_command(field: &str, command: &CommandInfo) -> Result<(), Rejection> {
     if command.value().is_empty() {
         return Err(Rejection::new(format!("'{field}.value' is not set")));
     }
-    command_parts(field, command)
+    validate_command_parts(field, command)
 }
 
 /// Like [`command`], but `value` is optional, because an image may supply the command.
-pub(crate) fn command_parts(field: &str, command: &CommandInfo) -> Result<(), Rejection> {
+pub(crate) fn validate_command_parts(field: &str, command: &CommandInfo) -> Result<(), Rejection> {
     if command.uris.iter().any(|uri| uri.value().is_empty()) {
         return Err(Rejection::new(format!("'{field}.uris' has a URI without 'value'")));
     }
@@ -46,8 +46,8 @@ pub(crate) fn command_parts(field: &str, command: &CommandInfo) -> Result<(), Re
 }
 
 /// Checks that a duration is not negative. The error names `field`.
-pub(crate) fn not_negative(field: &str, span: Option<&v1::DurationInfo>) -> Result<(), Rejection> {
-    match span.map(v1::DurationInfo::nanoseconds) {
+pub(crate) fn validate_duration(field: &str, duration: Option<&v1::DurationInfo>) -> Result<(), Rejection> {
+    match duration.map(v1::DurationInfo::nanoseconds) {
         Some(nanoseconds) if nanoseconds < 0 => {
             Err(Rejection::new(format!("'{field}' is negative: {nanoseconds} nanoseconds")))
         }
@@ -55,14 +55,14 @@ pub(crate) fn not_negative(field: &str, span: Option<&v1::DurationInfo>) -> Resu
     }
 }
 
-fn seconds(field: &str, name: &str, value: f64) -> Result<(), Rejection> {
+fn validate_seconds(field: &str, name: &str, value: f64) -> Result<(), Rejection> {
     if value >= 0.0 && value.is_finite() {
         return Ok(());
     }
     Err(Rejection::new(format!("'{field}.{name}' is {value}, not a valid duration")))
 }
 
-fn port(field: &str, number: u32) -> Result<(), Rejection> {
+fn validate_port(field: &str, number: u32) -> Result<(), Rejection> {
     if (1..=65_535).contains(&number) {
         return Ok(());
     }
@@ -70,11 +70,11 @@ fn port(field: &str, number: u32) -> Result<(), Rejection> {
 }
 
 /// Checks that a container has the fields that its type requires, and that each volume has exactly one source.
-pub(crate) fn container(field: &str, container: &ContainerInfo) -> Result<(), Rejection> {
+pub(crate) fn validate_container(field: &str, container: &ContainerInfo) -> Result<(), Rejection> {
     use container_info::Type;
     for volume in &container.volumes {
-        let places = [volume.host_path.is_some(), volume.image.is_some(), volume.source.is_some()];
-        if places.iter().filter(|place| **place).count() != 1 {
+        let sources = [volume.host_path.is_some(), volume.image.is_some(), volume.source.is_some()];
+        if sources.iter().filter(|is_set| **is_set).count() != 1 {
             return Err(Rejection::new(format!(
                 "'{field}.volumes' has a volume with none or several of host_path, image and source"
             )));
@@ -94,57 +94,57 @@ pub(crate) fn share_cgroups(container: Option<&ContainerInfo>) -> Option<bool> {
 }
 
 /// Validates a `CheckInfo`, including its durations.
-pub(crate) fn check(field: &str, check: &CheckInfo) -> Result<(), Rejection> {
+pub(crate) fn validate_check(field: &str, check: &CheckInfo) -> Result<(), Rejection> {
     use check_info::Type;
     let missing = |member: &str| Rejection::new(format!("'{field}.{member}' is not set"));
     match check.r#type() {
         Type::Unknown => return Err(missing("type")),
         Type::Command => {
-            let inner = check.command.as_ref().and_then(|it| it.command.as_ref());
-            command(&format!("{field}.command"), inner.ok_or_else(|| missing("command"))?)?;
+            let inner = check.command.as_ref().and_then(|info| info.command.as_ref());
+            validate_command(&format!("{field}.command"), inner.ok_or_else(|| missing("command"))?)?;
         }
         Type::Http => {
             let http = check.http.as_ref().ok_or_else(|| missing("http"))?;
-            port(&format!("{field}.http"), http.port())?;
-            path(&format!("{field}.http"), http.path.as_deref())?;
+            validate_port(&format!("{field}.http"), http.port())?;
+            validate_path(&format!("{field}.http"), http.path.as_deref())?;
         }
         Type::Tcp => {
             let tcp = check.tcp.as_ref().ok_or_else(|| missing("tcp"))?;
-            port(&format!("{field}.tcp"), tcp.port())?;
+            validate_port(&format!("{field}.tcp"), tcp.port())?;
         }
     }
-    seconds(field, "delay_seconds", check.delay_seconds())?;
-    seconds(field, "interval_seconds", check.interval_seconds())?;
-    seconds(field, "timeout_seconds", check.timeout_seconds())
+    validate_seconds(field, "delay_seconds", check.delay_seconds())?;
+    validate_seconds(field, "interval_seconds", check.interval_seconds())?;
+    validate_seconds(field, "timeout_seconds", check.timeout_seconds())
 }
 
 /// Validates a health check, including its durations. Its type must already be set or inferred.
-pub(crate) fn health_check(field: &str, health: &HealthCheck) -> Result<(), Rejection> {
+pub(crate) fn validate_health_check(field: &str, health: &HealthCheck) -> Result<(), Rejection> {
     use health_check::Type;
     let missing = |member: &str| Rejection::new(format!("'{field}.{member}' is not set"));
     match health.r#type() {
         Type::Unknown => return Err(missing("type")),
         Type::Command => {
             let inner = health.command.as_ref().ok_or_else(|| missing("command"))?;
-            command(&format!("{field}.command"), inner)?;
+            validate_command(&format!("{field}.command"), inner)?;
         }
         Type::Http => {
             let http = health.http.as_ref().ok_or_else(|| missing("http"))?;
-            port(&format!("{field}.http"), http.port())?;
-            path(&format!("{field}.http"), http.path.as_deref())?;
+            validate_port(&format!("{field}.http"), http.port())?;
+            validate_path(&format!("{field}.http"), http.path.as_deref())?;
             if !matches!(http.scheme.as_deref(), None | Some("http" | "https")) {
                 return Err(Rejection::new(format!("'{field}.http.scheme' is not http or https")));
             }
         }
         Type::Tcp => {
             let tcp = health.tcp.as_ref().ok_or_else(|| missing("tcp"))?;
-            port(&format!("{field}.tcp"), tcp.port())?;
+            validate_port(&format!("{field}.tcp"), tcp.port())?;
         }
     }
-    seconds(field, "delay_seconds", health.delay_seconds())?;
-    seconds(field, "interval_seconds", health.interval_seconds())?;
-    seconds(field, "timeout_seconds", health.timeout_seconds())?;
-    seconds(field, "grace_period_seconds", health.grace_period_seconds())
+    validate_seconds(field, "delay_seconds", health.delay_seconds())?;
+    validate_seconds(field, "interval_seconds", health.interval_seconds())?;
+    validate_seconds(field, "timeout_seconds", health.timeout_seconds())?;
+    validate_seconds(field, "grace_period_seconds", health.grace_period_seconds())
 }
 
 /// Infers the type of a health check that has none from the field that is set.
@@ -159,7 +159,7 @@ pub(crate) fn inferred_type(health: &HealthCheck) -> Option<health_check::Type> 
     }
 }
 
-fn path(field: &str, path: Option<&str>) -> Result<(), Rejection> {
+fn validate_path(field: &str, path: Option<&str>) -> Result<(), Rejection> {
     match path {
         Some(path) if !path.starts_with('/') => {
             Err(Rejection::new(format!("'{field}.path' does not begin with '/'")))
@@ -179,19 +179,19 @@ mod tests {
     #[test]
     fn commands_need_a_value_and_valid_uris_and_variables() {
         let good = CommandInfo { value: Some("true".into()), ..Default::default() };
-        assert_eq!(command("command", &good), Ok(()));
-        assert!(reason(command("command", &CommandInfo::default())).contains("command.value"));
+        assert_eq!(validate_command("command", &good), Ok(()));
+        assert!(reason(validate_command("command", &CommandInfo::default())).contains("command.value"));
         let uri = v1::command_info::Uri {
             value: Some("http://h/f".into()),
             output_file: Some("../f".into()),
             ..Default::default()
         };
         let escaping = CommandInfo { uris: vec![uri], ..good.clone() };
-        assert!(reason(command("command", &escaping)).contains("sandbox"));
+        assert!(reason(validate_command("command", &escaping)).contains("sandbox"));
         let variable = v1::environment::Variable { name: Some("A=B".into()), ..Default::default() };
         let environment = v1::Environment { variables: vec![variable] };
         let odd = CommandInfo { environment: Some(environment), ..good };
-        assert!(reason(command("command", &odd)).contains("A=B"));
+        assert!(reason(validate_command("command", &odd)).contains("A=B"));
     }
 
     #[test]
@@ -200,29 +200,35 @@ mod tests {
         let inferred = HealthCheck { http: Some(http.clone()), ..Default::default() };
         assert_eq!(inferred_type(&inferred), Some(health_check::Type::Http));
         assert_eq!(inferred_type(&HealthCheck::default()), None);
-        assert!(reason(health_check("health_check", &HealthCheck::default())).contains("health_check.type"));
+        assert!(
+            reason(validate_health_check("health_check", &HealthCheck::default()))
+                .contains("health_check.type")
+        );
         let typed = HealthCheck { r#type: Some(health_check::Type::Http as i32), ..inferred };
         assert_eq!(inferred_type(&typed), None);
-        assert_eq!(health_check("health_check", &typed), Ok(()));
+        assert_eq!(validate_health_check("health_check", &typed), Ok(()));
         let negative = HealthCheck { delay_seconds: Some(-1.0), ..typed.clone() };
-        assert!(reason(health_check("health_check", &negative)).contains("delay_seconds"));
+        assert!(reason(validate_health_check("health_check", &negative)).contains("delay_seconds"));
         let odd = health_check::HttpCheckInfo { scheme: Some("ftp".into()), ..http };
         let odd = HealthCheck { http: Some(odd), ..typed };
-        assert!(reason(health_check("health_check", &odd)).contains("scheme"));
+        assert!(reason(validate_health_check("health_check", &odd)).contains("scheme"));
     }
 
     #[test]
     fn container_volumes_need_exactly_one_source() {
-        let of = |volume: v1::Volume| ContainerInfo {
+        let with_volume = |volume: v1::Volume| ContainerInfo {
             r#type: Some(container_info::Type::Mesos as i32),
             volumes: vec![volume],
             ..Default::default()
         };
         let path = v1::Volume { host_path: Some("/a".into()), ..Default::default() };
-        assert_eq!(container("container", &of(path.clone())), Ok(()));
-        assert!(reason(container("container", &of(v1::Volume::default()))).contains("container.volumes"));
+        assert_eq!(validate_container("container", &with_volume(path.clone())), Ok(()));
+        assert!(
+            reason(validate_container("container", &with_volume(v1::Volume::default())))
+                .contains("container.volumes")
+        );
         let two = v1::Volume { image: Some(v1::Image::default()), ..path };
-        assert!(reason(container("container", &of(two))).contains("several"));
+        assert!(reason(validate_container("container", &with_volume(two))).contains("several"));
     }
 
     #[test]
@@ -232,10 +238,10 @@ mod tests {
             tcp: Some(check_info::Tcp { port: Some(number) }),
             ..Default::default()
         };
-        assert_eq!(check("check", &tcp(80)), Ok(()));
-        assert!(reason(check("check", &tcp(0))).contains("check.tcp.port"));
-        assert!(reason(check("check", &tcp(70_000))).contains("check.tcp.port"));
-        assert!(reason(check("check", &CheckInfo { tcp: None, ..tcp(80) })).contains("check.tcp"));
-        assert!(reason(check("check", &CheckInfo::default())).contains("check.type"));
+        assert_eq!(validate_check("check", &tcp(80)), Ok(()));
+        assert!(reason(validate_check("check", &tcp(0))).contains("check.tcp.port"));
+        assert!(reason(validate_check("check", &tcp(70_000))).contains("check.tcp.port"));
+        assert!(reason(validate_check("check", &CheckInfo { tcp: None, ..tcp(80) })).contains("check.tcp"));
+        assert!(reason(validate_check("check", &CheckInfo::default())).contains("check.type"));
     }
 }

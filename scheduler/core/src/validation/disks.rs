@@ -7,19 +7,20 @@ use tepui_proto::v1::{Resource, volume};
 use super::Rejection;
 
 /// Maximum length of a path component on common file systems, in bytes.
-const MAX_PART_BYTES: usize = 255;
+const MAX_COMPONENT_BYTES: usize = 255;
 
 /// Validates the disk resources of a list, in either reservation format.
 ///
 /// # Errors
 /// Names the field and the problem.
-pub(super) fn disks(field: &str, list: &[Resource]) -> Result<(), Rejection> {
-    for one in list {
-        let bad = |problem: &str| Err(Rejection::new(format!("'{field}' has '{}' {problem}", one.name())));
-        if one.revocable.is_some() && is_dynamic(one) {
+pub(super) fn check_disks(field: &str, list: &[Resource]) -> Result<(), Rejection> {
+    for resource in list {
+        let bad =
+            |problem: &str| Err(Rejection::new(format!("'{field}' has '{}' {problem}", resource.name())));
+        if resource.revocable.is_some() && is_dynamic(resource) {
             return bad("that is dynamically reserved and revocable");
         }
-        let Some(disk) = &one.disk else { continue };
+        let Some(disk) = &resource.disk else { continue };
         let Some(persistence) = &disk.persistence else {
             if disk.volume.is_some() {
                 return bad("with 'disk.volume' but without 'disk.persistence'");
@@ -29,10 +30,10 @@ pub(super) fn disks(field: &str, list: &[Resource]) -> Result<(), Rejection> {
             }
             continue;
         };
-        if one.revocable.is_some() {
+        if resource.revocable.is_some() {
             return bad("that is a volume and revocable");
         }
-        if !is_reserved(one) {
+        if !is_reserved(resource) {
             return bad("that is a volume but not reserved");
         }
         let Some(mount) = &disk.volume else { return bad("without 'disk.volume'") };
@@ -50,10 +51,11 @@ pub(super) fn disks(field: &str, list: &[Resource]) -> Result<(), Rejection> {
 ///
 /// # Errors
 /// Names the field and the problem.
-pub(super) fn volumes(field: &str, list: &[Resource]) -> Result<(), Rejection> {
-    for one in list {
-        let bad = |problem: &str| Err(Rejection::new(format!("'{field}' has '{}' {problem}", one.name())));
-        let disk = one.disk.as_ref().filter(|disk| disk.persistence.is_some());
+pub(super) fn check_volumes(field: &str, list: &[Resource]) -> Result<(), Rejection> {
+    for resource in list {
+        let bad =
+            |problem: &str| Err(Rejection::new(format!("'{field}' has '{}' {problem}", resource.name())));
+        let disk = resource.disk.as_ref().filter(|disk| disk.persistence.is_some());
         let Some(disk) = disk else { return bad("that is not a volume: it has no 'disk.persistence'") };
         if disk.volume.as_ref().is_none_or(|mount| mount.mode() != volume::Mode::Rw) {
             return bad("whose 'disk.volume.mode' is not RW");
@@ -66,7 +68,7 @@ pub(super) fn volumes(field: &str, list: &[Resource]) -> Result<(), Rejection> {
 ///
 /// # Errors
 /// Returns a message fragment that describes the problem.
-pub(super) fn place(container_path: &str) -> Result<(), &'static str> {
+pub(super) fn check_container_path(container_path: &str) -> Result<(), &'static str> {
     if container_path.starts_with('/') {
         return Err("is absolute: it must be relative to the sandbox");
     }
@@ -77,19 +79,20 @@ pub(super) fn place(container_path: &str) -> Result<(), &'static str> {
     if parts().any(|part| part == "..") {
         return Err("contains '..'");
     }
-    if container_path.contains('\0') || parts().any(|part| part.len() > MAX_PART_BYTES) {
+    if container_path.contains('\0') || parts().any(|part| part.len() > MAX_COMPONENT_BYTES) {
         return Err("is not a valid path: it has a zero byte or a component over 255 bytes");
     }
     Ok(())
 }
 
-fn is_reserved(one: &Resource) -> bool {
-    !one.reservations.is_empty() || one.role.as_deref().is_some_and(|role| role != tepui_proto::role::ANY)
+fn is_reserved(resource: &Resource) -> bool {
+    !resource.reservations.is_empty()
+        || resource.role.as_deref().is_some_and(|role| role != tepui_proto::role::ANY)
 }
 
-fn is_dynamic(one: &Resource) -> bool {
-    let last = one.reservations.last().map(|last| last.r#type());
-    one.reservation.is_some() || last == Some(reservation_info::Type::Dynamic)
+fn is_dynamic(resource: &Resource) -> bool {
+    let last = resource.reservations.last().map(|last| last.r#type());
+    resource.reservation.is_some() || last == Some(reservation_info::Type::Dynamic)
 }
 
 #[cfg(test)]
@@ -102,56 +105,62 @@ mod tests {
     #[test]
     fn incomplete_or_invalid_volumes_are_rejected() {
         let with = |change: &dyn Fn(&mut Resource)| {
-            let mut one = volume(10, "web", "v");
-            change(&mut one);
-            disks("f", &[one]).map_err(|rejection| rejection.reason)
+            let mut resource = volume(10, "web", "v");
+            change(&mut resource);
+            check_disks("f", &[resource]).map_err(|rejection| rejection.reason)
         };
-        let mount = |one: &mut Resource, change: &dyn Fn(&mut tepui_proto::v1::Volume)| {
-            change(one.disk.as_mut().unwrap().volume.as_mut().unwrap());
+        let mount = |resource: &mut Resource, change: &dyn Fn(&mut tepui_proto::v1::Volume)| {
+            change(resource.disk.as_mut().unwrap().volume.as_mut().unwrap());
         };
         assert_eq!(with(&|_| {}), Ok(()));
-        assert_eq!(with(&|one| mount(one, &|volume| volume.mode = Some(volume::Mode::Ro as i32))), Ok(()));
-        let old = |one: &mut Resource| {
-            one.reservations.clear();
-            one.role = Some("web".to_owned());
-            one.reservation = Some(ReservationInfo::default());
+        assert_eq!(
+            with(&|resource| mount(resource, &|volume| volume.mode = Some(volume::Mode::Ro as i32))),
+            Ok(())
+        );
+        let old = |resource: &mut Resource| {
+            resource.reservations.clear();
+            resource.role = Some("web".to_owned());
+            resource.reservation = Some(ReservationInfo::default());
         };
         assert_eq!(with(&old), Ok(()));
-        let revocable = |one: &mut Resource| one.revocable = Some(RevocableInfo {});
+        let revocable = |resource: &mut Resource| resource.revocable = Some(RevocableInfo {});
         type Flaw<'a> = (&'a dyn Fn(&mut Resource), &'a str);
         let flaws: [Flaw<'_>; 8] = [
-            (&|one| one.reservations.clear(), "not reserved"),
+            (&|resource| resource.reservations.clear(), "not reserved"),
             (
-                &|one| {
-                    one.reservations.clear();
-                    one.role = Some("*".to_owned());
+                &|resource| {
+                    resource.reservations.clear();
+                    resource.role = Some("*".to_owned());
                 },
                 "not reserved",
             ),
             (&revocable, "revocable"),
-            (&|one| one.disk.as_mut().unwrap().volume = None, "'disk.volume'"),
-            (&|one| mount(one, &|volume| volume.host_path = Some("/etc".to_owned())), "host_path"),
-            (&|one| one.disk.as_mut().unwrap().persistence.as_mut().unwrap().id = None, "persistence.id"),
-            (&|one| one.disk.as_mut().unwrap().persistence = None, "without 'disk.persistence'"),
-            (&|one| one.disk = Some(Box::default()), "empty 'disk'"),
+            (&|resource| resource.disk.as_mut().unwrap().volume = None, "'disk.volume'"),
+            (&|resource| mount(resource, &|volume| volume.host_path = Some("/etc".to_owned())), "host_path"),
+            (
+                &|resource| resource.disk.as_mut().unwrap().persistence.as_mut().unwrap().id = None,
+                "persistence.id",
+            ),
+            (&|resource| resource.disk.as_mut().unwrap().persistence = None, "without 'disk.persistence'"),
+            (&|resource| resource.disk = Some(Box::default()), "empty 'disk'"),
         ];
-        for (flaw, words) in flaws {
+        for (flaw, expected) in flaws {
             let reason = with(flaw).unwrap_err();
-            assert!(reason.contains(words) && reason.contains("'f'"), "{words}: {reason}");
+            assert!(reason.contains(expected) && reason.contains("'f'"), "{expected}: {reason}");
         }
         let mut cpus = reserved("cpus:1", &["web"]);
-        assert_eq!(disks("f", &cpus), Ok(()));
+        assert_eq!(check_disks("f", &cpus), Ok(()));
         cpus[0].revocable = Some(RevocableInfo {});
-        assert!(disks("f", &cpus).unwrap_err().reason.contains("revocable"));
+        assert!(check_disks("f", &cpus).unwrap_err().reason.contains("revocable"));
         let mut cpus = resources("cpus:1");
         cpus[0].revocable = Some(RevocableInfo {});
-        assert_eq!(disks("f", &cpus), Ok(()));
+        assert_eq!(check_disks("f", &cpus), Ok(()));
     }
 
     #[test]
     fn a_container_path_must_be_inside_the_sandbox() {
         for good in ["data", "./data", "a/b/", "a//b", "..a/b..", "a/./b", "..."] {
-            assert_eq!(place(good), Ok(()), "{good}");
+            assert_eq!(check_container_path(good), Ok(()), "{good}");
         }
         let long = "x".repeat(256);
         let bad = [
@@ -170,16 +179,18 @@ mod tests {
             &long,
         ];
         for bad in bad {
-            assert!(place(bad).is_err(), "{bad:?}");
+            assert!(check_container_path(bad).is_err(), "{bad:?}");
         }
     }
 
     #[test]
     fn volumes_must_be_persistent_and_writable() {
-        assert_eq!(volumes("f", &[volume(10, "web", "v")]), Ok(()));
+        assert_eq!(check_volumes("f", &[volume(10, "web", "v")]), Ok(()));
         let mut read_only = volume(10, "web", "v");
         read_only.disk.as_mut().unwrap().volume.as_mut().unwrap().mode = Some(volume::Mode::Ro as i32);
-        assert!(volumes("f", &[read_only]).unwrap_err().reason.contains("not RW"));
-        assert!(volumes("f", &reserved("disk:1", &["web"])).unwrap_err().reason.contains("not a volume"));
+        assert!(check_volumes("f", &[read_only]).unwrap_err().reason.contains("not RW"));
+        assert!(
+            check_volumes("f", &reserved("disk:1", &["web"])).unwrap_err().reason.contains("not a volume")
+        );
     }
 }

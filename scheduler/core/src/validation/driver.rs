@@ -15,7 +15,7 @@ const MAX_NAME_BYTES: usize = 200;
 const MAX_SPEC_BYTES: usize = 256 * 1024;
 
 /// Maximum duration in a spec, in milliseconds: 365 days.
-const MAX_SPAN_MS: u64 = 365 * 24 * 3600 * 1000;
+const MAX_DURATION_MS: u64 = 365 * 24 * 3600 * 1000;
 
 /// Maximum number of restarts within one window. The time of each is stored.
 const MAX_RESTARTS: u32 = 1000;
@@ -23,8 +23,8 @@ const MAX_RESTARTS: u32 = 1000;
 /// Minimum lease duration, in milliseconds. A lease of 0 disables leases.
 pub(crate) const MIN_LEASE_MS: u64 = 100;
 
-const DEFAULT_RESTARTS: u32 = 10;
-const DEFAULT_WITHIN_MS: u64 = 60_000;
+const DEFAULT_MAX_RESTARTS: u32 = 10;
+const DEFAULT_RESTART_WINDOW_MS: u64 = 60_000;
 const DEFAULT_BACKOFF_INITIAL_MS: u64 = 1_000;
 const DEFAULT_BACKOFF_MAX_MS: u64 = 60_000;
 const DEFAULT_HEALTHY_AFTER_MS: u64 = 60_000;
@@ -35,11 +35,11 @@ const DEFAULT_LEASE_MS: u64 = 10_000;
 ///
 /// # Errors
 /// Names the first invalid field.
-pub fn driver(spec: DriverSpec) -> Result<DriverSpec, Rejection> {
+pub fn validate_driver(spec: DriverSpec) -> Result<DriverSpec, Rejection> {
     if let Some(field) = spec.missing() {
         return Err(Rejection::new(format!("'spec.{field}' is not set")));
     }
-    name(spec.name())?;
+    check_name(spec.name())?;
     let bytes = prost::Message::encoded_len(&spec);
     if bytes > MAX_SPEC_BYTES {
         return Err(Rejection {
@@ -51,19 +51,19 @@ pub fn driver(spec: DriverSpec) -> Result<DriverSpec, Rejection> {
     let role = spec.role.get_or_insert_with(|| "*".to_owned());
     check_role("spec.role", role)?;
     let command = spec.command.clone().unwrap_or_default();
-    super::checks::command("spec.command", &command)?;
-    resources(&spec)?;
-    spec.supervise = Some(supervise(spec.supervise.take().unwrap_or_default())?);
+    super::checks::validate_command("spec.command", &command)?;
+    check_resources(&spec)?;
+    spec.supervise = Some(check_supervise(spec.supervise.take().unwrap_or_default())?);
     let failover_ms = *spec.failover_timeout_ms.get_or_insert(DEFAULT_FAILOVER_MS);
-    span("failover_timeout_ms", failover_ms, 1)?;
+    check_duration("failover_timeout_ms", failover_ms, 1)?;
     let lease_ms = *spec.lease_ms.get_or_insert(DEFAULT_LEASE_MS);
     if lease_ms != 0 {
-        span("lease_ms", lease_ms, MIN_LEASE_MS)?;
+        check_duration("lease_ms", lease_ms, MIN_LEASE_MS)?;
     }
     Ok(spec)
 }
 
-fn name(name: &str) -> Result<(), Rejection> {
+fn check_name(name: &str) -> Result<(), Rejection> {
     validate_id(name).map_err(|error| Rejection::new(format!("'spec.name' is not valid: {error}")))?;
     if name.len() > MAX_NAME_BYTES {
         return Err(Rejection::new(format!(
@@ -79,22 +79,22 @@ fn name(name: &str) -> Result<(), Rejection> {
     Ok(())
 }
 
-fn resources(spec: &DriverSpec) -> Result<(), Rejection> {
+fn check_resources(spec: &DriverSpec) -> Result<(), Rejection> {
     let resources = Resources::from_proto(&spec.resources)
         .map_err(|error| Rejection::new(format!("'spec.resources' is not valid: {error}")))?;
     if resources.is_empty() {
         return Err(Rejection::new("'spec.resources' is empty"));
     }
-    if spec.resources.iter().any(|one| one.allocation_info.is_some()) {
+    if spec.resources.iter().any(|resource| resource.allocation_info.is_some()) {
         return Err(Rejection::new("'spec.resources' must not have 'allocation_info'"));
     }
-    if spec.resources.iter().any(|one| one.revocable.is_some() || one.shared.is_some()) {
+    if spec.resources.iter().any(|resource| resource.revocable.is_some() || resource.shared.is_some()) {
         return Err(Rejection::new("'spec.resources' must be neither revocable nor shared"));
     }
     Ok(())
 }
 
-fn supervise(mut supervise: Supervise) -> Result<Supervise, Rejection> {
+fn check_supervise(mut supervise: Supervise) -> Result<Supervise, Rejection> {
     match supervise.policy.and_then(|number| Policy::try_from(number).ok()) {
         Some(Policy::Always | Policy::OnFailure | Policy::Never) => {}
         None if supervise.policy.is_none() => supervise.policy = Some(Policy::OnFailure as i32),
@@ -102,24 +102,24 @@ fn supervise(mut supervise: Supervise) -> Result<Supervise, Rejection> {
             return Err(Rejection::new("'spec.supervise.policy' is not ALWAYS, ON_FAILURE or NEVER"));
         }
     }
-    let restarts = *supervise.max_restarts.get_or_insert(DEFAULT_RESTARTS);
+    let restarts = *supervise.max_restarts.get_or_insert(DEFAULT_MAX_RESTARTS);
     if restarts > MAX_RESTARTS {
         return Err(Rejection::new(format!(
             "'spec.supervise.max_restarts' is {restarts}, more than {MAX_RESTARTS}"
         )));
     }
-    span("supervise.within_ms", *supervise.within_ms.get_or_insert(DEFAULT_WITHIN_MS), 1)?;
+    check_duration("supervise.within_ms", *supervise.within_ms.get_or_insert(DEFAULT_RESTART_WINDOW_MS), 1)?;
     let initial = *supervise.backoff_initial_ms.get_or_insert(DEFAULT_BACKOFF_INITIAL_MS);
     // If only the initial backoff is set and it exceeds the default maximum, it is also the maximum.
-    let longest = *supervise.backoff_max_ms.get_or_insert(DEFAULT_BACKOFF_MAX_MS.max(initial));
-    span("supervise.backoff_initial_ms", initial, 0)?;
-    span("supervise.backoff_max_ms", longest, 0)?;
-    if longest < initial {
+    let max = *supervise.backoff_max_ms.get_or_insert(DEFAULT_BACKOFF_MAX_MS.max(initial));
+    check_duration("supervise.backoff_initial_ms", initial, 0)?;
+    check_duration("supervise.backoff_max_ms", max, 0)?;
+    if max < initial {
         return Err(Rejection::new(format!(
-            "'spec.supervise.backoff_max_ms' is {longest}, less than the initial {initial}"
+            "'spec.supervise.backoff_max_ms' is {max}, less than the initial {initial}"
         )));
     }
-    span(
+    check_duration(
         "supervise.healthy_after_ms",
         *supervise.healthy_after_ms.get_or_insert(DEFAULT_HEALTHY_AFTER_MS),
         0,
@@ -127,11 +127,11 @@ fn supervise(mut supervise: Supervise) -> Result<Supervise, Rejection> {
     Ok(supervise)
 }
 
-fn span(field: &str, value: u64, at_least: u64) -> Result<(), Rejection> {
-    if (at_least..=MAX_SPAN_MS).contains(&value) {
+fn check_duration(field: &str, value: u64, min: u64) -> Result<(), Rejection> {
+    if (min..=MAX_DURATION_MS).contains(&value) {
         return Ok(());
     }
-    Err(Rejection::new(format!("'spec.{field}' is {value}, not between {at_least} and {MAX_SPAN_MS}")))
+    Err(Rejection::new(format!("'spec.{field}' is {value}, not between {min} and {MAX_DURATION_MS}")))
 }
 
 #[cfg(test)]
@@ -140,7 +140,7 @@ mod tests {
 
     use super::*;
 
-    fn good() -> DriverSpec {
+    fn valid_spec() -> DriverSpec {
         DriverSpec {
             name: Some("flights".into()),
             command: Some(v1::CommandInfo { value: Some("true".into()), ..Default::default() }),
@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn defaults_are_filled_in_and_validation_is_idempotent() {
-        let checked = driver(good()).unwrap();
+        let checked = validate_driver(valid_spec()).unwrap();
         assert_eq!(checked.role(), "*");
         assert_eq!(checked.lease_ms(), 10_000);
         assert_eq!(checked.failover_timeout_ms(), 3_600_000);
@@ -164,23 +164,23 @@ mod tests {
         assert_eq!(supervise.policy(), Policy::OnFailure);
         assert_eq!((supervise.max_restarts(), supervise.within_ms()), (10, 60_000));
         assert_eq!((supervise.backoff_initial_ms(), supervise.backoff_max_ms()), (1_000, 60_000));
-        assert_eq!(driver(checked.clone()).unwrap(), checked);
+        assert_eq!(validate_driver(checked.clone()).unwrap(), checked);
     }
 
     #[test]
     fn every_rejection_names_its_field() {
-        let policy = |supervise: Supervise| DriverSpec { supervise: Some(supervise), ..good() };
+        let policy = |supervise: Supervise| DriverSpec { supervise: Some(supervise), ..valid_spec() };
         let table = [
-            (DriverSpec { name: None, ..good() }, "spec.name"),
-            (DriverSpec { name: Some("a/b".into()), ..good() }, "spec.name"),
-            (DriverSpec { name: Some("a.g12".into()), ..good() }, "spec.name"),
-            (DriverSpec { name: Some("x".repeat(201)), ..good() }, "spec.name"),
-            (DriverSpec { command: None, ..good() }, "spec.command"),
-            (DriverSpec { command: Some(v1::CommandInfo::default()), ..good() }, "spec.command"),
-            (DriverSpec { resources: vec![], ..good() }, "spec.resources"),
-            (DriverSpec { role: Some("a//b".into()), ..good() }, "spec.role"),
-            (DriverSpec { lease_ms: Some(5), ..good() }, "spec.lease_ms"),
-            (DriverSpec { failover_timeout_ms: Some(0), ..good() }, "spec.failover_timeout_ms"),
+            (DriverSpec { name: None, ..valid_spec() }, "spec.name"),
+            (DriverSpec { name: Some("a/b".into()), ..valid_spec() }, "spec.name"),
+            (DriverSpec { name: Some("a.g12".into()), ..valid_spec() }, "spec.name"),
+            (DriverSpec { name: Some("x".repeat(201)), ..valid_spec() }, "spec.name"),
+            (DriverSpec { command: None, ..valid_spec() }, "spec.command"),
+            (DriverSpec { command: Some(v1::CommandInfo::default()), ..valid_spec() }, "spec.command"),
+            (DriverSpec { resources: vec![], ..valid_spec() }, "spec.resources"),
+            (DriverSpec { role: Some("a//b".into()), ..valid_spec() }, "spec.role"),
+            (DriverSpec { lease_ms: Some(5), ..valid_spec() }, "spec.lease_ms"),
+            (DriverSpec { failover_timeout_ms: Some(0), ..valid_spec() }, "spec.failover_timeout_ms"),
             (policy(Supervise { policy: Some(0), ..Default::default() }), "policy"),
             (policy(Supervise { max_restarts: Some(5000), ..Default::default() }), "max_restarts"),
             (policy(Supervise { within_ms: Some(0), ..Default::default() }), "within_ms"),
@@ -191,20 +191,23 @@ mod tests {
             ),
         ];
         for (spec, field) in table {
-            let reason = driver(spec).unwrap_err().reason;
+            let reason = validate_driver(spec).unwrap_err().reason;
             assert!(reason.contains(field), "{reason} should name {field}");
         }
     }
 
     #[test]
     fn names_may_contain_a_generation_but_not_end_like_one() {
-        for fine in ["a.g", "a.gx", "a.g1x", "g1", "a.g1.b", "a:b"] {
-            assert!(driver(DriverSpec { name: Some(fine.into()), ..good() }).is_ok(), "{fine}");
+        for valid in ["a.g", "a.gx", "a.g1x", "g1", "a.g1.b", "a:b"] {
+            assert!(
+                validate_driver(DriverSpec { name: Some(valid.into()), ..valid_spec() }).is_ok(),
+                "{valid}"
+            );
         }
     }
 
     #[test]
     fn a_lease_can_be_disabled() {
-        assert_eq!(driver(DriverSpec { lease_ms: Some(0), ..good() }).unwrap().lease_ms(), 0);
+        assert_eq!(validate_driver(DriverSpec { lease_ms: Some(0), ..valid_spec() }).unwrap().lease_ms(), 0);
     }
 }

@@ -34,14 +34,14 @@ pub struct CheckedFramework {
     /// The info as received, with the authenticated principal filled in.
     pub info: FrameworkInfo,
     pub suppressed_roles: Vec<String>,
-    pub roles: Vec<String>,
+    pub resolve_roles: Vec<String>,
 }
 
 /// Validates a framework's subscription or update. `principal` is the authenticated principal.
 ///
 /// # Errors
 /// Names the first invalid field.
-pub fn framework(
+pub fn validate_framework(
     info: &FrameworkInfo,
     suppressed_roles: &[String],
     constraints: Option<&OfferConstraints>,
@@ -71,27 +71,27 @@ pub fn framework(
         );
         return Err(Rejection::new(text));
     }
-    let roles = roles_of(&info)?;
-    failover_timeout(&info)?;
-    offer_filters(&info)?;
-    subset("suppressed_roles", suppressed_roles, &roles)?;
+    let resolve_roles = roles_of(&info)?;
+    check_failover_timeout(&info)?;
+    check_offer_filters(&info)?;
+    check_subset("suppressed_roles", suppressed_roles, &resolve_roles)?;
     if let Some(constraints) = constraints {
-        offer_constraints(constraints, &roles)?;
+        check_offer_constraints(constraints, &resolve_roles)?;
     }
-    Ok(CheckedFramework { info, suppressed_roles: suppressed_roles.to_vec(), roles })
+    Ok(CheckedFramework { info, suppressed_roles: suppressed_roles.to_vec(), resolve_roles })
 }
 
 /// Returns the roles that a REVIVE or SUPPRESS applies to: those listed, or all subscribed roles if none is.
 ///
 /// # Errors
 /// Rejects the whole call if the framework does not subscribe to one of the roles.
-pub fn roles(framework: &FrameworkRecord, asked: &[String]) -> Result<Vec<String>, Rejection> {
+pub fn resolve_roles(framework: &FrameworkRecord, requested: &[String]) -> Result<Vec<String>, Rejection> {
     let subscribed = framework.roles();
-    if asked.is_empty() {
+    if requested.is_empty() {
         return Ok(subscribed);
     }
-    subset("roles", asked, &subscribed)?;
-    Ok(asked.to_vec())
+    check_subset("roles", requested, &subscribed)?;
+    Ok(requested.to_vec())
 }
 
 fn roles_of(info: &FrameworkInfo) -> Result<Vec<String>, Rejection> {
@@ -114,10 +114,10 @@ fn roles_of(info: &FrameworkInfo) -> Result<Vec<String>, Rejection> {
         return Err(Rejection::new(format!("'framework_info.roles' has more than {MAX_ROLES} roles")));
     }
     let mut seen = BTreeSet::new();
-    for one in &info.roles {
-        check_role("framework_info.roles", one)?;
-        if !seen.insert(one) {
-            return Err(Rejection::new(format!("'framework_info.roles' names '{one}' twice")));
+    for name in &info.roles {
+        check_role("framework_info.roles", name)?;
+        if !seen.insert(name) {
+            return Err(Rejection::new(format!("'framework_info.roles' names '{name}' twice")));
         }
     }
     Ok(info.roles.clone())
@@ -134,7 +134,7 @@ pub(crate) fn check_role(field: &str, name: &str) -> Result<(), Rejection> {
     role::validate(name).map_err(|error| Rejection::new(format!("'{field}' is not valid: {error}")))
 }
 
-fn failover_timeout(info: &FrameworkInfo) -> Result<(), Rejection> {
+fn check_failover_timeout(info: &FrameworkInfo) -> Result<(), Rejection> {
     let seconds = info.failover_timeout();
     // The range check also rejects NaN.
     if (-MAX_SECONDS..=MAX_SECONDS).contains(&seconds) {
@@ -145,7 +145,7 @@ fn failover_timeout(info: &FrameworkInfo) -> Result<(), Rejection> {
     )))
 }
 
-fn offer_filters(info: &FrameworkInfo) -> Result<(), Rejection> {
+fn check_offer_filters(info: &FrameworkInfo) -> Result<(), Rejection> {
     for (name, filters) in &info.offer_filters {
         check_role("framework_info.offer_filters", name)?;
         let minimums = filters.min_allocatable_resources.iter().flat_map(|minimums| &minimums.quantities);
@@ -161,17 +161,17 @@ fn offer_filters(info: &FrameworkInfo) -> Result<(), Rejection> {
     Ok(())
 }
 
-fn offer_constraints(constraints: &OfferConstraints, roles: &[String]) -> Result<(), Rejection> {
+fn check_offer_constraints(constraints: &OfferConstraints, roles: &[String]) -> Result<(), Rejection> {
     let named: Vec<String> = constraints.role_constraints.keys().cloned().collect();
-    subset("offer_constraints", &named, roles)?;
+    check_subset("offer_constraints", &named, roles)?;
     constraints::compile(constraints).map(drop).map_err(Rejection::new)
 }
 
-fn subset(field: &str, asked: &[String], subscribed: &[String]) -> Result<(), Rejection> {
+fn check_subset(field: &str, requested: &[String], subscribed: &[String]) -> Result<(), Rejection> {
     let subscribed: BTreeSet<&String> = subscribed.iter().collect();
-    match asked.iter().find(|one| !subscribed.contains(one)) {
-        Some(one) => {
-            Err(Rejection::new(format!("'{field}' names '{one}', to which the framework is not subscribed")))
+    match requested.iter().find(|name| !subscribed.contains(name)) {
+        Some(name) => {
+            Err(Rejection::new(format!("'{field}' names '{name}', to which the framework is not subscribed")))
         }
         None => Ok(()),
     }
@@ -181,7 +181,7 @@ fn subset(field: &str, asked: &[String], subscribed: &[String]) -> Result<(), Re
 mod tests {
     use super::*;
 
-    fn with(roles: &[&str], multi_role: bool) -> FrameworkInfo {
+    fn info_with_roles(roles: &[&str], multi_role: bool) -> FrameworkInfo {
         let capability = v1::framework_info::Capability { r#type: Some(Capability::MultiRole as i32) };
         FrameworkInfo {
             user: Some("u".into()),
@@ -193,22 +193,33 @@ mod tests {
     }
 
     fn check(info: &FrameworkInfo) -> Result<Vec<String>, String> {
-        framework(info, &[], None, None).map(|checked| checked.roles).map_err(|error| error.reason)
+        validate_framework(info, &[], None, None)
+            .map(|checked| checked.resolve_roles)
+            .map_err(|error| error.reason)
     }
 
     #[test]
     fn roles_with_and_without_multi_role() {
-        assert_eq!(check(&with(&[], false)).unwrap(), ["*"]);
-        assert_eq!(check(&FrameworkInfo { role: Some("a/b".into()), ..with(&[], false) }).unwrap(), ["a/b"]);
-        assert_eq!(check(&with(&["a", "b"], true)).unwrap(), ["a", "b"]);
-        assert_eq!(check(&with(&[], true)).unwrap(), Vec::<String>::new());
+        assert_eq!(check(&info_with_roles(&[], false)).unwrap(), ["*"]);
+        assert_eq!(
+            check(&FrameworkInfo { role: Some("a/b".into()), ..info_with_roles(&[], false) }).unwrap(),
+            ["a/b"]
+        );
+        assert_eq!(check(&info_with_roles(&["a", "b"], true)).unwrap(), ["a", "b"]);
+        assert_eq!(check(&info_with_roles(&[], true)).unwrap(), Vec::<String>::new());
         for (bad, names) in [
-            (with(&["a"], false), "MULTI_ROLE"),
-            (FrameworkInfo { role: Some("a".into()), ..with(&["b"], true) }, "framework_info.role"),
-            (with(&["a", "a"], true), "twice"),
-            (with(&["a//b"], true), "framework_info.roles"),
-            (FrameworkInfo { role: Some(String::new()), ..with(&[], false) }, "framework_info.role"),
-            (with(&[&"a/".repeat(600)], true), "more than 1024"),
+            (info_with_roles(&["a"], false), "MULTI_ROLE"),
+            (
+                FrameworkInfo { role: Some("a".into()), ..info_with_roles(&["b"], true) },
+                "framework_info.role",
+            ),
+            (info_with_roles(&["a", "a"], true), "twice"),
+            (info_with_roles(&["a//b"], true), "framework_info.roles"),
+            (
+                FrameworkInfo { role: Some(String::new()), ..info_with_roles(&[], false) },
+                "framework_info.role",
+            ),
+            (info_with_roles(&[&"a/".repeat(600)], true), "more than 1024"),
         ] {
             let reason = check(&bad).unwrap_err();
             assert!(reason.contains(names), "{reason}");
@@ -217,18 +228,18 @@ mod tests {
 
     #[test]
     fn a_framework_info_too_large_for_the_log_is_rejected() {
-        let long = FrameworkInfo { webui_url: Some("x".repeat(5 << 20)), ..with(&[], false) };
+        let long = FrameworkInfo { webui_url: Some("x".repeat(5 << 20)), ..info_with_roles(&[], false) };
         let reason = check(&long).unwrap_err();
         assert!(reason.contains("framework_info") && reason.contains("bytes"), "{reason}");
     }
 
     #[test]
     fn a_principal_is_filled_in_or_must_agree() {
-        let checked = framework(&with(&[], false), &[], None, Some("alice")).unwrap();
+        let checked = validate_framework(&info_with_roles(&[], false), &[], None, Some("alice")).unwrap();
         assert_eq!(checked.info.principal.as_deref(), Some("alice"));
-        let other = FrameworkInfo { principal: Some("bob".into()), ..with(&[], false) };
-        assert!(framework(&other, &[], None, Some("alice")).is_err());
-        assert!(framework(&other, &[], None, None).is_ok());
+        let other = FrameworkInfo { principal: Some("bob".into()), ..info_with_roles(&[], false) };
+        assert!(validate_framework(&other, &[], None, Some("alice")).is_err());
+        assert!(validate_framework(&other, &[], None, None).is_ok());
     }
 
     #[test]
@@ -236,25 +247,25 @@ mod tests {
         for (seconds, good) in
             [(0.0, true), (1e9, true), (-1.0, true), (1e10, false), (f64::NAN, false), (f64::INFINITY, false)]
         {
-            let info = FrameworkInfo { failover_timeout: Some(seconds), ..with(&[], false) };
+            let info = FrameworkInfo { failover_timeout: Some(seconds), ..info_with_roles(&[], false) };
             assert_eq!(check(&info).is_ok(), good, "{seconds}");
         }
     }
 
     #[test]
     fn suppressed_and_constrained_roles_are_subscribed_ones() {
-        let info = with(&["a", "b"], true);
-        assert!(framework(&info, &["a".into()], None, None).is_ok());
-        assert!(framework(&info, &["c".into()], None, None).unwrap_err().reason.contains("'c'"));
+        let info = info_with_roles(&["a", "b"], true);
+        assert!(validate_framework(&info, &["a".into()], None, None).is_ok());
+        assert!(validate_framework(&info, &["c".into()], None, None).unwrap_err().reason.contains("'c'"));
         let mut constraints = OfferConstraints::default();
         constraints.role_constraints.insert("a".into(), Default::default());
-        let reason = framework(&info, &[], Some(&constraints), None).unwrap_err().reason;
+        let reason = validate_framework(&info, &[], Some(&constraints), None).unwrap_err().reason;
         assert!(reason.contains("no groups"), "{reason}");
     }
 
     #[test]
     fn negative_minimum_offer_sizes_are_rejected() {
-        let mut info = with(&[], false);
+        let mut info = info_with_roles(&[], false);
         let mut quantities = v1::offer_filters::ResourceQuantities::default();
         quantities.quantities.insert("cpus".into(), v1::value::Scalar { value: Some(-1.0) });
         let minimums = v1::offer_filters::MinAllocatableResources { quantities: vec![quantities] };
@@ -264,9 +275,9 @@ mod tests {
 
     #[test]
     fn revive_and_suppress_mean_all_roles_or_exactly_those_named() {
-        let record = FrameworkRecord { info: Some(with(&["a", "b"], true)), ..Default::default() };
-        assert_eq!(roles(&record, &[]).unwrap(), ["a", "b"]);
-        assert_eq!(roles(&record, &["b".into()]).unwrap(), ["b"]);
-        assert!(roles(&record, &["b".into(), "c".into()]).is_err());
+        let record = FrameworkRecord { info: Some(info_with_roles(&["a", "b"], true)), ..Default::default() };
+        assert_eq!(resolve_roles(&record, &[]).unwrap(), ["a", "b"]);
+        assert_eq!(resolve_roles(&record, &["b".into()]).unwrap(), ["b"]);
+        assert!(resolve_roles(&record, &["b".into(), "c".into()]).is_err());
     }
 }

@@ -11,7 +11,7 @@ use tepui_proto::wire::WireMessage;
 
 use super::task::{self, CheckedTask, TaskContext};
 use super::{Rejection, checks};
-use crate::abridged::same_executor;
+use crate::abridged::is_same_executor;
 
 /// The state that a task group is validated against.
 #[derive(Clone, Debug)]
@@ -30,13 +30,16 @@ pub struct GroupContext<'a> {
 ///
 /// # Errors
 /// Names the first invalid task and field.
-pub fn group(tasks: &[TaskInfo], context: &GroupContext<'_>) -> Result<Vec<CheckedTask>, Rejection> {
+pub fn validate_task_group(
+    tasks: &[TaskInfo],
+    context: &GroupContext<'_>,
+) -> Result<Vec<CheckedTask>, Rejection> {
     let executor = context.executor.ok_or_else(|| Rejection::new("'launch_group.executor' is not set"))?;
     if tasks.is_empty() {
         return Err(Rejection::new("'launch_group.task_group' has no tasks"));
     }
     let mut executor = executor.clone();
-    let needs = shared_executor(&mut executor, &context.task)?;
+    let needs = check_shared_executor(&mut executor, &context.task)?;
     let mut checked = Vec::new();
     let mut ids = BTreeSet::new();
     for (task, id_in_use) in tasks.iter().zip(context.id_in_use) {
@@ -44,39 +47,39 @@ pub fn group(tasks: &[TaskInfo], context: &GroupContext<'_>) -> Result<Vec<Check
         let named = |rejection: Rejection| Rejection::new(format!("task '{id}': {}", rejection.reason));
         let id_in_use = *id_in_use || !ids.insert(id);
         let context = TaskContext { id_in_use, ..context.task.clone() };
-        checked.push(member(task, &executor, &needs, &context).map_err(named)?);
+        checked.push(check_member(task, &executor, &needs, &context).map_err(named)?);
     }
-    alike(tasks, context.share_cgroups)?;
-    let sum = checked.iter().map(|task| &task.resources).sum::<Resources>() + &needs;
-    task::unmixed("resources' of the tasks and 'executor.resources", &sum)?;
+    check_share_cgroups(tasks, context.share_cgroups)?;
+    let sum = checked.iter().map(|task| &task.parse_resources).sum::<Resources>() + &needs;
+    task::check_unmixed("resources' of the tasks and 'executor.resources", &sum)?;
     // The executor is charged with the first task.
     if let Some(first) = checked.first_mut().filter(|_| context.task.live_executor.is_none()) {
-        first.resources += &needs;
+        first.parse_resources += &needs;
     }
-    let wanted = checked.iter().map(|task| &task.resources).sum::<Resources>();
-    if !context.task.remaining.covers(&wanted) {
+    let required = checked.iter().map(|task| &task.parse_resources).sum::<Resources>();
+    if !context.task.remaining.covers(&required) {
         return Err(Rejection::new(format!(
-            "the group wants {wanted}, more than the {} that the offers have left",
+            "the group wants {required}, more than the {} that the offers have left",
             context.task.remaining
         )));
     }
     // Subtract task by task, because a sum would hide two tasks that request the same port.
     let mut left = context.task.remaining.clone();
     for task in &checked {
-        if !left.covers(&task.resources) {
+        if !left.covers(&task.parse_resources) {
             return Err(Rejection::new("'resources' of two tasks of the group overlap"));
         }
-        left = left.less(&task.resources);
+        left = left.less(&task.parse_resources);
     }
     Ok(checked)
 }
 
 /// Checks that either all tasks of one executor share its cgroups or none does.
-fn alike(tasks: &[TaskInfo], before: Option<bool>) -> Result<(), Rejection> {
+fn check_share_cgroups(tasks: &[TaskInfo], before: Option<bool>) -> Result<(), Rejection> {
     let shares = |task: &TaskInfo| checks::share_cgroups(task.container.as_ref()).unwrap_or(true);
     let mut all = before.into_iter().chain(tasks.iter().map(shares));
     let first = all.next();
-    if all.all(|one| Some(one) == first) {
+    if all.all(|shared| Some(shared) == first) {
         return Ok(());
     }
     Err(Rejection::new(
@@ -84,7 +87,10 @@ fn alike(tasks: &[TaskInfo], before: Option<bool>) -> Result<(), Rejection> {
     ))
 }
 
-fn shared_executor(executor: &mut ExecutorInfo, context: &TaskContext<'_>) -> Result<Resources, Rejection> {
+fn check_shared_executor(
+    executor: &mut ExecutorInfo,
+    context: &TaskContext<'_>,
+) -> Result<Resources, Rejection> {
     use executor_info::Type;
     if let Some(field) = executor.missing() {
         return Err(Rejection::new(format!("required field 'executor.{field}' is not set")));
@@ -101,50 +107,50 @@ fn shared_executor(executor: &mut ExecutorInfo, context: &TaskContext<'_>) -> Re
     if executor.r#type() == Type::Default && has_image {
         return Err(Rejection::new("'executor.container' must not have an image for the DEFAULT executor"));
     }
-    let needs = task::executor(executor, context)?;
-    let least = |name: &str, amount: f64| {
-        let least = Millis::from_f64(amount).unwrap_or_default();
-        if needs.scalar(name) >= least { Ok(()) } else { Err(name.to_owned()) }
+    let needs = task::check_executor(executor, context)?;
+    let require = |name: &str, amount: f64| {
+        let require = Millis::from_f64(amount).unwrap_or_default();
+        if needs.scalar(name) >= require { Ok(()) } else { Err(name.to_owned()) }
     };
-    let short = |name: String| Rejection::new(format!("'executor.resources' has too little '{name}'"));
-    least("cpus", 0.01)
-        .and_then(|()| least("mem", 32.0))
-        .and_then(|()| least("disk", 0.001))
-        .map_err(short)?;
+    let too_little = |name: String| Rejection::new(format!("'executor.resources' has too little '{name}'"));
+    require("cpus", 0.01)
+        .and_then(|()| require("mem", 32.0))
+        .and_then(|()| require("disk", 0.001))
+        .map_err(too_little)?;
     Ok(needs)
 }
 
-fn member(
+fn check_member(
     task: &TaskInfo,
     executor: &ExecutorInfo,
     needs: &Resources,
     context: &TaskContext<'_>,
 ) -> Result<CheckedTask, Rejection> {
     let mut info = task.clone();
-    task::identity(&info, context)?;
+    task::check_ids(&info, context)?;
     if let Some(field) = info.missing() {
         return Err(Rejection::new(format!("required field '{field}' is not set")));
     }
     let mut own_executor = info.executor.clone().unwrap_or_default();
-    task::executor(&mut own_executor, context)?;
-    if !same_executor(executor, &own_executor) || executor.data != own_executor.data {
+    task::check_executor(&mut own_executor, context)?;
+    if !is_same_executor(executor, &own_executor) || executor.data != own_executor.data {
         return Err(Rejection::new("'executor' differs from that of the group"));
     }
     info.executor = Some(executor.clone());
-    task::allocate("resources", &mut info.resources, context.role)?;
-    let own = task::resources("resources", &info.resources)?;
+    task::set_allocation_role("resources", &mut info.resources, context.role)?;
+    let own = task::parse_resources("resources", &info.resources)?;
     if own.is_empty() {
         return Err(Rejection::new("'resources' is empty"));
     }
-    task::limits(&info, &own)?;
+    task::check_limits(&info, &own)?;
     if !info.limits.is_empty() && checks::share_cgroups(info.container.as_ref()) != Some(false) {
         return Err(Rejection::new(
             "'limits' need 'container.linux_info.share_cgroups' to be false in a task group",
         ));
     }
-    task::parts(&mut info)?;
+    task::check_options(&mut info)?;
     if let Some(command) = &info.command {
-        checks::command_parts("command", command)?;
+        checks::validate_command_parts("command", command)?;
     }
     if let Some(container) = &info.container {
         if is_docker(container) {
@@ -158,8 +164,8 @@ fn member(
             ));
         }
     }
-    task::separate(&own, needs)?;
-    Ok(CheckedTask { info, resources: own })
+    task::check_disjoint(&own, needs)?;
+    Ok(CheckedTask { info, parse_resources: own })
 }
 
 fn is_docker(container: &v1::ContainerInfo) -> bool {

@@ -33,7 +33,7 @@ fn default_executor() -> ExecutorInfo {
     }
 }
 
-fn judge(
+fn validate(
     tasks: &[TaskInfo],
     executor: Option<&ExecutorInfo>,
     left: &Resources,
@@ -59,10 +59,10 @@ fn judge(
         id_in_use: &tasks.iter().map(|task| task.name() == "known").collect::<Vec<bool>>(),
         share_cgroups: None,
     };
-    group(&tasks, &context).map_err(|error| error.reason)
+    validate_task_group(&tasks, &context).map_err(|error| error.reason)
 }
 
-fn left() -> Resources {
+fn remaining() -> Resources {
     Resources::parse("cpus:4;mem:1024;disk:64;ports:[1-100]").unwrap()
 }
 
@@ -84,13 +84,18 @@ fn docker() -> ContainerInfo {
 
 #[test]
 fn the_executor_is_charged_once_and_set_on_every_task() {
-    let checked = judge(&[member("x"), member("y")], Some(&default_executor()), &left()).unwrap();
-    assert_eq!(checked[0].resources.scalar("cpus"), Millis(1_100));
-    assert_eq!(checked[1].resources.scalar("cpus"), Millis(1_000));
+    let checked = validate(&[member("x"), member("y")], Some(&default_executor()), &remaining()).unwrap();
+    assert_eq!(checked[0].parse_resources.scalar("cpus"), Millis(1_100));
+    assert_eq!(checked[1].parse_resources.scalar("cpus"), Millis(1_000));
     for task in &checked {
         let executor = task.info.executor.as_ref().unwrap();
         assert_eq!(executor.framework_id.as_ref().unwrap().value(), "f");
-        assert!(executor.resources.iter().all(|one| one.allocation_info.as_ref().unwrap().role() == "r"));
+        assert!(
+            executor
+                .resources
+                .iter()
+                .all(|resource| resource.allocation_info.as_ref().unwrap().role() == "r")
+        );
     }
 }
 
@@ -121,12 +126,12 @@ fn an_executor_error_names_the_field() {
             "executor.framework_id",
         ),
     ];
-    for (executor, word) in table {
-        let reason = judge(&[member("x")], executor.as_ref(), &left()).unwrap_err();
-        assert!(reason.contains(word), "{reason} should name {word}");
+    for (executor, expected) in table {
+        let reason = validate(&[member("x")], executor.as_ref(), &remaining()).unwrap_err();
+        assert!(reason.contains(expected), "{reason} should name {expected}");
     }
     let networked = ExecutorInfo { container: Some(mesos(None)), ..good };
-    assert!(judge(&[member("x")], Some(&networked), &left()).is_ok());
+    assert!(validate(&[member("x")], Some(&networked), &remaining()).is_ok());
 }
 
 #[test]
@@ -187,36 +192,36 @@ fn an_invalid_task_rejects_the_group_and_names_the_problem() {
             "grace_period",
         ),
     ];
-    for (bad, word) in table {
-        let reason = judge(&[member("x"), bad], Some(&executor), &left()).unwrap_err();
-        assert!(reason.contains(word), "{reason} should name {word}");
+    for (bad, expected) in table {
+        let reason = validate(&[member("x"), bad], Some(&executor), &remaining()).unwrap_err();
+        assert!(reason.contains(expected), "{reason} should name {expected}");
     }
     let overlap = TaskInfo { resources: parse("cpus:1;ports:[6-7]"), ..member("y") };
-    assert!(judge(&[overlap], Some(&ported), &left()).unwrap_err().contains("overlap"));
-    assert!(judge(&[], Some(&executor), &left()).unwrap_err().contains("no tasks"));
+    assert!(validate(&[overlap], Some(&ported), &remaining()).unwrap_err().contains("overlap"));
+    assert!(validate(&[], Some(&executor), &remaining()).unwrap_err().contains("no tasks"));
     let port =
         |id: &str, ports: &str| TaskInfo { resources: parse(&format!("cpus:1;{ports}")), ..member(id) };
     let same = [port("x", "ports:[5-7]"), port("y", "ports:[7-9]")];
-    assert!(judge(&same, Some(&executor), &left()).unwrap_err().contains("overlap"));
-    let apart = [port("x", "ports:[5-6]"), port("y", "ports:[7-9]")];
-    assert!(judge(&apart, Some(&executor), &left()).is_ok());
+    assert!(validate(&same, Some(&executor), &remaining()).unwrap_err().contains("overlap"));
+    let disjoint = [port("x", "ports:[5-6]"), port("y", "ports:[7-9]")];
+    assert!(validate(&disjoint, Some(&executor), &remaining()).is_ok());
     let mut revocable = port("y", "ports:[7-9]");
     revocable.resources[0].revocable = Some(Default::default());
-    let mixed = judge(&[member("x"), revocable], Some(&executor), &left()).unwrap_err();
+    let mixed = validate(&[member("x"), revocable], Some(&executor), &remaining()).unwrap_err();
     assert!(mixed.contains("mixes revocable"), "{mixed}");
     let unshared = |id: &str| TaskInfo {
         task_id: Some(v1::TaskId { value: Some(id.into()) }),
         ..limited(Some(cgroups(false)))
     };
-    assert!(judge(&[unshared("x"), unshared("y")], Some(&executor), &left()).is_ok());
+    assert!(validate(&[unshared("x"), unshared("y")], Some(&executor), &remaining()).is_ok());
     let sharing = ExecutorInfo { container: Some(cgroups(true)), ..default_executor() };
-    assert!(judge(&[member("x")], Some(&sharing), &left()).unwrap_err().contains("share_cgroups"));
+    assert!(validate(&[member("x")], Some(&sharing), &remaining()).unwrap_err().contains("share_cgroups"));
     for good in [
         checked(health_check::Type::Command),
         TaskInfo { executor: Some(executor.clone()), ..member("y") },
         TaskInfo { health_check: Some(check(health_check::Type::Http)), ..member("y") },
     ] {
-        assert!(judge(&[member("x"), good], Some(&executor), &left()).is_ok());
+        assert!(validate(&[member("x"), good], Some(&executor), &remaining()).is_ok());
     }
 }
 
@@ -228,8 +233,8 @@ fn members_may_share_a_volume() {
         task.resources.push(data.clone());
         task
     };
-    let left = left() + &Resources::from_proto(std::slice::from_ref(&data)).unwrap();
-    let checked = judge(&[with("x"), with("y")], Some(&default_executor()), &left);
+    let left = remaining() + &Resources::from_proto(std::slice::from_ref(&data)).unwrap();
+    let checked = validate(&[with("x"), with("y")], Some(&default_executor()), &left);
     assert!(checked.is_ok(), "{checked:?}");
 }
 
@@ -239,13 +244,13 @@ fn share_cgroups_must_match_the_existing_tasks_of_the_executor() {
     let task = TaskInfo { executor: Some(executor.clone()), ..member("x") };
     let info = FrameworkInfo { id: Some(v1::FrameworkId { value: Some("f".into()) }), ..Default::default() };
     let framework = FrameworkRecord { info: Some(info), ..Default::default() };
-    let judge = |share_cgroups: Option<bool>| {
+    let is_valid = |share_cgroups: Option<bool>| {
         let context = GroupContext {
             task: TaskContext {
                 framework: &framework,
                 agent_id: &AgentId::from("a"),
                 role: "r",
-                remaining: &left().allocate("r"),
+                remaining: &remaining().allocate("r"),
                 id_in_use: false,
                 live_executor: None,
             },
@@ -253,7 +258,7 @@ fn share_cgroups_must_match_the_existing_tasks_of_the_executor() {
             id_in_use: &[false],
             share_cgroups,
         };
-        group(std::slice::from_ref(&task), &context).is_ok()
+        validate_task_group(std::slice::from_ref(&task), &context).is_ok()
     };
-    assert_eq!([None, Some(true), Some(false)].map(judge), [true, true, false]);
+    assert_eq!([None, Some(true), Some(false)].map(is_valid), [true, true, false]);
 }

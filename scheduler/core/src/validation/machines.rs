@@ -14,10 +14,10 @@ use crate::registry::{MAX_MACHINES, MachineKey, machine_key};
 ///
 /// # Errors
 /// Status 400, naming the machine or the field.
-pub fn schedule(schedule: &Schedule) -> Result<(), Rejection> {
+pub fn validate_schedule(schedule: &Schedule) -> Result<(), Rejection> {
     let mut seen = BTreeSet::new();
-    for (place, window) in schedule.windows.iter().enumerate() {
-        let field = format!("schedule.windows[{place}]");
+    for (index, window) in schedule.windows.iter().enumerate() {
+        let field = format!("schedule.windows[{index}]");
         let Some(unavailability) = &window.unavailability else {
             return Err(Rejection::new(format!("'{field}.unavailability' is not set")));
         };
@@ -28,7 +28,7 @@ pub fn schedule(schedule: &Schedule) -> Result<(), Rejection> {
         if duration.is_some_and(|nanoseconds| nanoseconds < 0) {
             return Err(Rejection::new(format!("'{field}.unavailability.duration' is negative")));
         }
-        list(&format!("{field}.machine_ids"), &window.machine_ids, &mut seen)?;
+        check_machine_list(&format!("{field}.machine_ids"), &window.machine_ids, &mut seen)?;
     }
     Ok(())
 }
@@ -37,11 +37,15 @@ pub fn schedule(schedule: &Schedule) -> Result<(), Rejection> {
 ///
 /// # Errors
 /// Status 400, naming the machine or the field.
-pub fn machines(ids: &[MachineId]) -> Result<(), Rejection> {
-    list("machines", ids, &mut BTreeSet::new())
+pub fn validate_machines(ids: &[MachineId]) -> Result<(), Rejection> {
+    check_machine_list("machines", ids, &mut BTreeSet::new())
 }
 
-fn list(field: &str, ids: &[MachineId], seen: &mut BTreeSet<MachineKey>) -> Result<(), Rejection> {
+fn check_machine_list(
+    field: &str,
+    ids: &[MachineId],
+    seen: &mut BTreeSet<MachineKey>,
+) -> Result<(), Rejection> {
     if ids.is_empty() {
         return Err(Rejection::new(format!("'{field}' is empty")));
     }
@@ -95,15 +99,15 @@ mod tests {
         }
     }
 
-    fn verdict(windows: Vec<Window>) -> Result<(), String> {
-        schedule(&Schedule { windows }).map_err(|rejection| rejection.reason)
+    fn validate(windows: Vec<Window>) -> Result<(), String> {
+        validate_schedule(&Schedule { windows }).map_err(|rejection| rejection.reason)
     }
 
     #[test]
     fn valid_schedules_are_accepted() {
-        assert_eq!(verdict(Vec::new()), Ok(()), "an empty schedule cancels all maintenance");
+        assert_eq!(validate(Vec::new()), Ok(()), "an empty schedule cancels all maintenance");
         assert_eq!(
-            verdict(vec![window(&[("a", ""), ("", "10.0.0.1")]), window(&[("a", "10.0.0.1")])]),
+            validate(vec![window(&[("a", ""), ("", "10.0.0.1")]), window(&[("a", "10.0.0.1")])]),
             Ok(())
         );
     }
@@ -126,11 +130,11 @@ mod tests {
             (vec![negative], "'schedule.windows[0].unavailability.duration' is negative"),
         ];
         for (windows, expected) in cases {
-            let error = verdict(windows).unwrap_err();
+            let error = validate(windows).unwrap_err();
             assert!(error.contains(expected), "{error} instead of {expected}");
         }
-        assert!(machines(&[]).is_err());
-        assert!(machines(&[machine("a", ""), machine("a", "")]).is_err());
-        assert!(machines(&[machine("a", ""), machine("b", "")]).is_ok());
+        assert!(validate_machines(&[]).is_err());
+        assert!(validate_machines(&[machine("a", ""), machine("a", "")]).is_err());
+        assert!(validate_machines(&[machine("a", ""), machine("b", "")]).is_ok());
     }
 }

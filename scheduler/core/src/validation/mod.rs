@@ -19,19 +19,19 @@ mod task;
 
 use std::fmt;
 
-pub use agents::{AGENT_CALLS_TOGETHER, AGENT_LINK_FORMAT, agent_call};
-pub use calls::call;
+pub use agents::{AGENT_LINK_FORMAT, MAX_AGENT_BATCH_CALLS, validate_agent_call};
+pub use calls::validate_call;
 pub(crate) use driver::MIN_LEASE_MS;
-pub use driver::driver;
-pub use framework::{CheckedFramework, framework, roles};
-pub use group::{GroupContext, group};
+pub use driver::validate_driver;
+pub use framework::{CheckedFramework, resolve_roles, validate_framework};
+pub use group::{GroupContext, validate_task_group};
 pub(crate) use machines::name as machine_name;
-pub use machines::{machines, schedule};
-pub use operations::{Asker, CheckedOperation, operation, own_resources};
-pub use principal::principal;
-pub use register::{MAX_VALUE_BYTES, state_cas};
-pub use roles::{quota_request, quotas, weights};
-pub use task::{CheckedTask, TaskContext, is_small, task};
+pub use machines::{validate_machines, validate_schedule};
+pub use operations::{CheckedOperation, Requester, validate_agent_resources, validate_operation};
+pub use principal::validate_principal;
+pub use register::{MAX_VALUE_BYTES, validate_state_cas};
+pub use roles::{validate_quota_request, validate_quotas, validate_weights};
+pub use task::{CheckedTask, TaskContext, is_below_minimum, validate_task};
 
 /// A call rejected because of a client error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -14,19 +14,19 @@ use tepui_proto::v1::resource::{ReservationInfo, disk_info, reservation_info};
 use tepui_proto::v1::value::Scalar;
 
 use super::{Rejection, disks};
-use crate::conversion::{self, less_reserved, without_volume};
+use crate::conversion::{self, pop_reservation, without_volume};
 use crate::registry::FrameworkRecord;
 
 /// The requester of an operation.
 #[derive(Clone, Copy, Debug)]
-pub enum Asker<'a> {
+pub enum Requester<'a> {
     /// A framework, using offers allocated to `role`.
     Framework { record: &'a FrameworkRecord, role: &'a str },
     /// An operator, with the authenticated principal.
     Operator { principal: Option<&'a str> },
 }
 
-impl Asker<'_> {
+impl Requester<'_> {
     fn principal(&self) -> Option<&str> {
         match self {
             Self::Framework { record, .. } => record.info.as_ref()?.principal.as_deref(),
@@ -35,7 +35,7 @@ impl Asker<'_> {
     }
 
     fn lacks(&self, capability: Capability) -> bool {
-        matches!(self, Self::Framework { record, .. } if !record.can(capability))
+        matches!(self, Self::Framework { record, .. } if !record.has_capability(capability))
     }
 }
 
@@ -52,35 +52,38 @@ pub struct CheckedOperation {
 ///
 /// # Errors
 /// Names the first invalid field.
-pub fn operation(operation: &Operation, asker: Asker<'_>) -> Result<CheckedOperation, Rejection> {
+pub fn validate_operation(
+    operation: &Operation,
+    requester: Requester<'_>,
+) -> Result<CheckedOperation, Rejection> {
     use operation::Type;
     match operation.r#type() {
         Type::Reserve => {
-            let it = operation.reserve.as_ref().ok_or_else(|| absent("reserve"))?;
-            reserve(&it.resources, &it.source, asker)
+            let payload = operation.reserve.as_ref().ok_or_else(|| absent("reserve"))?;
+            check_reserve(&payload.resources, &payload.source, requester)
         }
         Type::Unreserve => {
-            let it = operation.unreserve.as_ref().ok_or_else(|| absent("unreserve"))?;
-            unreserve(&it.resources, asker)
+            let payload = operation.unreserve.as_ref().ok_or_else(|| absent("unreserve"))?;
+            check_unreserve(&payload.resources, requester)
         }
         Type::Create => {
-            let it = operation.create.as_ref().ok_or_else(|| absent("create"))?;
-            create(&it.volumes, asker)
+            let payload = operation.create.as_ref().ok_or_else(|| absent("create"))?;
+            check_create(&payload.volumes, requester)
         }
         Type::Destroy => {
-            let it = operation.destroy.as_ref().ok_or_else(|| absent("destroy"))?;
-            destroy(&it.volumes, asker)
+            let payload = operation.destroy.as_ref().ok_or_else(|| absent("destroy"))?;
+            check_destroy(&payload.volumes, requester)
         }
         Type::GrowVolume => {
-            let it = operation.grow_volume.as_ref().ok_or_else(|| absent("grow_volume"))?;
-            let volume = one("grow_volume.volume", it.volume.as_ref(), asker)?;
-            let addition = one("grow_volume.addition", it.addition.as_ref(), asker)?;
-            grow(volume, addition)
+            let payload = operation.grow_volume.as_ref().ok_or_else(|| absent("grow_volume"))?;
+            let volume = parse_resource("grow_volume.volume", payload.volume.as_ref(), requester)?;
+            let addition = parse_resource("grow_volume.addition", payload.addition.as_ref(), requester)?;
+            check_grow(volume, addition)
         }
         Type::ShrinkVolume => {
-            let it = operation.shrink_volume.as_ref().ok_or_else(|| absent("shrink_volume"))?;
-            let volume = one("shrink_volume.volume", it.volume.as_ref(), asker)?;
-            shrink(volume, it.subtract.as_ref())
+            let payload = operation.shrink_volume.as_ref().ok_or_else(|| absent("shrink_volume"))?;
+            let volume = parse_resource("shrink_volume.volume", payload.volume.as_ref(), requester)?;
+            check_shrink(volume, payload.subtract.as_ref())
         }
         Type::CreateDisk | Type::DestroyDisk => Err(Rejection::new(format!(
             "{} needs a resource provider, and this cluster has none",
@@ -96,72 +99,82 @@ fn absent(member: &str) -> Rejection {
     Rejection::new(format!("'{member}' is not set"))
 }
 
-fn reserve(list: &[Resource], source: &[Resource], asker: Asker<'_>) -> Result<CheckedOperation, Rejection> {
+fn check_reserve(
+    list: &[Resource],
+    source: &[Resource],
+    requester: Requester<'_>,
+) -> Result<CheckedOperation, Rejection> {
     let field = "reserve.resources";
-    let resources = read(field, list, asker)?;
-    for one in &resources {
-        let bad = |problem: &str| Err(Rejection::new(format!("'{field}' has '{}' {problem}", one.name())));
-        let Some(last) = one.reservations.last() else { return bad("without a reservation") };
+    let resources = parse_resources(field, list, requester)?;
+    for resource in &resources {
+        let bad =
+            |problem: &str| Err(Rejection::new(format!("'{field}' has '{}' {problem}", resource.name())));
+        let Some(last) = resource.reservations.last() else { return bad("without a reservation") };
         if last.r#type() != reservation_info::Type::Dynamic {
             return bad("that is not dynamically reserved");
         }
-        if conversion::volume_name(one).is_some() {
+        if conversion::volume_name(resource).is_some() {
             return bad("that is a volume");
         }
-        if one.revocable.is_some() {
+        if resource.revocable.is_some() {
             return bad("that is revocable");
         }
-        if let Asker::Framework { role, .. } = asker
+        if let Requester::Framework { role, .. } = requester
             && last.role() != role
         {
             let problem = format!("reserved for role '{}' but the offers are for role '{role}'", last.role());
             return bad(&problem);
         }
-        principal(field, asker, last.principal.as_deref())?;
+        principal(field, requester, last.principal.as_deref())?;
     }
     if source.is_empty() {
-        let consumed = resources.iter().map(less_reserved).collect();
+        let consumed = resources.iter().map(pop_reservation).collect();
         return Ok(CheckedOperation { consumed, converted: resources, usable: true });
     }
-    if matches!(asker, Asker::Framework { .. }) {
+    if matches!(requester, Requester::Framework { .. }) {
         return Err(Rejection::new("'reserve.source' can only be used by operators"));
     }
-    let source = read("reserve.source", source, asker)?;
-    if source.iter().any(|one| conversion::volume_name(one).is_some() || one.revocable.is_some()) {
+    let source = parse_resources("reserve.source", source, requester)?;
+    if source
+        .iter()
+        .any(|resource| conversion::volume_name(resource).is_some() || resource.revocable.is_some())
+    {
         return Err(Rejection::new("'reserve.source' has a volume or a revocable resource"));
     }
-    let sums = (count("reserve.source", &source)?, count(field, &resources)?);
+    let sums = (sum_resources("reserve.source", &source)?, sum_resources(field, &resources)?);
     if conversion::bases(&sums.0) != conversion::bases(&sums.1) {
         return Err(Rejection::new("'reserve.source' and 'reserve.resources' are not the same amounts"));
     }
     Ok(CheckedOperation { consumed: source, converted: resources, usable: true })
 }
 
-fn unreserve(list: &[Resource], asker: Asker<'_>) -> Result<CheckedOperation, Rejection> {
+fn check_unreserve(list: &[Resource], requester: Requester<'_>) -> Result<CheckedOperation, Rejection> {
     let field = "unreserve.resources";
-    let resources = read(field, list, asker)?;
-    for one in &resources {
-        let bad = |problem: &str| Err(Rejection::new(format!("'{field}' has '{}' {problem}", one.name())));
+    let resources = parse_resources(field, list, requester)?;
+    for resource in &resources {
+        let bad =
+            |problem: &str| Err(Rejection::new(format!("'{field}' has '{}' {problem}", resource.name())));
         let dynamic = |last: &ReservationInfo| last.r#type() == reservation_info::Type::Dynamic;
-        if !one.reservations.last().is_some_and(dynamic) {
+        if !resource.reservations.last().is_some_and(dynamic) {
             return bad("that is not dynamically reserved");
         }
-        if conversion::volume_name(one).is_some() {
+        if conversion::volume_name(resource).is_some() {
             return bad("that is a volume, which must be destroyed first");
         }
     }
-    let converted = resources.iter().map(less_reserved).collect();
+    let converted = resources.iter().map(pop_reservation).collect();
     Ok(CheckedOperation { consumed: resources, converted, usable: true })
 }
 
-fn create(list: &[Resource], asker: Asker<'_>) -> Result<CheckedOperation, Rejection> {
+fn check_create(list: &[Resource], requester: Requester<'_>) -> Result<CheckedOperation, Rejection> {
     let field = "create.volumes";
-    let volumes = read(field, list, asker)?;
-    disks::volumes(field, &volumes)?;
+    let volumes = parse_resources(field, list, requester)?;
+    disks::check_volumes(field, &volumes)?;
     let mut seen = BTreeSet::new();
-    for one in &volumes {
-        let bad = |problem: &str| Err(Rejection::new(format!("'{field}' has '{}' {problem}", one.name())));
-        let disk = one.disk.as_ref();
+    for resource in &volumes {
+        let bad =
+            |problem: &str| Err(Rejection::new(format!("'{field}' has '{}' {problem}", resource.name())));
+        let disk = resource.disk.as_ref();
         let Some((persistence, mount)) =
             disk.and_then(|disk| disk.persistence.as_ref().zip(disk.volume.as_ref()))
         else {
@@ -170,30 +183,30 @@ fn create(list: &[Resource], asker: Asker<'_>) -> Result<CheckedOperation, Rejec
         if mount.image.is_some() || mount.source.is_some() {
             return bad("whose 'disk.volume' has an image or a source");
         }
-        if let Err(problem) = disks::place(mount.container_path()) {
+        if let Err(problem) = disks::check_container_path(mount.container_path()) {
             return bad(&format!("whose 'disk.volume.container_path' {problem}"));
         }
-        if one.shared.is_some() && asker.lacks(Capability::SharedResources) {
+        if resource.shared.is_some() && requester.lacks(Capability::SharedResources) {
             return bad("that is shared, for a framework without SHARED_RESOURCES");
         }
-        if !seen.insert(conversion::volume_name(one)) {
+        if !seen.insert(conversion::volume_name(resource)) {
             return bad("with the same 'disk.persistence.id' twice");
         }
-        principal(field, asker, persistence.principal.as_deref())?;
+        principal(field, requester, persistence.principal.as_deref())?;
     }
     let consumed = volumes.iter().map(without_volume).collect();
     Ok(CheckedOperation { consumed, converted: volumes, usable: true })
 }
 
-fn destroy(list: &[Resource], asker: Asker<'_>) -> Result<CheckedOperation, Rejection> {
-    let volumes = read("destroy.volumes", list, asker)?;
-    disks::volumes("destroy.volumes", &volumes)?;
+fn check_destroy(list: &[Resource], requester: Requester<'_>) -> Result<CheckedOperation, Rejection> {
+    let volumes = parse_resources("destroy.volumes", list, requester)?;
+    disks::check_volumes("destroy.volumes", &volumes)?;
     let converted = volumes.iter().map(without_volume).collect();
     Ok(CheckedOperation { consumed: volumes, converted, usable: true })
 }
 
-fn grow(volume: Resource, addition: Resource) -> Result<CheckedOperation, Rejection> {
-    resizable("grow_volume.volume", &volume)?;
+fn check_grow(volume: Resource, addition: Resource) -> Result<CheckedOperation, Rejection> {
+    check_resizable("grow_volume.volume", &volume)?;
     if without_volume(&volume).disk != addition.disk
         || volume.reservations != addition.reservations
         || addition.name != volume.name
@@ -208,12 +221,12 @@ fn grow(volume: Resource, addition: Resource) -> Result<CheckedOperation, Reject
         ));
     }
     let size = size("grow_volume.volume", &volume)? + size("grow_volume.addition", &addition)?;
-    let grown = sized(&volume, size);
+    let grown = with_size(&volume, size);
     Ok(CheckedOperation { consumed: vec![volume, addition], converted: vec![grown], usable: false })
 }
 
-fn shrink(volume: Resource, subtract: Option<&Scalar>) -> Result<CheckedOperation, Rejection> {
-    resizable("shrink_volume.volume", &volume)?;
+fn check_shrink(volume: Resource, subtract: Option<&Scalar>) -> Result<CheckedOperation, Rejection> {
+    check_resizable("shrink_volume.volume", &volume)?;
     let less = subtract.and_then(|subtract| Millis::from_f64(subtract.value())).unwrap_or_default();
     let size = size("shrink_volume.volume", &volume)?;
     if less <= Millis::ZERO {
@@ -222,13 +235,13 @@ fn shrink(volume: Resource, subtract: Option<&Scalar>) -> Result<CheckedOperatio
     if less >= size {
         return Err(Rejection::new("'shrink_volume.subtract' leaves nothing of the volume"));
     }
-    let converted = vec![sized(&volume, size - less), sized(&without_volume(&volume), less)];
+    let converted = vec![with_size(&volume, size - less), with_size(&without_volume(&volume), less)];
     Ok(CheckedOperation { consumed: vec![volume], converted, usable: false })
 }
 
-fn resizable(field: &str, volume: &Resource) -> Result<(), Rejection> {
+fn check_resizable(field: &str, volume: &Resource) -> Result<(), Rejection> {
     let bad = |problem: &str| Err(Rejection::new(format!("'{field}' {problem}")));
-    disks::volumes(field, std::slice::from_ref(volume))?;
+    disks::check_volumes(field, std::slice::from_ref(volume))?;
     if volume.shared.is_some() {
         return bad("is shared");
     }
@@ -247,63 +260,71 @@ fn size(field: &str, resource: &Resource) -> Result<Millis, Rejection> {
     size.filter(|size| *size > Millis::ZERO).ok_or_else(|| Rejection::new(format!("'{field}' is empty")))
 }
 
-fn sized(resource: &Resource, size: Millis) -> Resource {
+fn with_size(resource: &Resource, size: Millis) -> Resource {
     Resource { scalar: Some(Scalar { value: Some(size.to_f64()) }), ..resource.clone() }
 }
 
-fn one(field: &str, resource: Option<&Resource>, asker: Asker<'_>) -> Result<Resource, Rejection> {
+fn parse_resource(
+    field: &str,
+    resource: Option<&Resource>,
+    requester: Requester<'_>,
+) -> Result<Resource, Rejection> {
     let resource = resource.ok_or_else(|| Rejection::new(format!("'{field}' is not set")))?;
-    let mut list = read(field, std::slice::from_ref(resource), asker)?;
+    let mut list = parse_resources(field, std::slice::from_ref(resource), requester)?;
     list.pop().ok_or_else(|| Rejection::new(format!("'{field}' is empty")))
 }
 
 /// Validates resources in either reservation format and converts them to the stack format. For a framework, any
 /// allocation info must name the offers' role.
-fn read(field: &str, list: &[Resource], asker: Asker<'_>) -> Result<Vec<Resource>, Rejection> {
+fn parse_resources(
+    field: &str,
+    list: &[Resource],
+    requester: Requester<'_>,
+) -> Result<Vec<Resource>, Rejection> {
     let invalid = |error| Rejection::new(format!("'{field}' is not valid: {error}"));
-    let modern = conversion::modern(list).map_err(invalid)?;
-    disks::disks(field, &modern)?;
-    if count(field, &modern)?.is_empty() {
+    let upgraded = conversion::to_stack_format(list).map_err(invalid)?;
+    disks::check_disks(field, &upgraded)?;
+    if sum_resources(field, &upgraded)?.is_empty() {
         return Err(Rejection::new(format!("'{field}' is empty")));
     }
-    for (given, one) in list.iter().zip(&modern) {
+    for (given, resource) in list.iter().zip(&upgraded) {
         let allocated = given.allocation_info.as_ref().and_then(|info| info.role.as_deref());
-        match (asker, allocated) {
-            (Asker::Framework { role, .. }, Some(own)) if own != role => {
+        match (requester, allocated) {
+            (Requester::Framework { role, .. }, Some(own)) if own != role => {
                 return Err(Rejection::new(format!(
                     "'{field}' is allocated to role '{own}' but the offers are for role '{role}'"
                 )));
             }
-            (Asker::Operator { .. }, Some(_)) => {
+            (Requester::Operator { .. }, Some(_)) => {
                 return Err(Rejection::new(format!(
                     "'{field}' is allocated, which an operator cannot ask for"
                 )));
             }
             _ => {}
         }
-        if one.reservations.len() > 1 && asker.lacks(Capability::ReservationRefinement) {
+        if resource.reservations.len() > 1 && requester.lacks(Capability::ReservationRefinement) {
             return Err(Rejection::new(format!(
                 "'{field}' has a refined reservation, for a framework without RESERVATION_REFINEMENT"
             )));
         }
-        if one.provider_id.is_some() {
+        if resource.provider_id.is_some() {
             return Err(Rejection::new(format!("'{field}' is from a resource provider, and there is none")));
         }
     }
-    Ok(modern)
+    Ok(upgraded)
 }
 
-fn count(field: &str, list: &[Resource]) -> Result<Resources, Rejection> {
+fn sum_resources(field: &str, list: &[Resource]) -> Result<Resources, Rejection> {
     Resources::from_proto(list).map_err(|error| Rejection::new(format!("'{field}' is not valid: {error}")))
 }
 
 /// Checks that a requester with a principal sets that principal on the reservation or volume.
-fn principal(field: &str, asker: Asker<'_>, signed: Option<&str>) -> Result<(), Rejection> {
-    match (asker.principal(), signed) {
+fn principal(field: &str, requester: Requester<'_>, named: Option<&str>) -> Result<(), Rejection> {
+    match (requester.principal(), named) {
         (None, _) => Ok(()),
-        (Some(own), Some(signed)) if own == signed => Ok(()),
-        (Some(own), Some(signed)) => {
-            Err(Rejection::new(format!("'{field}' names the principal '{signed}' but the caller is '{own}'")))
+        (Some(own), Some(named)) if own == named => Ok(()),
+        (Some(own), Some(named)) => {
+            Err(Rejection::new(format!("'{field}' names the principal '{named}' but the caller is '{own}'")))
         }
         (Some(own), None) => {
             Err(Rejection::new(format!("'{field}' does not name the caller's principal '{own}'")))
@@ -315,13 +336,13 @@ fn principal(field: &str, asker: Asker<'_>, signed: Option<&str>) -> Result<(), 
 ///
 /// # Errors
 /// Names the field.
-pub fn own_resources(field: &str, list: &[Resource]) -> Result<(), Rejection> {
-    let resources = count(field, list)?;
-    let made = resources.iter().find(|(identity, _)| {
-        conversion::is_made(identity)
-            || identity.reservations().iter().any(|one| one.kind == ReservationKind::Dynamic)
+pub fn validate_agent_resources(field: &str, list: &[Resource]) -> Result<(), Rejection> {
+    let resources = sum_resources(field, list)?;
+    let converted = resources.iter().find(|(identity, _)| {
+        conversion::is_converted(identity)
+            || identity.reservations().iter().any(|entry| entry.kind == ReservationKind::Dynamic)
     });
-    match made {
+    match converted {
         None => Ok(()),
         Some((identity, _)) => Err(Rejection::new(format!(
             "'{field}' has '{}' that is dynamically reserved or a volume: only operations create those",

@@ -3,61 +3,62 @@
 use super::*;
 use crate::testing::{create, destroy, grow, reserve, reserved, resources, shared, shrink, volume};
 
-fn operator(operation: &Operation) -> Result<CheckedOperation, String> {
-    super::operation(operation, Asker::Operator { principal: None }).map_err(|rejection| rejection.reason)
+fn as_operator(operation: &Operation) -> Result<CheckedOperation, String> {
+    super::validate_operation(operation, Requester::Operator { principal: None })
+        .map_err(|rejection| rejection.reason)
 }
 
 #[test]
 fn invalid_volumes_are_rejected() {
     let with = |change: &dyn Fn(&mut Resource)| {
-        let mut one = volume(10, "web", "v");
-        change(&mut one);
-        operator(&create(vec![one]))
+        let mut resource = volume(10, "web", "v");
+        change(&mut resource);
+        as_operator(&create(vec![resource]))
     };
     assert!(with(&|_| {}).is_ok());
-    let disk = |one: &mut Resource| one.disk.clone().unwrap();
+    let disk = |resource: &mut Resource| resource.disk.clone().unwrap();
     let reason = |result: Result<CheckedOperation, String>| result.unwrap_err();
-    assert!(reason(with(&|one| one.disk = None)).contains("disk.persistence"));
+    assert!(reason(with(&|resource| resource.disk = None)).contains("disk.persistence"));
     assert!(
-        reason(with(&|one| {
-            let mut disk = disk(one);
+        reason(with(&|resource| {
+            let mut disk = disk(resource);
             disk.persistence.as_mut().unwrap().id = Some("a/b".to_owned());
-            one.disk = Some(disk);
+            resource.disk = Some(disk);
         }))
         .contains("disk.persistence.id")
     );
     assert!(
-        reason(with(&|one| {
-            let mut disk = disk(one);
+        reason(with(&|resource| {
+            let mut disk = disk(resource);
             disk.volume = None;
-            one.disk = Some(disk);
+            resource.disk = Some(disk);
         }))
         .contains("disk.volume")
     );
     assert!(
-        reason(with(&|one| {
-            let mut disk = disk(one);
+        reason(with(&|resource| {
+            let mut disk = disk(resource);
             disk.volume.as_mut().unwrap().host_path = Some("/etc".to_owned());
-            one.disk = Some(disk);
+            resource.disk = Some(disk);
         }))
         .contains("host_path")
     );
     assert!(
-        reason(with(&|one| one.revocable = Some(tepui_proto::v1::resource::RevocableInfo {})))
+        reason(with(&|resource| resource.revocable = Some(tepui_proto::v1::resource::RevocableInfo {})))
             .contains("revocable")
     );
-    for place in ["", ".", "/etc/x", "../../etc", "a/../../b"] {
-        let refused = reason(with(&|one| {
-            one.disk.as_mut().unwrap().volume.as_mut().unwrap().container_path = Some(place.to_owned());
+    for path in ["", ".", "/etc/x", "../../etc", "a/../../b"] {
+        let error = reason(with(&|resource| {
+            resource.disk.as_mut().unwrap().volume.as_mut().unwrap().container_path = Some(path.to_owned());
         }));
-        assert!(refused.contains("volume.container_path"), "{place}: {refused}");
+        assert!(error.contains("volume.container_path"), "{path}: {error}");
     }
     // A volume with an invalid path, created by an older version, can still be destroyed.
     let mut old = volume(10, "web", "v");
     old.disk.as_mut().unwrap().volume.as_mut().unwrap().container_path = Some("/etc/x".to_owned());
-    assert!(operator(&destroy(vec![old])).is_ok());
+    assert!(as_operator(&destroy(vec![old])).is_ok());
     let twice = create(vec![volume(10, "web", "v"), volume(20, "web", "v")]);
-    assert!(reason(operator(&twice)).contains("twice"));
+    assert!(reason(as_operator(&twice)).contains("twice"));
 }
 
 /// Returns a 10 MB volume on a disk of this source type, and 5 MB more of that disk.
@@ -77,10 +78,10 @@ fn volumes_can_be_created_on_any_disk_but_resized_only_on_divisible_ones() {
     use disk_info::source::Type;
     for kind in [Type::Path, Type::Mount, Type::Block, Type::Raw] {
         let (volume, more) = on_source(kind);
-        let made = operator(&create(vec![volume.clone()])).unwrap();
-        assert_eq!(made.consumed[0].disk, more.disk, "the disk source is preserved");
-        assert!(operator(&destroy(vec![volume.clone()])).is_ok());
-        let results = [operator(&grow(volume.clone(), more)), operator(&shrink(volume, 1.0))];
+        let created = as_operator(&create(vec![volume.clone()])).unwrap();
+        assert_eq!(created.consumed[0].disk, more.disk, "the disk source is preserved");
+        assert!(as_operator(&destroy(vec![volume.clone()])).is_ok());
+        let results = [as_operator(&grow(volume.clone(), more)), as_operator(&shrink(volume, 1.0))];
         for result in results {
             assert_eq!(result.is_ok(), kind == Type::Path, "{result:?}");
             assert!(result.err().is_none_or(|reason| reason.contains("resized")));
@@ -92,10 +93,10 @@ fn volumes_can_be_created_on_any_disk_but_resized_only_on_divisible_ones() {
 fn resizing_needs_an_unshared_volume_and_a_matching_disk() {
     let data = volume(10, "web", "v");
     let more = |text: &str, roles: &[&str]| reserved(text, roles).remove(0);
-    let grown = operator(&grow(data.clone(), more("disk:5", &["web"]))).unwrap();
+    let grown = as_operator(&grow(data.clone(), more("disk:5", &["web"]))).unwrap();
     assert!(!grown.usable, "later operations of the call cannot use it");
     assert_eq!(grown.converted, [volume(15, "web", "v")]);
-    let shrunk = operator(&shrink(data.clone(), 4.0)).unwrap();
+    let shrunk = as_operator(&shrink(data.clone(), 4.0)).unwrap();
     assert!(!shrunk.usable);
     assert_eq!(shrunk.converted, [volume(6, "web", "v"), more("disk:4", &["web"])]);
     let none = Resource { scalar: Some(Scalar { value: Some(0.0) }), ..more("disk:1", &["web"]) };
@@ -124,13 +125,13 @@ fn resizing_needs_an_unshared_volume_and_a_matching_disk() {
         (shrink(both, 1.0), "shared"),
         (shrink(provided, 1.0), "resource provider"),
     ];
-    for (operation, words) in flaws {
-        let reason = operator(&operation).unwrap_err();
-        assert!(reason.contains(words), "{words}: {reason}");
+    for (operation, expected) in flaws {
+        let reason = as_operator(&operation).unwrap_err();
+        assert!(reason.contains(expected), "{expected}: {reason}");
     }
 }
 
-/// Builds a framework with this principal and these capabilities. `by` uses it with role `web`.
+/// Builds a framework with this principal and these capabilities. `as_framework` uses it with role `web`.
 fn framework(principal: Option<&str>, capabilities: &[Capability]) -> FrameworkRecord {
     let mut info = crate::testing::framework_info("f");
     info.principal = principal.map(str::to_owned);
@@ -140,85 +141,104 @@ fn framework(principal: Option<&str>, capabilities: &[Capability]) -> FrameworkR
     FrameworkRecord { info: Some(info), ..Default::default() }
 }
 
-fn by(record: &FrameworkRecord, operation: &Operation) -> Result<CheckedOperation, String> {
-    super::operation(operation, Asker::Framework { record, role: "web" }).map_err(|error| error.reason)
+fn as_framework(record: &FrameworkRecord, operation: &Operation) -> Result<CheckedOperation, String> {
+    super::validate_operation(operation, Requester::Framework { record, role: "web" })
+        .map_err(|error| error.reason)
 }
 
 #[test]
 fn frameworks_reserve_for_their_role_and_with_their_principal() {
     let all = [Capability::ReservationRefinement, Capability::SharedResources];
-    let (nobody, me) = (framework(None, &all), framework(Some("me"), &all));
-    let signed = |roles: &[&str], principal: Option<&str>| {
+    let (anonymous, me) = (framework(None, &all), framework(Some("me"), &all));
+    let with_principal = |roles: &[&str], principal: Option<&str>| {
         let mut list = reserved("cpus:1", roles);
         list[0].reservations.last_mut().unwrap().principal = principal.map(str::to_owned);
         reserve(list)
     };
-    assert!(by(&nobody, &signed(&["web"], None)).is_ok());
-    assert!(by(&nobody, &signed(&["web"], Some("anybody"))).is_ok(), "no principal to compare with");
-    assert!(by(&me, &signed(&["web"], Some("me"))).is_ok());
-    assert!(by(&me, &signed(&["web"], None)).unwrap_err().contains("principal 'me'"));
-    assert!(by(&me, &signed(&["web"], Some("you"))).unwrap_err().contains("'you'"));
-    assert!(by(&nobody, &signed(&["*"], None)).unwrap_err().contains("'*'"));
-    assert!(by(&nobody, &signed(&["db"], None)).unwrap_err().contains("role 'db'"));
-    assert!(by(&nobody, &signed(&["web", "web/a"], None)).unwrap_err().contains("role 'web/a'"));
-    assert!(by(&nobody, &signed(&["a", "web"], None)).unwrap_err().contains("below 'a'"));
-    let mut elsewhere = signed(&["web"], None);
+    assert!(as_framework(&anonymous, &with_principal(&["web"], None)).is_ok());
+    assert!(
+        as_framework(&anonymous, &with_principal(&["web"], Some("anybody"))).is_ok(),
+        "no principal to compare with"
+    );
+    assert!(as_framework(&me, &with_principal(&["web"], Some("me"))).is_ok());
+    assert!(as_framework(&me, &with_principal(&["web"], None)).unwrap_err().contains("principal 'me'"));
+    assert!(as_framework(&me, &with_principal(&["web"], Some("you"))).unwrap_err().contains("'you'"));
+    assert!(as_framework(&anonymous, &with_principal(&["*"], None)).unwrap_err().contains("'*'"));
+    assert!(as_framework(&anonymous, &with_principal(&["db"], None)).unwrap_err().contains("role 'db'"));
+    assert!(
+        as_framework(&anonymous, &with_principal(&["web", "web/a"], None))
+            .unwrap_err()
+            .contains("role 'web/a'")
+    );
+    assert!(
+        as_framework(&anonymous, &with_principal(&["a", "web"], None)).unwrap_err().contains("below 'a'")
+    );
+    let mut elsewhere = with_principal(&["web"], None);
     elsewhere.reserve.as_mut().unwrap().resources[0].allocation_info =
         Some(tepui_proto::v1::resource::AllocationInfo { role: Some("db".to_owned()) });
-    assert!(by(&nobody, &elsewhere).unwrap_err().contains("allocated to role 'db'"));
-    assert!(operator(&elsewhere).unwrap_err().contains("allocated"));
-    let mut over = signed(&["web"], None);
+    assert!(as_framework(&anonymous, &elsewhere).unwrap_err().contains("allocated to role 'db'"));
+    assert!(as_operator(&elsewhere).unwrap_err().contains("allocated"));
+    let mut over = with_principal(&["web"], None);
     over.reserve.as_mut().unwrap().source = reserved("cpus:1", &["web"]);
-    assert!(by(&nobody, &over).unwrap_err().contains("'reserve.source'"));
-    assert!(by(&nobody, &reserve(vec![volume(1, "web", "v")])).unwrap_err().contains("is a volume"));
+    assert!(as_framework(&anonymous, &over).unwrap_err().contains("'reserve.source'"));
+    assert!(
+        as_framework(&anonymous, &reserve(vec![volume(1, "web", "v")])).unwrap_err().contains("is a volume")
+    );
     let fixed = resources("cpus(web):1");
-    assert!(by(&nobody, &reserve(fixed.clone())).unwrap_err().contains("not dynamically reserved"));
+    assert!(
+        as_framework(&anonymous, &reserve(fixed.clone())).unwrap_err().contains("not dynamically reserved")
+    );
     // Any dynamic reservation can be unreserved, regardless of its principal, unless it is a volume.
-    let of_you = signed(&["web"], Some("you")).reserve.unwrap().resources;
-    assert!(by(&me, &crate::testing::unreserve(of_you)).is_ok());
-    for (list, words) in [
+    let foreign = with_principal(&["web"], Some("you")).reserve.unwrap().resources;
+    assert!(as_framework(&me, &crate::testing::unreserve(foreign)).is_ok());
+    for (list, expected) in [
         (fixed, "not dynamically reserved"),
         (resources("cpus:1"), "not dynamically reserved"),
         (vec![volume(1, "web", "v")], "destroyed first"),
         (Vec::new(), "empty"),
     ] {
-        let reason = by(&me, &crate::testing::unreserve(list)).unwrap_err();
-        assert!(reason.contains(words), "{words}: {reason}");
+        let reason = as_framework(&me, &crate::testing::unreserve(list)).unwrap_err();
+        assert!(reason.contains(expected), "{expected}: {reason}");
     }
     // A framework without the capability cannot use refined reservations.
     let old = framework(None, &[]);
     let refined = crate::testing::unreserve(reserved("cpus:1", &["a", "web"]));
-    assert!(by(&old, &refined).is_err());
+    assert!(as_framework(&old, &refined).is_err());
     let refined = crate::testing::unreserve(reserved("cpus:1", &["web", "web/a"]));
-    assert!(by(&old, &refined).unwrap_err().contains("RESERVATION_REFINEMENT"));
-    assert!(by(&nobody, &refined).is_ok());
+    assert!(as_framework(&old, &refined).unwrap_err().contains("RESERVATION_REFINEMENT"));
+    assert!(as_framework(&anonymous, &refined).is_ok());
 }
 
 #[test]
 fn volumes_need_the_frameworks_principal_and_sharing_needs_the_capability() {
     let all = [Capability::SharedResources];
     let (me, old) = (framework(Some("me"), &all), framework(None, &[]));
-    let signed = |principal: Option<&str>| {
-        let mut one = volume(10, "web", "v");
-        one.disk.as_mut().unwrap().persistence.as_mut().unwrap().principal = principal.map(str::to_owned);
-        one
+    let with_principal = |principal: Option<&str>| {
+        let mut resource = volume(10, "web", "v");
+        resource.disk.as_mut().unwrap().persistence.as_mut().unwrap().principal =
+            principal.map(str::to_owned);
+        resource
     };
-    assert!(by(&me, &create(vec![signed(Some("me"))])).is_ok());
-    assert!(by(&me, &create(vec![signed(None)])).unwrap_err().contains("principal 'me'"));
-    assert!(by(&me, &create(vec![signed(Some("you"))])).unwrap_err().contains("'you'"));
-    assert!(by(&old, &create(vec![signed(Some("you"))])).is_ok());
-    assert!(by(&me, &create(vec![shared(signed(Some("me")))])).is_ok());
-    assert!(by(&old, &create(vec![shared(signed(None))])).unwrap_err().contains("SHARED_RESOURCES"));
-    let mut read_only = signed(None);
+    assert!(as_framework(&me, &create(vec![with_principal(Some("me"))])).is_ok());
+    assert!(as_framework(&me, &create(vec![with_principal(None)])).unwrap_err().contains("principal 'me'"));
+    assert!(as_framework(&me, &create(vec![with_principal(Some("you"))])).unwrap_err().contains("'you'"));
+    assert!(as_framework(&old, &create(vec![with_principal(Some("you"))])).is_ok());
+    assert!(as_framework(&me, &create(vec![shared(with_principal(Some("me")))])).is_ok());
+    assert!(
+        as_framework(&old, &create(vec![shared(with_principal(None))]))
+            .unwrap_err()
+            .contains("SHARED_RESOURCES")
+    );
+    let mut read_only = with_principal(None);
     read_only.disk.as_mut().unwrap().volume.as_mut().unwrap().mode =
         Some(tepui_proto::v1::volume::Mode::Ro as i32);
-    assert!(by(&old, &create(vec![read_only.clone()])).unwrap_err().contains("not RW"));
-    assert!(by(&old, &destroy(vec![read_only])).unwrap_err().contains("not RW"));
+    assert!(as_framework(&old, &create(vec![read_only.clone()])).unwrap_err().contains("not RW"));
+    assert!(as_framework(&old, &destroy(vec![read_only])).unwrap_err().contains("not RW"));
 }
 
 #[test]
 fn agent_resources_must_not_include_dynamic_reservations_or_volumes() {
-    assert!(own_resources("r", &resources("cpus:1;cpus(web):2")).is_ok());
-    assert!(own_resources("r", &reserved("cpus:1", &["web"])).unwrap_err().reason.contains("'r'"));
-    assert!(own_resources("r", &[volume(1, "web", "v")]).is_err());
+    assert!(validate_agent_resources("r", &resources("cpus:1;cpus(web):2")).is_ok());
+    assert!(validate_agent_resources("r", &reserved("cpus:1", &["web"])).unwrap_err().reason.contains("'r'"));
+    assert!(validate_agent_resources("r", &[volume(1, "web", "v")]).is_err());
 }

@@ -9,7 +9,7 @@ use super::Rejection;
 ///
 /// # Errors
 /// Status 400, naming both principals.
-pub fn principal(call: &Call, authenticated: Option<&str>) -> Result<(), Rejection> {
+pub fn validate_principal(call: &Call, authenticated: Option<&str>) -> Result<(), Rejection> {
     let Some(authenticated) = authenticated else { return Ok(()) };
     let info = call.subscribe.as_ref().and_then(|subscribe| subscribe.framework_info.as_ref());
     match info.and_then(|info| info.principal.as_deref()) {
@@ -42,9 +42,9 @@ mod tests {
             (Some("b"), Some("a"), false),
             (Some(""), Some("a"), false),
         ] {
-            let checked = principal(&call(named), authenticated);
+            let checked = validate_principal(&call(named), authenticated);
             assert_eq!(checked.is_ok(), fits, "{named:?} {authenticated:?}");
         }
-        assert_eq!(principal(&Call::default(), Some("a")), Ok(()));
+        assert_eq!(validate_principal(&Call::default(), Some("a")), Ok(()));
     }
 }

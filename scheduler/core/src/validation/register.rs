@@ -12,9 +12,9 @@ pub const MAX_VALUE_BYTES: usize = 64 * 1024;
 ///
 /// # Errors
 /// Names the invalid field. A value that is too large gets status 413.
-pub fn state_cas(call: &StateCas) -> Result<(), Rejection> {
-    name("state_cas.scope", call.scope.as_deref())?;
-    name("state_cas.key", call.key.as_deref())?;
+pub fn validate_state_cas(call: &StateCas) -> Result<(), Rejection> {
+    check_name("state_cas.scope", call.scope.as_deref())?;
+    check_name("state_cas.key", call.key.as_deref())?;
     for (field, present) in [
         ("expected_version", call.expected_version.is_some()),
         ("generation", call.generation.is_some()),
@@ -33,7 +33,7 @@ pub fn state_cas(call: &StateCas) -> Result<(), Rejection> {
 }
 
 /// Validates a scope or a key, which follow the rules for IDs.
-fn name(field: &str, value: Option<&str>) -> Result<(), Rejection> {
+fn check_name(field: &str, value: Option<&str>) -> Result<(), Rejection> {
     let value = value.ok_or_else(|| Rejection::new(format!("'{field}' is not set")))?;
     validate_id(value).map_err(|error| Rejection::new(format!("'{field}' is not valid: {error}")))
 }
@@ -53,9 +53,9 @@ mod tests {
             generation: Some(1),
             value: Some(Bytes::from(vec![0; MAX_VALUE_BYTES])),
         };
-        assert_eq!(state_cas(&good), Ok(()));
+        assert_eq!(validate_state_cas(&good), Ok(()));
         let large = StateCas { value: Some(Bytes::from(vec![0; MAX_VALUE_BYTES + 1])), ..good.clone() };
-        assert_eq!(state_cas(&large).unwrap_err().status, 413);
+        assert_eq!(validate_state_cas(&large).unwrap_err().status, 413);
         for (bad, field) in [
             (StateCas { key: Some("a/b".into()), ..good.clone() }, "state_cas.key"),
             (StateCas { scope: Some(String::new()), ..good.clone() }, "state_cas.scope"),
@@ -63,7 +63,7 @@ mod tests {
             (StateCas { generation: None, ..good.clone() }, "state_cas.generation"),
             (StateCas { expected_version: None, ..good }, "state_cas.expected_version"),
         ] {
-            let reason = state_cas(&bad).unwrap_err().reason;
+            let reason = validate_state_cas(&bad).unwrap_err().reason;
             assert!(reason.contains(field), "{reason}");
         }
     }

@@ -15,13 +15,13 @@ const MAX_UNITS: f64 = 4e15;
 ///
 /// # Errors
 /// Names the first invalid weight.
-pub fn weights(infos: &[WeightInfo]) -> Result<Vec<WeightRecord>, Rejection> {
+pub fn validate_weights(infos: &[WeightInfo]) -> Result<Vec<WeightRecord>, Rejection> {
     let mut seen = BTreeSet::new();
     let mut records = Vec::new();
     for info in infos {
         let role = info.role.clone().ok_or_else(|| Rejection::new("'weight_infos.role' is not set"))?;
         let record = WeightRecord { role, weight: info.weight.unwrap_or_default() };
-        record.check().map_err(|error| Rejection::new(format!("'weight_infos' is not valid: {error}")))?;
+        record.validate().map_err(|error| Rejection::new(format!("'weight_infos' is not valid: {error}")))?;
         if !seen.insert(record.role.clone()) {
             return Err(Rejection::new(format!("'weight_infos' names role '{}' twice", record.role)));
         }
@@ -34,19 +34,21 @@ pub fn weights(infos: &[WeightInfo]) -> Result<Vec<WeightRecord>, Rejection> {
 ///
 /// # Errors
 /// Names the first invalid quota.
-pub fn quotas(configs: &[quota::QuotaConfig]) -> Result<Vec<QuotaRecord>, Rejection> {
+pub fn validate_quotas(configs: &[quota::QuotaConfig]) -> Result<Vec<QuotaRecord>, Rejection> {
     let mut seen = BTreeSet::new();
     let mut records = Vec::new();
     for config in configs {
         let role = config.role.clone().unwrap_or_default();
-        let guarantees = amounts(&config.guarantees, "guarantees", &role)?;
+        let guarantees = parse_amounts(&config.guarantees, "guarantees", &role)?;
         let record = QuotaRecord {
             // A guarantee of zero is no guarantee, but a limit of zero is a limit.
             guarantees: guarantees.into_iter().filter(|(_, amount)| *amount > 0).collect(),
-            limits: amounts(&config.limits, "limits", &role)?,
+            limits: parse_amounts(&config.limits, "limits", &role)?,
             role,
         };
-        record.check().map_err(|error| Rejection::new(format!("'quota_configs' is not valid: {error}")))?;
+        record
+            .validate()
+            .map_err(|error| Rejection::new(format!("'quota_configs' is not valid: {error}")))?;
         if !seen.insert(record.role.clone()) {
             return Err(Rejection::new(format!("'quota_configs' names role '{}' twice", record.role)));
         }
@@ -59,14 +61,14 @@ pub fn quotas(configs: &[quota::QuotaConfig]) -> Result<Vec<QuotaRecord>, Reject
 ///
 /// # Errors
 /// Names the first problem.
-pub fn quota_request(asked: &quota::QuotaRequest) -> Result<QuotaRecord, Rejection> {
-    let wrong = |text: String| Rejection::new(format!("'quota_request' is not valid: {text}"));
-    let role = asked.role.clone().ok_or_else(|| wrong("'role' is not set".to_owned()))?;
-    if asked.guarantee.is_empty() {
-        return Err(wrong("'guarantee' is empty".to_owned()));
+pub fn validate_quota_request(request: &quota::QuotaRequest) -> Result<QuotaRecord, Rejection> {
+    let invalid = |text: String| Rejection::new(format!("'quota_request' is not valid: {text}"));
+    let role = request.role.clone().ok_or_else(|| invalid("'role' is not set".to_owned()))?;
+    if request.guarantee.is_empty() {
+        return Err(invalid("'guarantee' is empty".to_owned()));
     }
-    let resources =
-        Resources::from_proto(&asked.guarantee).map_err(|error| wrong(format!("'guarantee': {error}")))?;
+    let resources = Resources::from_proto(&request.guarantee)
+        .map_err(|error| invalid(format!("'guarantee': {error}")))?;
     let mut amounts = BTreeMap::new();
     for (identity, amount) in resources.iter() {
         let plain = identity.kind() == ValueKind::Scalar
@@ -77,21 +79,21 @@ pub fn quota_request(asked: &quota::QuotaRequest) -> Result<QuotaRecord, Rejecti
             && !identity.is_shared();
         if !plain {
             let text = format!("'guarantee' of '{}' is not a plain scalar", identity.name());
-            return Err(wrong(text));
+            return Err(invalid(text));
         }
         let milli = u64::try_from(amount.total().0).unwrap_or_default();
         amounts.insert(identity.name().to_owned(), milli);
     }
     let mut names = BTreeSet::new();
-    if let Some(twice) = asked.guarantee.iter().find(|one| !names.insert(one.name())) {
-        return Err(wrong(format!("'guarantee' names '{}' twice", twice.name())));
+    if let Some(duplicate) = request.guarantee.iter().find(|resource| !names.insert(resource.name())) {
+        return Err(invalid(format!("'guarantee' names '{}' twice", duplicate.name())));
     }
     let record = QuotaRecord { role, guarantees: amounts.clone(), limits: amounts };
-    record.check().map_err(wrong)?;
+    record.validate().map_err(invalid)?;
     Ok(record)
 }
 
-fn amounts(
+fn parse_amounts(
     given: &BTreeMap<String, value::Scalar>,
     what: &str,
     role: &str,
@@ -131,19 +133,20 @@ mod tests {
 
     #[test]
     fn quotas_are_read_in_thousandths() {
-        let read = quotas(&[config("a", &[("cpus", 1.5), ("mem", 0.0)], &[("cpus", 2.0), ("disk", 0.0)])]);
-        let read = read.unwrap().remove(0);
-        assert_eq!(read.guarantees, BTreeMap::from([("cpus".to_owned(), 1_500)]));
-        assert_eq!(read.limits, BTreeMap::from([("cpus".to_owned(), 2_000), ("disk".to_owned(), 0)]));
+        let parsed =
+            validate_quotas(&[config("a", &[("cpus", 1.5), ("mem", 0.0)], &[("cpus", 2.0), ("disk", 0.0)])]);
+        let parsed = parsed.unwrap().remove(0);
+        assert_eq!(parsed.guarantees, BTreeMap::from([("cpus".to_owned(), 1_500)]));
+        assert_eq!(parsed.limits, BTreeMap::from([("cpus".to_owned(), 2_000), ("disk".to_owned(), 0)]));
         // The maximum is 1 EiB, given in megabytes.
-        let most = (1_u64 << 40) as f64;
-        assert!(quotas(&[config("a", &[], &[("mem", most)])]).is_ok());
-        assert!(quotas(&[config("a", &[], &[("mem", most + 1.0)])]).is_err());
+        let max = (1_u64 << 40) as f64;
+        assert!(validate_quotas(&[config("a", &[], &[("mem", max)])]).is_ok());
+        assert!(validate_quotas(&[config("a", &[], &[("mem", max + 1.0)])]).is_err());
     }
 
     #[test]
     fn invalid_quotas_are_rejected_with_the_reason() {
-        for (bad, says) in [
+        for (bad, expected) in [
             (config("a", &[("cpus", -1.0)], &[]), "guarantees of role 'a'"),
             (config("a", &[], &[("cpus", f64::NAN)]), "limits of role 'a'"),
             (config("a", &[], &[("cpus", f64::INFINITY)]), "limits of role 'a'"),
@@ -151,11 +154,11 @@ mod tests {
             (config("a", &[("cpus", 2.0)], &[("cpus", 1.0)]), "exceed"),
             (config("a", &[("cpus", 1e13)], &[]), "too large"),
         ] {
-            let reason = quotas(&[bad]).unwrap_err().reason;
-            assert!(reason.contains(says), "{reason}");
+            let reason = validate_quotas(&[bad]).unwrap_err().reason;
+            assert!(reason.contains(expected), "{reason}");
         }
-        let twice = [config("a", &[], &[]), config("a", &[], &[])];
-        assert!(quotas(&twice).unwrap_err().reason.contains("twice"));
+        let duplicates = [config("a", &[], &[]), config("a", &[], &[])];
+        assert!(validate_quotas(&duplicates).unwrap_err().reason.contains("twice"));
     }
 
     #[test]
@@ -165,14 +168,14 @@ mod tests {
             role: Some("a".to_owned()),
             guarantee: Resources::parse(text).unwrap().to_proto(),
         };
-        let read = quota_request(&request("cpus:1;mem:64")).unwrap();
-        assert_eq!(read.guarantees, read.limits);
-        assert_eq!(read.guarantees.len(), 2);
+        let parsed = validate_quota_request(&request("cpus:1;mem:64")).unwrap();
+        assert_eq!(parsed.guarantees, parsed.limits);
+        assert_eq!(parsed.guarantees.len(), 2);
         for bad in ["", "ports:[1-2]", "cpus(b):1"] {
-            assert!(quota_request(&request(bad)).is_err(), "{bad}");
+            assert!(validate_quota_request(&request(bad)).is_err(), "{bad}");
         }
-        let nameless = quota::QuotaRequest { role: None, ..request("cpus:1") };
-        assert!(quota_request(&nameless).unwrap_err().reason.contains("role"));
+        let without_role = quota::QuotaRequest { role: None, ..request("cpus:1") };
+        assert!(validate_quota_request(&without_role).unwrap_err().reason.contains("role"));
     }
 
     #[test]
@@ -181,10 +184,10 @@ mod tests {
             role: role.map(str::to_owned),
             weight: Some(weight),
         };
-        assert_eq!(weights(&[info(Some("a/b"), 2.0)]).unwrap().len(), 1);
+        assert_eq!(validate_weights(&[info(Some("a/b"), 2.0)]).unwrap().len(), 1);
         for bad in [info(None, 1.0), info(Some("a"), 0.0), info(Some("a"), -2.0), info(Some("/a"), 1.0)] {
-            assert_eq!(weights(&[bad]).unwrap_err().status, 400);
+            assert_eq!(validate_weights(&[bad]).unwrap_err().status, 400);
         }
-        assert!(weights(&[info(Some("a"), 1.0), info(Some("a"), 2.0)]).is_err());
+        assert!(validate_weights(&[info(Some("a"), 1.0), info(Some("a"), 2.0)]).is_err());
     }
 }

@@ -11,7 +11,7 @@ use tepui_proto::v1::{self, ExecutorInfo, TaskInfo, executor_info};
 use tepui_proto::wire::WireMessage;
 
 use super::{Rejection, checks};
-use crate::abridged::same_executor;
+use crate::abridged::is_same_executor;
 use crate::ids::AgentId;
 use crate::registry::FrameworkRecord;
 
@@ -38,63 +38,63 @@ pub struct CheckedTask {
     /// The task with its allocation info, the executor's framework ID and type, and the health check's type filled in.
     pub info: TaskInfo,
     /// The resources of the task, plus those of its executor unless that is live; allocated to the role.
-    pub resources: Resources,
+    pub parse_resources: Resources,
 }
 
 /// Validates a task of a LAUNCH.
 ///
 /// # Errors
 /// Names the first invalid field.
-pub fn task(task: &TaskInfo, context: &TaskContext<'_>) -> Result<CheckedTask, Rejection> {
+pub fn validate_task(task: &TaskInfo, context: &TaskContext<'_>) -> Result<CheckedTask, Rejection> {
     let mut info = task.clone();
-    identity(&info, context)?;
+    check_ids(&info, context)?;
     if let Some(field) = info.missing() {
         return Err(Rejection::new(format!("required field '{field}' is not set")));
     }
-    allocate("resources", &mut info.resources, context.role)?;
-    let own = resources("resources", &info.resources)?;
+    set_allocation_role("resources", &mut info.resources, context.role)?;
+    let own = parse_resources("resources", &info.resources)?;
     if own.is_empty() {
         return Err(Rejection::new("'resources' is empty"));
     }
-    limits(&info, &own)?;
-    parts(&mut info)?;
-    let mut wanted = own.clone();
+    check_limits(&info, &own)?;
+    check_options(&mut info)?;
+    let mut required = own.clone();
     match (&info.command, &mut info.executor) {
         (Some(_), Some(_)) => return Err(Rejection::new("both 'command' and 'executor' are set")),
         (None, None) => return Err(Rejection::new("neither 'command' nor 'executor' is set")),
         (Some(command), None) => {
             // An image may supply the command.
             if info.container.is_some() {
-                checks::command_parts("command", command)?;
+                checks::validate_command_parts("command", command)?;
             } else {
-                checks::command("command", command)?;
+                checks::validate_command("command", command)?;
             }
         }
         (None, Some(given)) => {
-            let needs = executor(given, context)?;
+            let needs = check_executor(given, context)?;
             if given.r#type() != executor_info::Type::Custom {
                 return Err(Rejection::new("'executor.type' must be CUSTOM for a LAUNCH"));
             }
-            separate(&own, &needs)?;
-            unmixed("resources' and 'executor.resources", &(own.clone() + &needs))?;
+            check_disjoint(&own, &needs)?;
+            check_unmixed("resources' and 'executor.resources", &(own.clone() + &needs))?;
             if context.live_executor.is_none() {
-                wanted += &needs;
+                required += &needs;
             }
         }
     }
     if checks::share_cgroups(info.container.as_ref()) == Some(false) {
         return Err(Rejection::new("'container.linux_info.share_cgroups' can be false in a task group only"));
     }
-    if !context.remaining.covers(&wanted) {
+    if !context.remaining.covers(&required) {
         return Err(Rejection::new(format!(
-            "'resources' wants {wanted}, more than the {} that the offers have left",
+            "'resources' wants {required}, more than the {} that the offers have left",
             context.remaining
         )));
     }
-    Ok(CheckedTask { info, resources: wanted })
+    Ok(CheckedTask { info, parse_resources: required })
 }
 
-pub(super) fn identity(info: &TaskInfo, context: &TaskContext<'_>) -> Result<(), Rejection> {
+pub(super) fn check_ids(info: &TaskInfo, context: &TaskContext<'_>) -> Result<(), Rejection> {
     let task_id = info.task_id.as_ref().map_or("", v1::TaskId::value);
     validate_id(task_id).map_err(|error| Rejection::new(format!("'task_id' is not valid: {error}")))?;
     if context.id_in_use {
@@ -110,27 +110,31 @@ pub(super) fn identity(info: &TaskInfo, context: &TaskContext<'_>) -> Result<(),
     Ok(())
 }
 
-pub(super) fn parts(info: &mut TaskInfo) -> Result<(), Rejection> {
+pub(super) fn check_options(info: &mut TaskInfo) -> Result<(), Rejection> {
     let grace = info.kill_policy.as_ref().and_then(|policy| policy.grace_period.as_ref());
-    checks::not_negative("kill_policy.grace_period", grace)?;
-    checks::not_negative("max_completion_time", info.max_completion_time.as_ref())?;
+    checks::validate_duration("kill_policy.grace_period", grace)?;
+    checks::validate_duration("max_completion_time", info.max_completion_time.as_ref())?;
     if let Some(container) = &info.container {
-        checks::container("container", container)?;
+        checks::validate_container("container", container)?;
     }
     if let Some(check) = &info.check {
-        checks::check("check", check)?;
+        checks::validate_check("check", check)?;
     }
     if let Some(health) = &mut info.health_check {
         if let Some(inferred) = checks::inferred_type(health) {
             health.r#type = Some(inferred as i32);
         }
-        checks::health_check("health_check", health)?;
+        checks::validate_health_check("health_check", health)?;
     }
     Ok(())
 }
 
 /// Sets the allocation role on resources that have none, and rejects any other role.
-pub(super) fn allocate(field: &str, resources: &mut [v1::Resource], role: &str) -> Result<(), Rejection> {
+pub(super) fn set_allocation_role(
+    field: &str,
+    resources: &mut [v1::Resource],
+    role: &str,
+) -> Result<(), Rejection> {
     for resource in resources {
         let allocation = resource.allocation_info.get_or_insert_default();
         match allocation.role.as_deref() {
@@ -146,11 +150,11 @@ pub(super) fn allocate(field: &str, resources: &mut [v1::Resource], role: &str) 
     Ok(())
 }
 
-pub(super) fn resources(field: &str, list: &[v1::Resource]) -> Result<Resources, Rejection> {
+pub(super) fn parse_resources(field: &str, list: &[v1::Resource]) -> Result<Resources, Rejection> {
     let parsed = Resources::from_proto(list)
         .map_err(|error| Rejection::new(format!("'{field}' is not valid: {error}")))?;
-    super::disks::disks(field, list)?;
-    unmixed(field, &parsed)?;
+    super::disks::check_disks(field, list)?;
+    check_unmixed(field, &parsed)?;
     let mut volumes = BTreeSet::new();
     for (identity, amount) in parsed.iter() {
         let Some(persistence_id) = identity.persistence_id() else { continue };
@@ -158,8 +162,8 @@ pub(super) fn resources(field: &str, list: &[v1::Resource]) -> Result<Resources,
             Amount::Pieces(pieces) => pieces.values().sum::<u64>(),
             Amount::Scalar(_) | Amount::Ranges(_) | Amount::Set(_) => 1,
         };
-        let again = !volumes.insert((identity.reservation_role(), persistence_id));
-        if again || (pieces > 1 && !identity.is_shared()) {
+        let duplicate = !volumes.insert((identity.reservation_role(), persistence_id));
+        if duplicate || (pieces > 1 && !identity.is_shared()) {
             return Err(Rejection::new(format!("'{field}' names the volume '{persistence_id}' twice")));
         }
     }
@@ -167,30 +171,34 @@ pub(super) fn resources(field: &str, list: &[v1::Resource]) -> Result<Resources,
 }
 
 /// Checks that no resource name appears as both revocable and non-revocable.
-pub(super) fn unmixed(field: &str, sum: &Resources) -> Result<(), Rejection> {
-    let revocable: BTreeSet<&str> =
-        sum.iter().filter(|(one, _)| one.is_revocable()).map(|(one, _)| one.name()).collect();
-    let mixed = sum.iter().find(|(one, _)| !one.is_revocable() && revocable.contains(one.name()));
+pub(super) fn check_unmixed(field: &str, sum: &Resources) -> Result<(), Rejection> {
+    let revocable: BTreeSet<&str> = sum
+        .iter()
+        .filter(|(identity, _)| identity.is_revocable())
+        .map(|(identity, _)| identity.name())
+        .collect();
+    let mixed =
+        sum.iter().find(|(identity, _)| !identity.is_revocable() && revocable.contains(identity.name()));
     match mixed {
         None => Ok(()),
-        Some((one, _)) => {
-            Err(Rejection::new(format!("'{field}' mixes revocable and non-revocable '{}'", one.name())))
+        Some((identity, _)) => {
+            Err(Rejection::new(format!("'{field}' mixes revocable and non-revocable '{}'", identity.name())))
         }
     }
 }
 
-pub(super) fn limits(info: &TaskInfo, own: &Resources) -> Result<(), Rejection> {
+pub(super) fn check_limits(info: &TaskInfo, own: &Resources) -> Result<(), Rejection> {
     for (name, limit) in &info.limits {
         if name != "cpus" && name != "mem" {
             return Err(Rejection::new(format!("'limits' has '{name}'; only cpus and mem can be limited")));
         }
-        let asked = own.scalar(name);
-        if asked.is_zero() {
+        let requested = own.scalar(name);
+        if requested.is_zero() {
             return Err(Rejection::new(format!("'limits' has '{name}' but 'resources' has none of it")));
         }
         let limit = limit.value();
         // A limit too large to represent exceeds any request, and infinity means unlimited.
-        let enough = Millis::from_f64(limit).map_or(limit > 0.0, |limit| limit >= asked);
+        let enough = Millis::from_f64(limit).map_or(limit > 0.0, |limit| limit >= requested);
         if !enough {
             return Err(Rejection::new(format!(
                 "'limits' of '{name}' is {limit}, less than the task asks for"
@@ -200,7 +208,7 @@ pub(super) fn limits(info: &TaskInfo, own: &Resources) -> Result<(), Rejection> 
     Ok(())
 }
 
-pub(super) fn executor(
+pub(super) fn check_executor(
     executor: &mut ExecutorInfo,
     context: &TaskContext<'_>,
 ) -> Result<Resources, Rejection> {
@@ -226,9 +234,9 @@ pub(super) fn executor(
             let command = executor.command.as_ref();
             let command = command.ok_or_else(|| Rejection::new("'executor.command' is not set"))?;
             if executor.container.is_some() {
-                checks::command_parts("executor.command", command)?;
+                checks::validate_command_parts("executor.command", command)?;
             } else {
-                checks::command("executor.command", command)?;
+                checks::validate_command("executor.command", command)?;
             }
         }
         Type::Default if executor.command.is_some() => {
@@ -238,18 +246,18 @@ pub(super) fn executor(
         Type::Unknown => return Err(Rejection::new("'executor.type' is not DEFAULT or CUSTOM")),
     }
     if let Some(container) = &executor.container {
-        checks::container("executor.container", container)?;
+        checks::validate_container("executor.container", container)?;
     }
     if checks::share_cgroups(executor.container.as_ref()) == Some(true) {
         return Err(Rejection::new("'executor.container.linux_info.share_cgroups' must not be true"));
     }
-    checks::not_negative("executor.shutdown_grace_period", executor.shutdown_grace_period.as_ref())?;
-    allocate("executor.resources", &mut executor.resources, context.role)?;
-    let needs = resources("executor.resources", &executor.resources)?;
+    checks::validate_duration("executor.shutdown_grace_period", executor.shutdown_grace_period.as_ref())?;
+    set_allocation_role("executor.resources", &mut executor.resources, context.role)?;
+    let needs = parse_resources("executor.resources", &executor.resources)?;
     if needs.iter().any(|(identity, _)| identity.is_shared()) {
         return Err(Rejection::new("'executor.resources' must not be shared"));
     }
-    if context.live_executor.is_some_and(|live| !same_executor(live, executor)) {
+    if context.live_executor.is_some_and(|live| !is_same_executor(live, executor)) {
         return Err(Rejection::new(format!(
             "'executor' differs from the live executor '{}' on this agent",
             executor.executor_id.as_ref().map_or("", v1::ExecutorId::value)
@@ -259,19 +267,19 @@ pub(super) fn executor(
 }
 
 /// Returns whether an executor has less than the minimum of 0.01 CPUs or 32 MB of memory. A LAUNCH may still use it.
-pub fn is_small(executor: &ExecutorInfo) -> bool {
+pub fn is_below_minimum(executor: &ExecutorInfo) -> bool {
     let needs = Resources::from_proto(&executor.resources).unwrap_or_default();
-    let short = |name: &str, least: f64| needs.scalar(name) < Millis::from_f64(least).unwrap_or_default();
+    let short = |name: &str, min: f64| needs.scalar(name) < Millis::from_f64(min).unwrap_or_default();
     short("cpus", 0.01) || short("mem", 32.0)
 }
 
 /// Checks that a task and its executor do not share a port or a set item.
-pub(super) fn separate(own: &Resources, executor: &Resources) -> Result<(), Rejection> {
+pub(super) fn check_disjoint(own: &Resources, executor: &Resources) -> Result<(), Rejection> {
     for (identity, amount) in own.iter() {
         let other = executor.iter().find(|(other, _)| *other == identity).map(|(_, amount)| amount);
         let overlap = match (amount, other) {
-            (Amount::Ranges(mine), Some(Amount::Ranges(theirs))) => mine.difference(theirs) != *mine,
-            (Amount::Set(mine), Some(Amount::Set(theirs))) => !mine.is_disjoint(theirs),
+            (Amount::Ranges(left), Some(Amount::Ranges(right))) => left.difference(right) != *left,
+            (Amount::Set(left), Some(Amount::Set(right))) => !left.is_disjoint(right),
             _ => false,
         };
         if overlap {

@@ -166,7 +166,7 @@ fn tasks<'a>(view: &'a ReadView, asked: &Asked) -> Vec<&'a Arc<TaskRow>> {
             && asked.task.as_deref().is_none_or(|id| row.key.task.as_str() == id)
     });
     let time = |row: &TaskRow| {
-        let record = row.read();
+        let record = row.decode();
         let first = record.task.as_ref().and_then(|task| task.statuses.first());
         first.or(record.last_status.as_ref()).and_then(|status| status.timestamp).unwrap_or(f64::MIN)
     };

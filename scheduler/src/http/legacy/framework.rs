@@ -173,7 +173,7 @@ impl<'a> Framework<'a> {
         let info = record.info.as_ref()?;
         let head = Framework::head(registry, record, shared)?;
         let (id, shown) = (record.id(), head.id);
-        let multi_role = record.can(Type::MultiRole);
+        let multi_role = record.has_capability(Type::MultiRole);
         let no_offers = Vec::new();
         let offers = shared.offers.get(id.as_str()).unwrap_or(&no_offers);
         let offered = || offers.iter().flat_map(|offer| &offer.resources);
@@ -214,7 +214,7 @@ impl<'a> Framework<'a> {
         let id = record.id();
         let offered = shared.offers.get(id.as_str()).into_iter().flatten().flat_map(|offer| &offer.resources);
         let completed = record.unregistered_wall_ms > 0;
-        let connected = (record.internal || registry.framework_connected(record)) && !completed;
+        let connected = (record.internal || registry.is_framework_connected(record)) && !completed;
         Some(Head {
             id: text(info.id.as_ref().and_then(|id| id.value.as_deref())),
             name: text(info.name.as_deref()),

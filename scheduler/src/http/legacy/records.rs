@@ -146,7 +146,7 @@ impl<'a> Before<'a> {
         if self.resources == resources && !self.shown.is_empty() {
             return;
         }
-        let task = row.read().task.unwrap_or_default();
+        let task = row.decode().task.unwrap_or_default();
         let role = task.resources.iter().find_map(|one| one.allocation_info.as_ref()?.role.as_deref());
         self.shown.clear();
         member("resources", &Amounts::of(&task.resources), &mut self.shown)

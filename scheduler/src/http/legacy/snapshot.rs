@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use tepui_proto::v1::offer::operation::Type as Operation;
 use tepui_scheduler_core::registry::FrameworkRecord;
-use tepui_scheduler_core::{OperationNumbers, Registry};
+use tepui_scheduler_core::{OperationMetrics, Registry};
 
 use crate::http::App;
 use crate::runtime::reads::ReadView;
@@ -103,7 +103,7 @@ fn allocator(
     roles: &BTreeMap<String, Role>,
     put: &mut impl FnMut(&str, f64),
 ) {
-    let numbers = view.local.as_ref().map(|local| local.numbers.clone()).unwrap_or_default();
+    let numbers = view.local.as_ref().map(|local| local.metrics.clone()).unwrap_or_default();
     put("allocator/mesos/allocation_runs", numbers.allocation.runs as f64);
     put("allocator/mesos/event_queue_dispatches", numbers.allocation.waiting as f64);
     for role in roles.keys() {
@@ -153,8 +153,8 @@ fn quotas(view: &ReadView, roles: &BTreeMap<String, Role>, put: &mut impl FnMut(
 
 /// Reports reservation and volume operations by state. They complete on commit, so none is ever lost with an agent.
 fn operations(view: &ReadView, put: &mut impl FnMut(&str, f64)) {
-    let known = view.local.as_ref().map(|local| local.numbers.operations.clone()).unwrap_or_default();
-    let mut all = OperationNumbers::default();
+    let known = view.local.as_ref().map(|local| local.metrics.operations.clone()).unwrap_or_default();
+    let mut all = OperationMetrics::default();
     for kind in OPERATIONS {
         let one = known.get(&(kind as i32)).copied().unwrap_or_default();
         states(&format!("master/operations/{}", kind.as_str_name().to_lowercase()), &one, put);
@@ -167,7 +167,7 @@ fn operations(view: &ReadView, put: &mut impl FnMut(&str, f64)) {
     states("master/operations", &all, put);
 }
 
-fn states(prefix: &str, numbers: &OperationNumbers, put: &mut impl FnMut(&str, f64)) {
+fn states(prefix: &str, numbers: &OperationMetrics, put: &mut impl FnMut(&str, f64)) {
     let states = [
         ("total", numbers.total),
         ("pending", numbers.pending),
@@ -187,7 +187,7 @@ fn states(prefix: &str, numbers: &OperationNumbers, put: &mut impl FnMut(&str, f
 /// Reports a framework's gauges. Its calls and events are counted as they happen.
 fn framework(registry: &Registry, record: &FrameworkRecord, put: &mut impl FnMut(&str, f64)) {
     let prefix = stats::prefix(record);
-    let connected = record.internal || registry.framework_connected(record);
+    let connected = record.internal || registry.is_framework_connected(record);
     put(&format!("{prefix}/subscribed"), if connected { 1.0 } else { 0.0 });
     for role in record.roles() {
         let suppressed = record.suppressed_roles.contains(&role);

@@ -185,7 +185,7 @@ pub(super) fn shared(view: &ReadView) -> Shared<'_> {
 }
 
 fn is_active(registry: &Registry, record: &AgentRecord) -> bool {
-    registry.agent_connected(record) && !record.deactivated
+    registry.is_agent_connected(record) && !record.deactivated
 }
 
 fn agents_that<'a>(

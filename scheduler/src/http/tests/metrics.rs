@@ -282,7 +282,7 @@ async fn every_mesos_metric_is_present_and_correct() {
     expect("registrar/log/recovered", ANY);
     expect("registrar/log/ensemble_size", 1.0);
     // allocator
-    let allocation = harness.master.allocation();
+    let allocation = harness.master.allocation_metrics();
     assert!(allocation.runs > 2);
     expect("allocator/mesos/allocation_runs", allocation.runs as f64);
     expect("allocator/mesos/event_queue_dispatches", 0.0);

@@ -38,7 +38,7 @@ async fn the_domains_of_masters_and_agents_are_shown() {
 async fn a_removed_framework_is_reported_as_completed_by_both_apis() {
     let mut harness = Harness::new();
     let peer = harness.framework("f");
-    harness.bare(&peer, call::Type::Teardown);
+    harness.bare_call(&peer, call::Type::Teardown);
     let leader = Fixture::leading();
     leader.publish(harness.registry.clone());
     leader.board.publish_local(Some(harness.master.local_view()));

@@ -32,7 +32,7 @@ impl World {
         let away = harness.framework("away");
         harness.break_stream(away.connection);
         let ended = harness.framework("ended");
-        harness.bare(&ended, tepui_proto::v1::scheduler::call::Type::Teardown);
+        harness.bare_call(&ended, tepui_proto::v1::scheduler::call::Type::Teardown);
         let messages = std::mem::replace(&mut fixture.messages, Handle::new(1).1);
         let mut core = JoinSet::new();
         core.spawn(serve(messages, harness));

@@ -55,7 +55,7 @@ pub(super) fn change(registry: &Registry, change: &Change) -> Option<Bytes> {
             object(
                 "task",
                 &key.to_string(),
-                record.map(|row| row.read()).as_ref().map(|record| task(registry, key, record)),
+                record.map(|row| row.decode()).as_ref().map(|record| task(registry, key, record)),
             )
         }
         Change::Driver(name) => {
@@ -108,7 +108,7 @@ fn framework<'a>(registry: &Registry, id: &'a str, record: &'a FrameworkRecord) 
         framework_id: id,
         name: info.and_then(|info| info.name.as_deref()).unwrap_or_default(),
         roles: record.roles(),
-        connected: record.internal || registry.framework_connected(record),
+        connected: record.internal || registry.is_framework_connected(record),
         internal: record.internal,
         tasks: view::tasks::of_framework(registry, &record.id()).count(),
         user: info.and_then(|info| info.user.as_deref()).unwrap_or_default(),

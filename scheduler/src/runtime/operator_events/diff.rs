@@ -89,9 +89,9 @@ fn shown(record: &FrameworkRecord) -> FrameworkRecord {
 }
 
 fn task(before: &Registry, after: &Registry, key: &TaskKey) -> Vec<Event> {
-    let old = view::tasks::find(before, key).map(|row| row.read());
+    let old = view::tasks::find(before, key).map(|row| row.decode());
     let Some(row) = view::tasks::find(after, key) else { return Vec::new() };
-    let new = row.read();
+    let new = row.decode();
     let mut events = Vec::new();
     if old.as_ref().is_none_or(|old| old.launch_seq != new.launch_seq) {
         let task = view::tasks::task(row);

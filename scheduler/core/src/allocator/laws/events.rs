@@ -4,21 +4,21 @@ use proptest::prelude::*;
 
 pub(super) const ROLES: [&str; 6] = ["*", "a", "a/b", "a/b/c", "a/d", "b"];
 /// Roles that can have a quota.
-pub(super) const TOPS: [&str; 2] = ["a", "b"];
+pub(super) const TOP_LEVEL_ROLES: [&str; 2] = ["a", "b"];
 pub(super) const RACKS: [&str; 2] = ["r1", "r2"];
 
-/// An agent's resources. For the bits of `extras`, see [`Extra`].
+/// An agent's resources. For the bits of `features`, see [`AgentFeature`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Machine {
     pub(super) cpus: u8,
     pub(super) mem: u8,
     pub(super) rack: bool,
-    pub(super) extras: u8,
+    pub(super) features: u8,
 }
 
 /// Agent features beyond unreserved CPUs and memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Extra {
+pub(super) enum AgentFeature {
     Reserved,
     Refined,
     SharedVolume,
@@ -27,21 +27,30 @@ pub(super) enum Extra {
     Remote,
 }
 
-pub(super) const EXTRAS: [Extra; 6] =
-    [Extra::Reserved, Extra::Refined, Extra::SharedVolume, Extra::Revocable, Extra::Gpus, Extra::Remote];
+pub(super) const AGENT_FEATURES: [AgentFeature; 6] = [
+    AgentFeature::Reserved,
+    AgentFeature::Refined,
+    AgentFeature::SharedVolume,
+    AgentFeature::Revocable,
+    AgentFeature::Gpus,
+    AgentFeature::Remote,
+];
 
 impl Machine {
-    pub(super) fn has(self, extra: Extra) -> bool {
-        EXTRAS.iter().position(|one| *one == extra).is_some_and(|bit| self.extras >> bit & 1 == 1)
+    pub(super) fn has(self, feature: AgentFeature) -> bool {
+        AGENT_FEATURES
+            .iter()
+            .position(|other| *other == feature)
+            .is_some_and(|bit| self.features >> bit & 1 == 1)
     }
 }
 
-/// A framework's configuration. Bits of `abilities`: GPUs, regions, shared, revocable, refined.
+/// A framework's configuration. Bits of `capabilities`: GPUs, regions, shared, revocable, refined.
 #[derive(Clone, Debug)]
-pub(super) struct Kind {
+pub(super) struct FrameworkSpec {
     pub(super) roles: Vec<usize>,
     pub(super) suppressed: bool,
-    pub(super) abilities: u8,
+    pub(super) capabilities: u8,
     pub(super) rack: Option<bool>,
     /// Minimum CPUs per offer, in thousandths.
     pub(super) minimum: Option<u16>,
@@ -54,13 +63,13 @@ pub(super) enum Event {
     Agent {
         agent: u8,
         machine: Machine,
-        anew: bool,
+        replace: bool,
     },
-    Lose {
+    LoseAgent {
         agent: u8,
-        for_good: bool,
+        permanent: bool,
     },
-    Return {
+    Reconnect {
         agent: u8,
     },
     /// An operator reserves or unreserves one CPU.
@@ -76,9 +85,9 @@ pub(super) enum Event {
     },
     Framework {
         framework: u8,
-        kind: Kind,
+        spec: FrameworkSpec,
     },
-    Remove {
+    RemoveFramework {
         framework: u8,
     },
     Revive {
@@ -98,7 +107,7 @@ pub(super) enum Event {
         limit: Option<u8>,
         mem: bool,
     },
-    Hosts {
+    Whitelist {
         bits: u8,
     },
     Demand {
@@ -106,36 +115,36 @@ pub(super) enum Event {
     },
     Plan,
     /// An offer is declined or a task terminates.
-    GiveBack {
+    Recover {
         nth: u8,
-        refuse: bool,
+        decline: bool,
     },
-    Pass {
+    AdvanceTime {
         ms: u16,
     },
 }
 
 fn machine() -> impl Strategy<Value = Machine> {
     // Most machines are ordinary.
-    let extras = prop_oneof![2 => Just(0_u8), 1 => 0..64_u8];
-    (1..12_u8, 0..12_u8, any::<bool>(), extras).prop_map(|(cpus, mem, rack, extras)| Machine {
+    let features = prop_oneof![2 => Just(0_u8), 1 => 0..64_u8];
+    (1..12_u8, 0..12_u8, any::<bool>(), features).prop_map(|(cpus, mem, rack, features)| Machine {
         cpus,
         mem,
         rack,
-        extras,
+        features,
     })
 }
 
-fn kind() -> impl Strategy<Value = Kind> {
+fn framework_spec() -> impl Strategy<Value = FrameworkSpec> {
     let roles = prop::collection::vec(0..ROLES.len(), 1..3);
-    let abilities = prop_oneof![2 => Just(0_u8), 1 => Just(31_u8), 1 => 0..32_u8];
+    let capabilities = prop_oneof![2 => Just(0_u8), 1 => Just(31_u8), 1 => 0..32_u8];
     let rack = prop_oneof![3 => Just(None), 1 => any::<bool>().prop_map(Some)];
     let minimum = prop_oneof![3 => Just(None), 1 => (0..3_u16).prop_map(|cpus| Some(cpus * 1000))];
-    (roles, prop::bool::weighted(0.2), abilities, rack, minimum, prop::bool::weighted(0.9)).prop_map(
-        |(roles, suppressed, abilities, rack, minimum, active)| Kind {
+    (roles, prop::bool::weighted(0.2), capabilities, rack, minimum, prop::bool::weighted(0.9)).prop_map(
+        |(roles, suppressed, capabilities, rack, minimum, active)| FrameworkSpec {
             roles,
             suppressed,
-            abilities,
+            capabilities,
             rack,
             minimum,
             active,
@@ -147,23 +156,23 @@ pub(super) fn event() -> impl Strategy<Value = Event> {
     let (agent, framework, role) = (0..6_u8, 0..5_u8, 0..ROLES.len());
     prop_oneof![
         6 => (agent.clone(), machine(), prop::bool::weighted(0.7))
-            .prop_map(|(agent, machine, anew)| Event::Agent { agent, machine, anew }),
-        1 => (agent.clone(), any::<bool>()).prop_map(|(agent, for_good)| Event::Lose { agent, for_good }),
-        1 => agent.clone().prop_map(|agent| Event::Return { agent }),
+            .prop_map(|(agent, machine, replace)| Event::Agent { agent, machine, replace }),
+        1 => (agent.clone(), any::<bool>()).prop_map(|(agent, permanent)| Event::LoseAgent { agent, permanent }),
+        1 => agent.clone().prop_map(|agent| Event::Reconnect { agent }),
         2 => (agent.clone(), role.clone()).prop_map(|(agent, role)| Event::Convert { agent, role }),
         2 => (agent, framework.clone(), role.clone())
             .prop_map(|(agent, framework, role)| Event::Task { agent, framework, role }),
-        6 => (framework.clone(), kind()).prop_map(|(framework, kind)| Event::Framework { framework, kind }),
-        1 => framework.clone().prop_map(|framework| Event::Remove { framework }),
+        6 => (framework.clone(), framework_spec()).prop_map(|(framework, spec)| Event::Framework { framework, spec }),
+        1 => framework.clone().prop_map(|framework| Event::RemoveFramework { framework }),
         1 => framework.clone().prop_map(|framework| Event::Revive { framework }),
         1 => (framework, role.clone()).prop_map(|(framework, role)| Event::Suppress { framework, role }),
         1 => (role, 1..9_u8).prop_map(|(role, weight)| Event::Weight { role, weight }),
-        3 => (0..TOPS.len(), 0..9_u8, prop::option::of(0..9_u8), any::<bool>())
+        3 => (0..TOP_LEVEL_ROLES.len(), 0..9_u8, prop::option::of(0..9_u8), any::<bool>())
             .prop_map(|(top, guarantee, limit, mem)| Event::Quota { top, guarantee, limit, mem }),
-        1 => (0..20_u8).prop_map(|bits| Event::Hosts { bits }),
+        1 => (0..20_u8).prop_map(|bits| Event::Whitelist { bits }),
         1 => (1..9_u8).prop_map(|cpus| Event::Demand { cpus }),
         8 => Just(Event::Plan),
-        6 => (any::<u8>(), any::<bool>()).prop_map(|(nth, refuse)| Event::GiveBack { nth, refuse }),
-        1 => (0..9_000_u16).prop_map(|ms| Event::Pass { ms }),
+        6 => (any::<u8>(), any::<bool>()).prop_map(|(nth, decline)| Event::Recover { nth, decline }),
+        1 => (0..9_000_u16).prop_map(|ms| Event::AdvanceTime { ms }),
     ]
 }

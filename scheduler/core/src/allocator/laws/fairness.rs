@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 use tepui_proto::resources::{Millis, Resources};
 
-use crate::allocator::scenarios::{Story, id};
+use crate::allocator::scenarios::{TestCluster, id};
 use crate::ids::AgentId;
 
 const ROLES: [&str; 7] = ["a", "a/x", "a/y", "a/y/z", "b/x", "b/y", "c"];
@@ -24,7 +24,7 @@ struct Client {
 
 /// State of progressive filling on one large agent.
 #[derive(Clone, Debug)]
-struct Filling {
+struct ProgressiveFilling {
     cpus: f64,
     mem: f64,
     weights: BTreeMap<&'static str, f64>,
@@ -36,13 +36,13 @@ struct Filling {
 
 /// An event that is injected after a given number of tasks have started.
 #[derive(Clone, Copy, Debug)]
-enum Turn {
+enum InjectedEvent {
     Weight {
         node: usize,
         weight: u8,
     },
     /// A framework's oldest task terminates.
-    End {
+    EndTask {
         nth: usize,
     },
 }
@@ -56,25 +56,25 @@ impl Client {
     }
 }
 
-impl Filling {
-    fn happen(&mut self, story: &mut Story, turn: Turn) {
-        match turn {
-            Turn::Weight { node, weight } => {
-                story.allocator.set_weight(NODES[node], f64::from(weight)).unwrap();
+impl ProgressiveFilling {
+    fn apply(&mut self, cluster: &mut TestCluster, event: InjectedEvent) {
+        match event {
+            InjectedEvent::Weight { node, weight } => {
+                cluster.allocator.set_weight(NODES[node], f64::from(weight)).unwrap();
                 self.weights.insert(NODES[node], f64::from(weight));
             }
-            Turn::End { nth } => {
+            InjectedEvent::EndTask { nth } => {
                 let nth = nth % self.clients.len();
                 if self.tasks[nth] == 0 {
                     return;
                 }
                 self.tasks[nth] -= 1;
                 let (role, task) = (ROLES[self.clients[nth].role], self.clients[nth].task());
-                story.allocator.recover(&id(&format!("f{nth}")), role, &AgentId::from("big"), &task);
+                cluster.allocator.recover(&id(&format!("f{nth}")), role, &AgentId::from("big"), &task);
                 // Resources are free again, so clear all decline filters.
                 self.full.clear();
                 for (nth, client) in self.clients.iter().enumerate() {
-                    story.allocator.revive(&id(&format!("f{nth}")), &[ROLES[client.role].to_owned()]);
+                    cluster.allocator.revive(&id(&format!("f{nth}")), &[ROLES[client.role].to_owned()]);
                 }
             }
         }
@@ -85,7 +85,7 @@ impl Filling {
     }
 
     /// Returns the frameworks in a role's subtree or, for a virtual leaf (`a/.`), those of exactly its role.
-    fn below(&self, node: &str) -> Vec<usize> {
+    fn frameworks_in(&self, node: &str) -> Vec<usize> {
         let own = node.strip_suffix("/.");
         let is_below = |role: &str| match own {
             Some(own) => role == own,
@@ -95,20 +95,23 @@ impl Filling {
     }
 
     /// Returns the combined dominant share of these frameworks.
-    fn share(&self, of: &[usize]) -> f64 {
-        let sum = |each: fn(&Client) -> u16| -> f64 {
-            of.iter().map(|nth| f64::from(each(&self.clients[*nth])) * f64::from(self.tasks[*nth])).sum()
+    fn share(&self, frameworks: &[usize]) -> f64 {
+        let sum = |demand: fn(&Client) -> u16| -> f64 {
+            frameworks
+                .iter()
+                .map(|nth| f64::from(demand(&self.clients[*nth])) * f64::from(self.tasks[*nth]))
+                .sum()
         };
         (sum(|client| client.cpus) / self.cpus).max(sum(|client| client.mem) / self.mem)
     }
 
     /// Returns the largest share that one more task of these frameworks can add.
-    fn step(&self, of: &[usize]) -> f64 {
-        let one = |nth: &usize| {
+    fn max_task_share(&self, frameworks: &[usize]) -> f64 {
+        let task_share = |nth: &usize| {
             let client = self.clients[*nth];
             (f64::from(client.cpus) / self.cpus).max(f64::from(client.mem) / self.mem)
         };
-        of.iter().map(one).fold(0.0, f64::max)
+        frameworks.iter().map(task_share).fold(0.0, f64::max)
     }
 
     /// Asserts that at every level no sibling with remaining demand has a smaller weighted share than the chosen
@@ -119,28 +122,36 @@ impl Filling {
         path.extend([role.to_owned(), format!("{role}/.")]);
         let mut parent = "";
         for node in &path {
-            let mine = self.share(&self.below(node)) / self.weight(node);
+            let own_share = self.share(&self.frameworks_in(node)) / self.weight(node);
             let children =
-                NODES.iter().filter(|one| one.rsplit_once('/').map_or("", |(above, _)| above) == parent);
+                NODES.iter().filter(|child| child.rsplit_once('/').map_or("", |(above, _)| above) == parent);
             let own = format!("{parent}/.");
             for sibling in children.copied().chain((!parent.is_empty()).then_some(own.as_str())) {
-                let others = self.below(sibling);
+                let others = self.frameworks_in(sibling);
                 if others.iter().all(|nth| self.full.contains(nth)) {
                     continue;
                 }
                 let other = self.share(&others) / self.weight(sibling);
-                assert!(mine <= other + 1e-9, "{node} with {mine} is served before {sibling} with {other}");
+                assert!(
+                    own_share <= other + 1e-9,
+                    "{node} with {own_share} is served before {sibling} with {other}"
+                );
             }
             parent = node;
         }
-        for other in self.below(&format!("{role}/.")).into_iter().filter(|nth| !self.full.contains(nth)) {
-            let (mine, other) = (self.share(&[chosen]), self.share(&[other]));
-            assert!(mine <= other + 1e-9, "f{chosen} with {mine} is served before one with {other}");
+        for other in
+            self.frameworks_in(&format!("{role}/.")).into_iter().filter(|nth| !self.full.contains(nth))
+        {
+            let (own_share, other) = (self.share(&[chosen]), self.share(&[other]));
+            assert!(
+                own_share <= other + 1e-9,
+                "f{chosen} with {own_share} is served before one with {other}"
+            );
         }
     }
 
     /// Asserts that siblings differ by at most one task while the trailing one still has demand.
-    fn check(&self) {
+    fn check_balance(&self) {
         let mut families: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for node in NODES {
             let parent = node.rsplit_once('/').map_or("", |(parent, _)| parent);
@@ -150,13 +161,13 @@ impl Filling {
         for siblings in families.values() {
             for ahead in siblings {
                 for behind in siblings {
-                    let (more, less) = (self.below(ahead), self.below(behind));
+                    let (more, less) = (self.frameworks_in(ahead), self.frameworks_in(behind));
                     if ahead == behind || more.is_empty() || less.iter().all(|nth| self.full.contains(nth)) {
                         continue;
                     }
                     let (weight, other) = (self.weight(ahead), self.weight(behind));
                     let (high, low) = (self.share(&more) / weight, self.share(&less) / other);
-                    let step = self.step(&more) / weight;
+                    let step = self.max_task_share(&more) / weight;
                     assert!(high <= low + step + 1e-9, "{ahead} has {high}, {behind} has {low}: {step}");
                 }
             }
@@ -164,46 +175,52 @@ impl Filling {
     }
 }
 
-fn fill(mut filling: Filling, turns: &[(u8, Turn)]) {
-    let mut story = Story::new().agent("big", &format!("cpus:{};mem:{}", filling.cpus, filling.mem));
+fn run_filling(mut filling: ProgressiveFilling, events: &[(u8, InjectedEvent)]) {
+    let mut cluster = TestCluster::new().agent("big", &format!("cpus:{};mem:{}", filling.cpus, filling.mem));
     for (node, weight) in &filling.weights {
-        story.allocator.set_weight(node, *weight).unwrap();
+        cluster.allocator.set_weight(node, *weight).unwrap();
     }
     for (nth, client) in filling.clients.iter().enumerate() {
-        story = story.framework(&format!("f{nth}"), &[ROLES[client.role]]);
+        cluster = cluster.framework(&format!("f{nth}"), &[ROLES[client.role]]);
     }
-    let mut turns = turns.to_vec();
-    turns.sort_by_key(|(after, _)| *after);
-    let mut turns = turns.into_iter().peekable();
+    let mut events = events.to_vec();
+    events.sort_by_key(|(after, _)| *after);
+    let mut events = events.into_iter().peekable();
     // Shares stay within one task of each other until the first injected event. After it, only the choice of the
     // trailing framework is checked.
-    let (mut started, mut even) = (0_u32, true);
+    let (mut started, mut balanced) = (0_u32, true);
     loop {
-        while let Some((_, turn)) = turns.next_if(|(after, _)| u32::from(*after) <= started) {
-            even = false;
-            filling.happen(&mut story, turn);
+        while let Some((_, event)) = events.next_if(|(after, _)| u32::from(*after) <= started) {
+            balanced = false;
+            filling.apply(&mut cluster, event);
         }
-        let offers = story.offer();
+        let offers = cluster.offer();
         let Some(offer) = offers.first() else { break };
         assert_eq!(offers.len(), 1, "one agent yields one offer");
         let nth: usize = offer.framework.as_str()[1..].parse().unwrap();
         filling.check_choice(nth);
         let task = filling.clients[nth].task();
-        story.give_back(offer);
+        cluster.recover(offer);
         if offer.resources.contains(&task) {
-            story.allocator.charge(&offer.framework, &offer.role, &AgentId::from("big"), &task);
+            cluster.allocator.charge(&offer.framework, &offer.role, &AgentId::from("big"), &task);
             filling.tasks[nth] += 1;
             started += 1;
         } else {
             assert!(filling.full.insert(nth), "declined resources were offered again");
-            story.allocator.refuse(&offer.framework, &offer.role, &offer.agent, &offer.resources, u64::MAX);
+            cluster.allocator.add_decline_filter(
+                &offer.framework,
+                &offer.role,
+                &offer.agent,
+                &offer.resources,
+                u64::MAX,
+            );
         }
-        if even {
-            filling.check();
+        if balanced {
+            filling.check_balance();
         }
     }
     // The remainder is too small for any framework.
-    let left = story.allocator.free(&AgentId::from("big"));
+    let left = cluster.allocator.free(&AgentId::from("big"));
     for (nth, client) in filling.clients.iter().enumerate() {
         let fits = left.scalar("cpus").0 >= i64::from(client.cpus) * 1000
             && left.scalar("mem").0 >= i64::from(client.mem) * 1000;
@@ -211,20 +228,20 @@ fn fill(mut filling: Filling, turns: &[(u8, Turn)]) {
     }
 }
 
-fn turn() -> impl Strategy<Value = Turn> {
+fn injected_event() -> impl Strategy<Value = InjectedEvent> {
     prop_oneof![
-        (0..NODES.len(), 1..6_u8).prop_map(|(node, weight)| Turn::Weight { node, weight }),
-        (0..7_usize).prop_map(|nth| Turn::End { nth }),
+        (0..NODES.len(), 1..6_u8).prop_map(|(node, weight)| InjectedEvent::Weight { node, weight }),
+        (0..7_usize).prop_map(|nth| InjectedEvent::EndTask { nth }),
     ]
 }
 
-fn filling() -> impl Strategy<Value = Filling> {
+fn filling() -> impl Strategy<Value = ProgressiveFilling> {
     let clients = prop::collection::vec((0..ROLES.len(), 1..5_u16, 32..200_u16), 2..7);
     let weights = prop::collection::btree_map(0..NODES.len(), 1..5_u8, 0..5);
     (clients, weights, 20..60_u16, 1000..3000_u16).prop_map(|(clients, weights, cpus, mem)| {
         let clients: Vec<Client> =
             clients.into_iter().map(|(role, cpus, mem)| Client { role, cpus, mem }).collect();
-        Filling {
+        ProgressiveFilling {
             cpus: f64::from(cpus),
             mem: f64::from(mem),
             weights: weights.into_iter().map(|(node, weight)| (NODES[node], f64::from(weight))).collect(),
@@ -240,54 +257,54 @@ proptest! {
 
     #[test]
     fn dominant_shares_grow_by_progressive_filling(filling in filling()) {
-        fill(filling, &[]);
+        run_filling(filling, &[]);
     }
 
     #[test]
     fn trailing_roles_catch_up_when_weights_change_and_tasks_terminate(
         filling in filling(),
-        turns in prop::collection::vec((0..40_u8, turn()), 1..12),
+        events in prop::collection::vec((0..40_u8, injected_event()), 1..12),
     ) {
-        fill(filling, &turns);
+        run_filling(filling, &events);
     }
 
     /// Frameworks that decline every offer get equally many offers.
     #[test]
     fn equal_frameworks_get_equally_many_offers(frameworks in 1..7usize, agents in 1..9usize, rounds in 1..12usize) {
-        let mut story = Story::new();
+        let mut cluster = TestCluster::new();
         for agent in 0..agents {
-            story = story.agent(&format!("a{agent}"), "cpus:4;mem:512");
+            cluster = cluster.agent(&format!("a{agent}"), "cpus:4;mem:512");
         }
         for number in 0..frameworks {
-            story = story.framework(&format!("f{number}"), &["*"]);
+            cluster = cluster.framework(&format!("f{number}"), &["*"]);
         }
         let mut served = vec![0_usize; frameworks];
         for _ in 0..rounds {
-            let offers = story.offer();
+            let offers = cluster.offer();
             prop_assert_eq!(offers.len(), agents);
-            for one in &offers {
-                let number: usize = one.framework.as_str()[1..].parse().unwrap();
+            for offer in &offers {
+                let number: usize = offer.framework.as_str()[1..].parse().unwrap();
                 served[number] += 1;
             }
-            for one in &offers {
-                story.give_back(one);
+            for offer in &offers {
+                cluster.recover(offer);
             }
         }
-        let (least, most) = (served.iter().min().unwrap(), served.iter().max().unwrap());
-        prop_assert!(most - least <= 1, "{:?}", served);
+        let (min, max) = (served.iter().min().unwrap(), served.iter().max().unwrap());
+        prop_assert!(max - min <= 1, "{:?}", served);
     }
 
     /// A role with twice the weight gets twice the agents, to within one.
     #[test]
     fn offers_are_proportional_to_weights(agents in 3..60usize) {
-        let mut story = Story::new().framework("f", &["one"]).framework("g", &["two"]);
-        story.allocator.set_weight("two", 2.0).unwrap();
+        let mut cluster = TestCluster::new().framework("f", &["one"]).framework("g", &["two"]);
+        cluster.allocator.set_weight("two", 2.0).unwrap();
         for agent in 0..agents {
-            story = story.agent(&format!("a{agent}"), "cpus:2;mem:64");
+            cluster = cluster.agent(&format!("a{agent}"), "cpus:2;mem:64");
         }
-        let offers = story.offer();
-        let of = |name: &str| offers.iter().filter(|one| one.framework == name).count();
-        prop_assert_eq!(of("f") + of("g"), agents);
-        prop_assert!(of("g").abs_diff(2 * of("f")) <= 2, "{} and {}", of("f"), of("g"));
+        let offers = cluster.offer();
+        let count = |name: &str| offers.iter().filter(|offer| offer.framework == name).count();
+        prop_assert_eq!(count("f") + count("g"), agents);
+        prop_assert!(count("g").abs_diff(2 * count("f")) <= 2, "{} and {}", count("f"), count("g"));
     }
 }

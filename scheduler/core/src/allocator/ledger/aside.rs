@@ -8,37 +8,37 @@ use super::Ledger;
 
 impl Ledger {
     /// Parks a role for the duration of a plan, or unparks it. Does not affect its descendants.
-    pub(crate) fn bench(&mut self, node: usize, benched: bool) {
-        if self.nodes[node].benched != benched {
-            self.edit(node).benched = benched;
+    pub(crate) fn set_parked(&mut self, node: usize, parked: bool) {
+        if self.nodes[node].parked != parked {
+            self.node_mut(node).parked = parked;
             self.resort_upwards(node);
         }
     }
 
     /// Parks a role whose limit is reached, until that may have changed. Does not affect its descendants.
-    pub(crate) fn bench_spent(&mut self, node: usize) {
-        self.bench(node, true);
+    pub(crate) fn park_at_limit(&mut self, node: usize) {
+        self.set_parked(node, true);
         let top = self.nodes[node].top;
-        self.edit(top).spent.push(node);
+        self.node_mut(top).parked_at_limit.push(node);
     }
 
     /// Unparks the roles parked at this top-level role's limit, after a change in its subtree that may have made room.
     /// The next plan checks them again.
-    pub(super) fn wake(&mut self, top: usize) {
-        for node in std::mem::take(&mut self.edit(top).spent) {
-            self.bench(node, false);
+    pub(super) fn unpark_subtree(&mut self, top: usize) {
+        for node in std::mem::take(&mut self.node_mut(top).parked_at_limit) {
+            self.set_parked(node, false);
         }
     }
 
-    /// Like [`Ledger::wake`], for all roles.
-    pub(crate) fn wake_all(&mut self) {
+    /// Like [`Ledger::unpark_subtree`], for all roles.
+    pub(crate) fn unpark_all(&mut self) {
         for node in 0..self.nodes.len() {
-            self.wake(node);
+            self.unpark_subtree(node);
         }
     }
 
     /// Returns all parked roles.
-    pub(crate) fn benched(&self) -> impl Iterator<Item = usize> {
-        self.nodes.iter().enumerate().filter(|(_, node)| node.benched).map(|(index, _)| index)
+    pub(crate) fn parked_roles(&self) -> impl Iterator<Item = usize> {
+        self.nodes.iter().enumerate().filter(|(_, node)| node.parked).map(|(index, _)| index)
     }
 }

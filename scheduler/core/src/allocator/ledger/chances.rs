@@ -1,4 +1,4 @@
-//! Computes each role's probability of being drawn first by the random sorter. The drawing itself is in `lots`.
+//! Computes each role's probability of being drawn first by the random sorter. The draw is in `random_sorter`.
 
 use super::{Ledger, ROOT};
 
@@ -7,17 +7,17 @@ impl Ledger {
     ///
     /// A role gets a fraction of its parent's probability: its weight divided by the total weight of the parent's
     /// children that have a queued framework in their subtree. The parent's own frameworks count as one such child.
-    pub(crate) fn chances(&self) -> Vec<(usize, f64)> {
-        let mut waits = vec![false; self.nodes.len()];
+    pub(crate) fn probabilities(&self) -> Vec<(usize, f64)> {
+        let mut is_waiting = vec![false; self.nodes.len()];
         let mut sums = vec![0.0; self.nodes.len()];
         for (index, _) in self.nodes.iter().enumerate().filter(|(_, node)| !node.queue.is_empty()) {
             // A virtual leaf always has weight one.
             sums[index] += 1.0;
-            let mut at = Some(index);
-            while let Some(below) = at.filter(|below| *below != ROOT && !waits[*below]) {
-                waits[below] = true;
-                at = self.nodes[below].parent;
-                if let Some(parent) = at {
+            let mut current = Some(index);
+            while let Some(below) = current.filter(|below| *below != ROOT && !is_waiting[*below]) {
+                is_waiting[below] = true;
+                current = self.nodes[below].parent;
+                if let Some(parent) = current {
                     sums[parent] += self.nodes[below].weight.to_f64();
                 }
             }
@@ -25,13 +25,13 @@ impl Ledger {
         let waiting = self.nodes.iter().enumerate().filter(|(_, node)| !node.queue.is_empty());
         waiting
             .map(|(index, _)| {
-                let mut chance = 1.0 / sums[index];
-                let mut at = index;
-                while let Some(parent) = self.nodes[at].parent {
-                    chance *= self.nodes[at].weight.to_f64() / sums[parent];
-                    at = parent;
+                let mut probability = 1.0 / sums[index];
+                let mut current = index;
+                while let Some(parent) = self.nodes[current].parent {
+                    probability *= self.nodes[current].weight.to_f64() / sums[parent];
+                    current = parent;
                 }
-                (index, chance)
+                (index, probability)
             })
             .collect()
     }

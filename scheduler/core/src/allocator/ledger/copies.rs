@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use tepui_proto::resources::{Identity, Millis};
 
-use super::{Ledger, Place};
+use super::{ClientPosition, Ledger};
 use crate::allocator::quantities::Quantities;
 use crate::ids::AgentId;
 
 /// One shared volume of one agent.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Volume {
+pub(crate) struct SharedVolume {
     pub(crate) agent: AgentId,
     pub(crate) identity: Identity,
     pub(crate) size: Millis,
@@ -24,7 +24,7 @@ pub(crate) struct Volume {
 /// Copies of a volume that are charged or released at once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SharedAmount {
-    pub(crate) volume: Arc<Volume>,
+    pub(crate) volume: Arc<SharedVolume>,
     pub(crate) copies: u64,
     /// The amounts of one copy.
     pub(crate) amounts: Quantities,
@@ -33,7 +33,7 @@ pub(crate) struct SharedAmount {
 /// An entity whose share includes a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Holder {
-    Client(Place),
+    Client(ClientPosition),
     /// All frameworks of exactly this role.
     Own(usize),
     /// The role and all its descendants.
@@ -42,25 +42,26 @@ enum Holder {
 
 /// Number of copies per holder and volume.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Copies(BTreeMap<(Holder, Arc<Volume>), Held>);
+pub(super) struct VolumeRefCounts(BTreeMap<(Holder, Arc<SharedVolume>), RefCount>);
 
 #[derive(Clone, Copy, Debug)]
-struct Held {
+struct RefCount {
     copies: u64,
     amounts: Quantities,
 }
 
 impl Ledger {
     /// Adds each volume to the allocation of every holder that had no copy yet. The caller must re-sort the queues.
-    pub(super) fn charge_shared(&mut self, place: Place, shared: &[SharedAmount]) {
-        for one in shared {
-            for holder in self.holders(place) {
-                let key = (holder, one.volume.clone());
-                let held = self.copies.0.entry(key).or_insert(Held { copies: 0, amounts: one.amounts });
+    pub(super) fn charge_shared(&mut self, position: ClientPosition, shared: &[SharedAmount]) {
+        for amount in shared {
+            for holder in self.holders(position) {
+                let key = (holder, amount.volume.clone());
+                let held =
+                    self.copies.0.entry(key).or_insert(RefCount { copies: 0, amounts: amount.amounts });
                 let first = held.copies == 0;
-                held.copies = held.copies.saturating_add(one.copies);
+                held.copies = held.copies.saturating_add(amount.copies);
                 if first {
-                    self.recount(holder, |sum| sum.plus(&one.amounts));
+                    self.update_allocation(holder, |sum| sum.plus(&amount.amounts));
                 }
             }
         }
@@ -68,25 +69,25 @@ impl Ledger {
 
     /// Subtracts each volume from the allocation of every holder that releases its last copy. The caller must re-sort
     /// the queues.
-    pub(super) fn release_shared(&mut self, place: Place, shared: &[SharedAmount]) {
-        for one in shared {
-            for holder in self.holders(place) {
-                let key = (holder, one.volume.clone());
+    pub(super) fn release_shared(&mut self, position: ClientPosition, shared: &[SharedAmount]) {
+        for amount in shared {
+            for holder in self.holders(position) {
+                let key = (holder, amount.volume.clone());
                 let Some(held) = self.copies.0.get_mut(&key) else { continue };
-                held.copies = held.copies.saturating_sub(one.copies);
+                held.copies = held.copies.saturating_sub(amount.copies);
                 if held.copies == 0 {
                     let amounts = held.amounts;
                     self.copies.0.remove(&key);
-                    self.recount(holder, |sum| sum.minus(&amounts));
+                    self.update_allocation(holder, |sum| sum.minus(&amounts));
                 }
             }
         }
     }
 
     /// Returns all holders that an allocation of this framework in this role counts toward.
-    fn holders(&self, place: Place) -> Vec<Holder> {
-        let mut holders = vec![Holder::Client(place), Holder::Own(place.node)];
-        let mut node = Some(place.node);
+    fn holders(&self, position: ClientPosition) -> Vec<Holder> {
+        let mut holders = vec![Holder::Client(position), Holder::Own(position.node)];
+        let mut node = Some(position.node);
         while let Some(index) = node {
             holders.push(Holder::Subtree(index));
             node = self.nodes[index].parent;
@@ -94,16 +95,16 @@ impl Ledger {
         holders
     }
 
-    fn recount(&mut self, holder: Holder, count: impl FnOnce(&Quantities) -> Quantities) {
+    fn update_allocation(&mut self, holder: Holder, update: impl FnOnce(&Quantities) -> Quantities) {
         let sum = match holder {
-            Holder::Client(Place { node, slot }) => {
+            Holder::Client(ClientPosition { node, slot }) => {
                 self.nodes[node].clients[slot].as_mut().map(|client| &mut client.allocated)
             }
             Holder::Own(node) => Some(&mut self.nodes[node].own_allocated),
             Holder::Subtree(node) => Some(&mut self.nodes[node].allocated),
         };
         if let Some(sum) = sum {
-            *sum = count(sum);
+            *sum = update(sum);
         }
     }
 
@@ -112,22 +113,24 @@ impl Ledger {
     /// Returns, for each node, the amounts that a plain sum would count more than once: over its frameworks, and over
     /// its virtual leaf and children.
     pub(super) fn check_copies(&self) -> Vec<(Quantities, Quantities)> {
-        let mut twice = vec![(Quantities::default(), Quantities::default()); self.nodes.len()];
-        let mut sums: BTreeMap<(Holder, Arc<Volume>), u64> = BTreeMap::new();
+        let mut overlaps = vec![(Quantities::default(), Quantities::default()); self.nodes.len()];
+        let mut sums: BTreeMap<(Holder, Arc<SharedVolume>), u64> = BTreeMap::new();
         for ((holder, volume), held) in &self.copies.0 {
             assert!(held.copies > 0, "{holder:?} holds no {volume:?}");
-            let (above, beyond) = match *holder {
-                Holder::Client(place) => (Some(Holder::Own(place.node)), &mut twice[place.node].0),
-                Holder::Own(node) => (Some(Holder::Subtree(node)), &mut twice[node].1),
+            let (parent_holder, overlap) = match *holder {
+                Holder::Client(position) => {
+                    (Some(Holder::Own(position.node)), &mut overlaps[position.node].0)
+                }
+                Holder::Own(node) => (Some(Holder::Subtree(node)), &mut overlaps[node].1),
                 Holder::Subtree(node) => match self.nodes[node].parent {
-                    Some(parent) => (Some(Holder::Subtree(parent)), &mut twice[parent].1),
-                    None => (None, &mut twice[node].1),
+                    Some(parent) => (Some(Holder::Subtree(parent)), &mut overlaps[parent].1),
+                    None => (None, &mut overlaps[node].1),
                 },
             };
-            let Some(above) = above else { continue };
-            let sum = sums.entry((above, volume.clone())).or_default();
+            let Some(parent_holder) = parent_holder else { continue };
+            let sum = sums.entry((parent_holder, volume.clone())).or_default();
             if *sum > 0 {
-                *beyond = beyond.plus(&held.amounts);
+                *overlap = overlap.plus(&held.amounts);
             }
             *sum += held.copies;
         }
@@ -137,6 +140,6 @@ impl Ledger {
                 assert_eq!(sum, Some(&held.copies), "copies of {volume:?} with {holder:?}");
             }
         }
-        twice
+        overlaps
     }
 }

@@ -3,13 +3,13 @@
 
 use tepui_proto::tepui::operator::{self, call, response};
 
-use super::{Context, Request, Supervisor, Tag, lease};
+use super::{Context, ProposalTag, Request, Supervisor, lease};
 use crate::digest::sha256;
 use crate::ids::{DRIVER_FRAMEWORK_PREFIX, DRIVERS_FRAMEWORK, FrameworkId};
 use crate::master::effect::Reply;
 use crate::master::input::RequestId;
 use crate::registry::{
-    CasResult, DriverRecord, KillDriver, Operation, Outcome, Refusal, Registry, ReplaceDriver, StateCas,
+    CasResult, DriverRecord, KillDriver, Operation, Outcome, Registry, RejectReason, ReplaceDriver, StateCas,
     SubmitDriver,
 };
 use crate::validation::{self, MIN_LEASE_MS, Rejection};
@@ -17,14 +17,14 @@ use crate::validation::{self, MIN_LEASE_MS, Rejection};
 /// Validates a spec, with the configured lease as its default.
 fn validate(cx: &Context<'_>, mut spec: operator::DriverSpec) -> Result<operator::DriverSpec, Rejection> {
     spec.lease_ms.get_or_insert(cx.config.driver_lease_ms.max(MIN_LEASE_MS));
-    validation::driver(spec)
+    validation::validate_driver(spec)
 }
 
 impl Supervisor {
     pub(crate) fn submit(&mut self, cx: &mut Context<'_>, request: RequestId, spec: operator::DriverSpec) {
         match validate(cx, spec) {
             Ok(spec) => {
-                let tag = Tag::Submit { request, name: spec.name().to_owned() };
+                let tag = ProposalTag::Submit { request, name: spec.name().to_owned() };
                 let operation = Operation::SubmitDriver(SubmitDriver { spec: Some(spec) });
                 cx.requests.push(Request::Propose { operation, tag });
             }
@@ -32,7 +32,7 @@ impl Supervisor {
         }
     }
 
-    pub(super) fn submitted(
+    pub(super) fn on_submit_applied(
         &mut self,
         cx: &mut Context<'_>,
         request: RequestId,
@@ -51,13 +51,13 @@ impl Supervisor {
                     submit_driver: Some(submit_driver),
                     ..Default::default()
                 };
-                answer(cx, request, response);
+                respond(cx, request, response);
             }
-            Outcome::Refused(Refusal::DriverExists) => {
+            Outcome::Rejected(RejectReason::DriverExists) => {
                 let reason = format!("a driver named '{name}' exists with another spec and has not ended");
                 reject(cx, request, 409, reason);
             }
-            Outcome::Refused(Refusal::TooMany) => {
+            Outcome::Rejected(RejectReason::TooMany) => {
                 reject(cx, request, 507, "there are too many drivers that have not ended");
             }
             other => reject_outcome(cx, request, other),
@@ -69,16 +69,16 @@ impl Supervisor {
         match cx.registry.driver(&name) {
             None => reject(cx, request, 404, format!("there is no driver named '{name}'")),
             // Killing is idempotent: the driver has already ended.
-            Some(driver) if driver.ended() => answer(cx, request, killed()),
+            Some(driver) if driver.has_ended() => respond(cx, request, kill_response()),
             Some(_) => {
                 let operation =
                     Operation::KillDriver(KillDriver { name: name.clone(), grace_ms: call.grace_ms });
-                cx.requests.push(Request::Propose { operation, tag: Tag::Kill { request, name } });
+                cx.requests.push(Request::Propose { operation, tag: ProposalTag::Kill { request, name } });
             }
         }
     }
 
-    pub(super) fn kill_applied(
+    pub(super) fn on_kill_applied(
         &mut self,
         cx: &mut Context<'_>,
         request: RequestId,
@@ -86,17 +86,19 @@ impl Supervisor {
         outcome: &Outcome,
     ) {
         match outcome {
-            Outcome::Done | Outcome::Refused(Refusal::DriverEnded) => answer(cx, request, killed()),
-            Outcome::Refused(Refusal::UnknownDriver) => {
+            Outcome::Done | Outcome::Rejected(RejectReason::DriverEnded) => {
+                respond(cx, request, kill_response())
+            }
+            Outcome::Rejected(RejectReason::UnknownDriver) => {
                 reject(cx, request, 404, format!("there is no driver named '{name}'"));
             }
             other => reject_outcome(cx, request, other),
         }
         if let Some(driver) = cx.registry.driver(name).cloned() {
             if *outcome == Outcome::Done {
-                self.kill_anew(cx, &driver);
+                self.force_kill_request(cx, &driver);
             }
-            self.review(cx, &driver);
+            self.reconcile(cx, &driver);
         }
     }
 
@@ -116,7 +118,7 @@ impl Supervisor {
         replace_driver(cx, request, replace, response::Type::RestartDriver);
     }
 
-    pub(super) fn replace_applied(
+    pub(super) fn on_replace_applied(
         &mut self,
         cx: &mut Context<'_>,
         request: RequestId,
@@ -126,21 +128,21 @@ impl Supervisor {
     ) {
         match outcome {
             Outcome::Done => {
-                answer(cx, request, operator::Response { r#type: Some(kind as i32), ..Default::default() });
+                respond(cx, request, operator::Response { r#type: Some(kind as i32), ..Default::default() });
             }
-            Outcome::Refused(Refusal::UnknownDriver) => {
+            Outcome::Rejected(RejectReason::UnknownDriver) => {
                 reject(cx, request, 404, format!("there is no driver named '{name}'"));
             }
-            Outcome::Refused(Refusal::DriverEnded) => {
+            Outcome::Rejected(RejectReason::DriverEnded) => {
                 reject(cx, request, 409, format!("driver '{name}' has ended; submit it to run it again"));
             }
             other => reject_outcome(cx, request, other),
         }
         if let Some(driver) = cx.registry.driver(name).cloned() {
             if *outcome == Outcome::Done {
-                self.kill_anew(cx, &driver);
+                self.force_kill_request(cx, &driver);
             }
-            self.review(cx, &driver);
+            self.reconcile(cx, &driver);
         }
     }
 
@@ -151,7 +153,7 @@ impl Supervisor {
         call: call::StateCas,
         token: Option<&str>,
     ) {
-        if let Err(rejection) = validation::state_cas(&call) {
+        if let Err(rejection) = validation::validate_state_cas(&call) {
             reject(cx, request, rejection.status, rejection.reason);
             return;
         }
@@ -172,17 +174,22 @@ impl Supervisor {
             token_sha256: sha256(token.as_bytes()),
             value: call.value.unwrap_or_default(),
         };
-        let tag = Tag::StateCas { request };
+        let tag = ProposalTag::StateCas { request };
         cx.requests.push(Request::Propose { operation: Operation::StateCas(operation), tag });
     }
 
-    pub(super) fn state_cas_applied(&mut self, cx: &mut Context<'_>, request: RequestId, outcome: &Outcome) {
+    pub(super) fn on_state_cas_applied(
+        &mut self,
+        cx: &mut Context<'_>,
+        request: RequestId,
+        outcome: &Outcome,
+    ) {
         let Outcome::Cas { result, version, generation } = outcome else {
             match outcome {
-                Outcome::Refused(Refusal::UnknownDriver) => {
+                Outcome::Rejected(RejectReason::UnknownDriver) => {
                     reject(cx, request, 404, "there is no such driver any more");
                 }
-                Outcome::Refused(Refusal::TooMany) => {
+                Outcome::Rejected(RejectReason::TooMany) => {
                     reject(cx, request, 507, "the driver has too many registers");
                 }
                 other => reject_outcome(cx, request, other),
@@ -204,7 +211,7 @@ impl Supervisor {
             state_cas: Some(state_cas),
             ..Default::default()
         };
-        answer(cx, request, response);
+        respond(cx, request, response);
     }
 
     pub(crate) fn renew_lease(
@@ -218,21 +225,22 @@ impl Supervisor {
             reject(cx, request, 404, format!("there is no driver named '{}'", call.name()));
             return;
         };
-        let valid = call.generation() == driver.generation && holds_token(&driver, token) && !driver.ended();
+        let valid =
+            call.generation() == driver.generation && holds_token(&driver, token) && !driver.has_ended();
         if valid {
-            self.is_alive(cx, &driver);
+            self.record_liveness(cx, &driver);
         }
         let renew_lease = response::RenewLease {
             valid: Some(valid),
             generation: Some(driver.generation),
-            lease_ms: Some(lease::length_ms(&driver)),
+            lease_ms: Some(lease::duration_ms(&driver)),
         };
         let response = operator::Response {
             r#type: Some(response::Type::RenewLease as i32),
             renew_lease: Some(renew_lease),
             ..Default::default()
         };
-        answer(cx, request, response);
+        respond(cx, request, response);
     }
 
     /// Authorizes a SUBSCRIBE with this framework ID.
@@ -256,7 +264,7 @@ impl Supervisor {
         let driver = registry.drivers.values().find(|driver| driver.framework_id == id);
         let driver =
             driver.ok_or_else(|| format!("framework id {id} is reserved for a supervised driver"))?;
-        if driver.ended() {
+        if driver.has_ended() {
             return Err(format!("driver {} has ended", driver.name()));
         }
         if holds_token(driver, token) {
@@ -270,11 +278,17 @@ impl Supervisor {
     }
 }
 
-fn replace_driver(cx: &mut Context<'_>, request: RequestId, replace: ReplaceDriver, answer: response::Type) {
+fn replace_driver(
+    cx: &mut Context<'_>,
+    request: RequestId,
+    replace: ReplaceDriver,
+    response_type: response::Type,
+) {
     let name = replace.name.clone();
     let operation = Operation::ReplaceDriver(replace);
     if operation.may_be_proposed(cx.registry.feature_level) {
-        cx.requests.push(Request::Propose { operation, tag: Tag::Replace { request, name, answer } });
+        cx.requests
+            .push(Request::Propose { operation, tag: ProposalTag::Replace { request, name, response_type } });
     } else {
         // The voters' feature level is still unknown just after the cluster starts, so the caller may retry.
         reject(
@@ -291,11 +305,11 @@ fn holds_token(driver: &DriverRecord, token: Option<&str>) -> bool {
     driver.generation > 0 && token.is_some_and(|token| sha256(token.as_bytes()) == driver.token_sha256)
 }
 
-fn killed() -> operator::Response {
+fn kill_response() -> operator::Response {
     operator::Response { r#type: Some(response::Type::KillDriver as i32), ..Default::default() }
 }
 
-fn answer(cx: &mut Context<'_>, request: RequestId, response: operator::Response) {
+fn respond(cx: &mut Context<'_>, request: RequestId, response: operator::Response) {
     cx.requests.push(Request::Reply { request, reply: Reply::Operator(response) });
 }
 
@@ -306,7 +320,7 @@ fn reject(cx: &mut Context<'_>, request: RequestId, status: u16, reason: impl In
 
 fn reject_outcome(cx: &mut Context<'_>, request: RequestId, outcome: &Outcome) {
     match outcome {
-        Outcome::Refused(refusal) => reject(cx, request, 400, refusal.to_string()),
+        Outcome::Rejected(rejection) => reject(cx, request, 400, rejection.to_string()),
         _ => reject(cx, request, 503, "this master no longer leads"),
     }
 }

@@ -7,7 +7,7 @@ use crate::registry::{DriverRecord, Registry, TaskRecord};
 
 /// State of the current generation's task according to the registry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum RunState {
     /// The task is being sent to its agent or is starting there.
     Staging,
     Running,
@@ -15,8 +15,8 @@ pub(super) enum Fate {
     Unreachable,
     /// The task has terminated, but its terminal update has not arrived. Agents send updates one at a time, and each
     /// also carries the latest state.
-    Ending,
-    Ended {
+    Terminating,
+    Terminated {
         state: TaskState,
         message: String,
     },
@@ -24,39 +24,44 @@ pub(super) enum Fate {
     Unknown,
 }
 
-pub(super) fn of(registry: &Registry, driver: &DriverRecord) -> Fate {
-    let Some(key) = driver.task_key() else { return Fate::Unknown };
+pub(super) fn from_registry(registry: &Registry, driver: &DriverRecord) -> RunState {
+    let Some(key) = driver.task_key() else { return RunState::Unknown };
     if let Some(record) = registry.tasks.get(&key) {
         if record.unreachable_wall_ms.is_some() {
-            return Fate::Unreachable;
+            return RunState::Unreachable;
         }
         return match record.state() {
             state if state.is_terminal() => {
-                let record = record.read();
-                let told = record.last_status.as_ref().is_none_or(|status| status.state().is_terminal());
-                let comes = || {
+                let record = record.decode();
+                let has_terminal_update =
+                    record.last_status.as_ref().is_none_or(|status| status.state().is_terminal());
+                let is_agent_connected = || {
                     registry
                         .agents
                         .get(driver.agent_id.as_str())
-                        .is_some_and(|agent| registry.agent_connected(agent))
+                        .is_some_and(|agent| registry.is_agent_connected(agent))
                 };
-                if !told && comes() { Fate::Ending } else { ended(&record, state) }
+                if !has_terminal_update && is_agent_connected() {
+                    RunState::Terminating
+                } else {
+                    terminated(&record, state)
+                }
             }
-            TaskState::TaskStaging | TaskState::TaskStarting => Fate::Staging,
-            TaskState::TaskUnreachable => Fate::Unreachable,
-            _ => Fate::Running,
+            TaskState::TaskStaging | TaskState::TaskStarting => RunState::Staging,
+            TaskState::TaskUnreachable => RunState::Unreachable,
+            _ => RunState::Running,
         };
     }
-    match past(registry, &key) {
-        Some(record) => ended(&record, record.state()),
-        None => Fate::Unknown,
+    match find_in_history(registry, &key) {
+        Some(record) => terminated(&record, record.state()),
+        None => RunState::Unknown,
     }
 }
 
 /// Returns whether an unknown task can be declared lost: its agent is either connected, and would have reported it, or
 /// no longer in the registry.
-pub(super) fn is_settled(registry: &Registry, driver: &DriverRecord) -> bool {
-    registry.agents.get(driver.agent_id.as_str()).is_none_or(|agent| registry.agent_connected(agent))
+pub(super) fn can_declare_lost(registry: &Registry, driver: &DriverRecord) -> bool {
+    registry.agents.get(driver.agent_id.as_str()).is_none_or(|agent| registry.is_agent_connected(agent))
 }
 
 /// Returns the message of a status, or the name of its state if it has none.
@@ -67,13 +72,13 @@ pub(super) fn message_of(status: &TaskStatus) -> String {
     }
 }
 
-fn ended(record: &TaskRecord, state: TaskState) -> Fate {
+fn terminated(record: &TaskRecord, state: TaskState) -> RunState {
     let message = record.last_status.as_ref().map_or_else(|| state.as_str_name().to_owned(), message_of);
-    Fate::Ended { state, message }
+    RunState::Terminated { state, message }
 }
 
 /// Finds a task in the history. Searches newest first, because the lookup happens soon after the task terminates.
-fn past(registry: &Registry, key: &TaskKey) -> Option<TaskRecord> {
+fn find_in_history(registry: &Registry, key: &TaskKey) -> Option<TaskRecord> {
     let history = registry.history.get(&FrameworkId::from(DRIVERS_FRAMEWORK))?;
-    history.iter().rev().find(|row| row.key == *key).map(|row| row.read())
+    history.iter().rev().find(|row| row.key == *key).map(|row| row.decode())
 }

@@ -16,12 +16,12 @@ use crate::registry::{DriverRecord, LaunchDriver, LaunchItem, Registry};
 use crate::status::task_view;
 
 /// Returns whether the driver is waiting for resources.
-pub(super) fn is_wanting(driver: &DriverRecord) -> bool {
+pub(super) fn needs_resources(driver: &DriverRecord) -> bool {
     driver.kill.is_none()
         && match driver.state() {
             DriverState::DriverQueued => true,
             // Two running generations are safe, because only the newer one can write.
-            DriverState::DriverUnreachable => policy::survives_its_agent(driver),
+            DriverState::DriverUnreachable => policy::restarts_on_agent_loss(driver),
             DriverState::DriverUnknown
             | DriverState::DriverStaging
             | DriverState::DriverRunning
@@ -32,15 +32,15 @@ pub(super) fn is_wanting(driver: &DriverRecord) -> bool {
         }
 }
 
-/// Returns the resource demand of the next launch. `elsewhere` is an agent to avoid.
-pub(super) fn demand(driver: &DriverRecord, elsewhere: Option<AgentId>) -> Option<Demand> {
+/// Returns the resource demand of the next launch. `avoid_agent` is an agent to avoid.
+pub(super) fn demand(driver: &DriverRecord, avoid_agent: Option<AgentId>) -> Option<Demand> {
     let spec = driver.spec.as_ref()?;
     Some(Demand {
         driver: driver.name().to_owned(),
         framework: FrameworkId::from(DRIVERS_FRAMEWORK),
         role: Arc::from(spec.role()),
         resources: Resources::from_proto(&spec.resources).ok()?,
-        elsewhere,
+        excluded_agent: avoid_agent,
     })
 }
 
@@ -52,7 +52,7 @@ pub(super) fn task_id(name: &str, generation: u64) -> String {
 /// Returns the framework ID for the next launch. The ID changes only if the framework has been removed, because a
 /// removed ID can never subscribe again.
 pub(super) fn framework_id(registry: &Registry, driver: &DriverRecord) -> String {
-    if registry.completed(&FrameworkId::from(driver.framework_id.as_str())).is_some() {
+    if registry.completed_framework(&FrameworkId::from(driver.framework_id.as_str())).is_some() {
         format!("{DRIVER_FRAMEWORK_PREFIX}{}.r{}", driver.name(), registry.next_generation(driver))
     } else {
         driver.framework_id.clone()
@@ -66,7 +66,7 @@ pub(in crate::master) fn failover_timeout_ms(registry: &Registry, framework_id: 
         return 0;
     }
     let driver = registry.drivers.values().find(|driver| driver.framework_id == framework_id.as_str());
-    let spec = driver.filter(|driver| !driver.ended()).and_then(|driver| driver.spec.as_ref());
+    let spec = driver.filter(|driver| !driver.has_ended()).and_then(|driver| driver.spec.as_ref());
     spec.and_then(|spec| spec.failover_timeout_ms).unwrap_or_default()
 }
 
@@ -114,7 +114,7 @@ pub(super) fn operation(
 /// Sets environment variables, replacing existing ones of the same names.
 fn with_variables(mut command: CommandInfo, variables: &[(&str, &str)]) -> CommandInfo {
     let environment = command.environment.get_or_insert_default();
-    environment.variables.retain(|one| !variables.iter().any(|(name, _)| *name == one.name()));
+    environment.variables.retain(|variable| !variables.iter().any(|(name, _)| *name == variable.name()));
     environment.variables.extend(variables.iter().map(|(name, value)| v1::environment::Variable {
         name: Some((*name).to_owned()),
         value: Some((*value).to_owned()),

@@ -10,7 +10,7 @@ use tepui_proto::tepui::operator::DriverState;
 use crate::registry::DriverRecord;
 
 /// Number of lease periods that a driver gets to start up before its first renewal.
-const LEASES_TO_START: u64 = 3;
+const STARTUP_LEASE_PERIODS: u64 = 3;
 
 #[derive(Clone, Copy, Debug)]
 struct Lease {
@@ -26,15 +26,15 @@ impl Leases {
     /// Returns the expiry time of the driver's lease, or `None` if it has no lease or is neither staging nor running.
     /// Grants a full lease if the run is new or has just started running.
     pub(super) fn until_ms(&mut self, driver: &DriverRecord, now_ms: u64) -> Option<u64> {
-        let length = length_ms(driver);
+        let duration = duration_ms(driver);
         let running = matches!(driver.state(), DriverState::DriverStaging | DriverState::DriverRunning);
-        if length == 0 || !running {
+        if duration == 0 || !running {
             self.0.remove(driver.name());
             return None;
         }
         let full = match driver.state() {
-            DriverState::DriverStaging => length.saturating_mul(LEASES_TO_START),
-            _ => length,
+            DriverState::DriverStaging => duration.saturating_mul(STARTUP_LEASE_PERIODS),
+            _ => duration,
         };
         let fresh = Lease {
             generation: driver.generation,
@@ -53,18 +53,18 @@ impl Leases {
         if let Some(lease) = self.0.get_mut(driver.name())
             && lease.generation == driver.generation
         {
-            lease.until_ms = lease.until_ms.max(now_ms.saturating_add(length_ms(driver)));
+            lease.until_ms = lease.until_ms.max(now_ms.saturating_add(duration_ms(driver)));
         }
     }
 
     /// Drops the leases of drivers that are not among `known`.
-    pub(super) fn keep(&mut self, known: impl Fn(&str) -> bool) {
+    pub(super) fn retain(&mut self, known: impl Fn(&str) -> bool) {
         self.0.retain(|name, _| known(name));
     }
 }
 
 /// Returns the lease duration, or 0 for a driver without a lease.
-pub(super) fn length_ms(driver: &DriverRecord) -> u64 {
+pub(super) fn duration_ms(driver: &DriverRecord) -> u64 {
     driver.spec.as_ref().and_then(|spec| spec.lease_ms).unwrap_or_default()
 }
 

@@ -24,16 +24,16 @@ use tepui_proto::v1::TaskState;
 use crate::registry::DriverRecord;
 
 /// A run this long has overcome the error that ended the previous run, so its own failure counts as unrelated.
-const PAST_IT_MS: u64 = 600_000;
+const UNRELATED_FAILURE_AFTER_MS: u64 = 600_000;
 
 /// How a run ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum RunEnd {
     /// The task is in this terminal state.
     Task(TaskState),
     /// The lease expired. This counts against the restart budget only if the agent is connected, which means that the
     /// driver itself hung.
-    Lease { agent_connected: bool },
+    LeaseExpired { agent_connected: bool },
     /// The task's agent is unreachable.
     Unreachable,
 }
@@ -51,7 +51,7 @@ pub(super) struct Decision {
 }
 
 /// Decides the driver's next state after a run. `message` is the known reason why the run ended.
-pub(super) fn after(driver: &DriverRecord, end: End, message: &str, now_ms: u64) -> Decision {
+pub(super) fn decide_next(driver: &DriverRecord, end: RunEnd, message: &str, now_ms: u64) -> Decision {
     let decide = |state, message: String| Decision {
         state,
         next_launch_ms: 0,
@@ -62,41 +62,41 @@ pub(super) fn after(driver: &DriverRecord, end: End, message: &str, now_ms: u64)
     let supervise = supervise(driver);
     let policy = supervise.policy();
     match end {
-        End::Task(_) | End::Unreachable | End::Lease { .. } if driver.kill.is_some() => {
+        RunEnd::Task(_) | RunEnd::Unreachable | RunEnd::LeaseExpired { .. } if driver.kill.is_some() => {
             decide(DriverState::DriverKilled, "killed on request".to_owned())
         }
-        End::Task(_) if driver.replace.is_some() => {
+        RunEnd::Task(_) if driver.replace.is_some() => {
             decide(DriverState::DriverQueued, "stopped on request, for a restart".to_owned())
         }
-        End::Task(TaskState::TaskFinished) if policy != Policy::Always => {
+        RunEnd::Task(TaskState::TaskFinished) if policy != Policy::Always => {
             decide(DriverState::DriverFinished, message.to_owned())
         }
-        End::Task(TaskState::TaskError) => decide(DriverState::DriverFailed, message.to_owned()),
-        End::Unreachable => decide(DriverState::DriverUnreachable, message.to_owned()),
-        End::Lease { agent_connected } => {
+        RunEnd::Task(TaskState::TaskError) => decide(DriverState::DriverFailed, message.to_owned()),
+        RunEnd::Unreachable => decide(DriverState::DriverUnreachable, message.to_owned()),
+        RunEnd::LeaseExpired { agent_connected } => {
             let counted = agent_connected && policy != Policy::Never && driver.replace.is_none();
-            if counted && is_exhausted(driver, &supervise, now_ms) {
-                let message = gave_up(&supervise, message);
+            if counted && is_budget_exhausted(driver, &supervise, now_ms) {
+                let message = budget_exhausted_message(&supervise, message);
                 return Decision { counted, ..decide(DriverState::DriverFailed, message) };
             }
             Decision { counted, ..decide(DriverState::DriverUnreachable, message.to_owned()) }
         }
-        End::Task(_) if policy == Policy::Never => decide(DriverState::DriverFailed, message.to_owned()),
+        RunEnd::Task(_) if policy == Policy::Never => decide(DriverState::DriverFailed, message.to_owned()),
         // The run was already counted, if applicable, when the driver became UNREACHABLE.
-        End::Task(_) if driver.state() == DriverState::DriverUnreachable => {
+        RunEnd::Task(_) if driver.state() == DriverState::DriverUnreachable => {
             decide(DriverState::DriverQueued, message.to_owned())
         }
-        End::Task(state) => {
+        RunEnd::Task(state) => {
             let lost = is_lost(state);
             if lost && driver.state() == DriverState::DriverRunning {
                 return decide(DriverState::DriverQueued, message.to_owned());
             }
-            if state == TaskState::TaskFailed && is_hopeless(driver, message, now_ms) {
+            if state == TaskState::TaskFailed && is_permanent_failure(driver, message, now_ms) {
                 let message = format!("non-retryable exit code twice in a row: {message}");
                 return Decision { counted: true, ..decide(DriverState::DriverFailed, message) };
             }
-            if !lost && is_exhausted(driver, &supervise, now_ms) {
-                let message = gave_up(&supervise, message);
+            if !lost && is_budget_exhausted(driver, &supervise, now_ms) {
+                let message = budget_exhausted_message(&supervise, message);
                 return Decision { counted: true, ..decide(DriverState::DriverFailed, message) };
             }
             let backoff_ms = next_backoff_ms(driver, &supervise, now_ms);
@@ -111,35 +111,37 @@ pub(super) fn after(driver: &DriverRecord, end: End, message: &str, now_ms: u64)
 }
 
 /// Returns whether the driver is relaunched after its agent is lost.
-pub(super) fn survives_its_agent(driver: &DriverRecord) -> bool {
+pub(super) fn restarts_on_agent_loss(driver: &DriverRecord) -> bool {
     driver.replace.is_some() || supervise(driver).policy() != Policy::Never
 }
 
 /// Returns whether the last agent may be at fault: the driver failed there twice in a row, or once with a non-retryable
 /// exit code.
-pub(super) fn doubts_its_agent(driver: &DriverRecord) -> bool {
+pub(super) fn is_agent_suspect(driver: &DriverRecord) -> bool {
     let failed_there = |attempt: &&Attempt| {
         attempt.state == Some(TaskState::TaskFailed as i32)
             && attempt.agent_id.as_ref().is_some_and(|id| id.value() == driver.agent_id)
     };
-    let mut ends = driver.attempts.iter().rev().take_while(failed_there);
+    let mut failures = driver.attempts.iter().rev().take_while(failed_there);
     // `failed_at_ms` is empty if no run has failed since the driver was submitted or updated.
     !driver.failed_at_ms.is_empty()
-        && ends.next().is_some_and(|last| is_final(driver, last.message()) || ends.next().is_some())
+        && failures
+            .next()
+            .is_some_and(|last| is_non_retryable(driver, last.message()) || failures.next().is_some())
 }
 
 /// Returns whether the driver exited with a non-retryable code for the second time in a row. The first exit may have
 /// been caused by its host.
-fn is_hopeless(driver: &DriverRecord, message: &str, now_ms: u64) -> bool {
+fn is_permanent_failure(driver: &DriverRecord, message: &str, now_ms: u64) -> bool {
     // The last attempt is the run that is ending now.
     let before = driver.attempts.iter().rev().nth(1);
-    is_final(driver, message)
-        && now_ms.saturating_sub(driver.launched_ms) < PAST_IT_MS
+    is_non_retryable(driver, message)
+        && now_ms.saturating_sub(driver.launched_ms) < UNRELATED_FAILURE_AFTER_MS
         && !driver.failed_at_ms.is_empty()
-        && before.is_some_and(|attempt| is_final(driver, attempt.message()))
+        && before.is_some_and(|attempt| is_non_retryable(driver, attempt.message()))
 }
 
-fn is_final(driver: &DriverRecord, message: &str) -> bool {
+fn is_non_retryable(driver: &DriverRecord, message: &str) -> bool {
     driver.spec.as_ref().is_some_and(|spec| final_exit::is_final(&spec.labels, message))
 }
 
@@ -156,10 +158,10 @@ fn is_lost(state: TaskState) -> bool {
 }
 
 /// Returns whether one more restart would exceed the budget of the window that ends now.
-fn is_exhausted(driver: &DriverRecord, supervise: &Supervise, now_ms: u64) -> bool {
+fn is_budget_exhausted(driver: &DriverRecord, supervise: &Supervise, now_ms: u64) -> bool {
     let recent = |at_ms: &&u64| at_ms.saturating_add(supervise.within_ms()) > now_ms;
-    let ends = driver.failed_at_ms.iter().filter(recent).count() + 1;
-    ends > supervise.max_restarts() as usize
+    let failures = driver.failed_at_ms.iter().filter(recent).count() + 1;
+    failures > supervise.max_restarts() as usize
 }
 
 /// Returns the initial backoff or twice the last one, up to the maximum. A long enough run resets the backoff.
@@ -172,7 +174,7 @@ fn next_backoff_ms(driver: &DriverRecord, supervise: &Supervise, now_ms: u64) ->
     driver.backoff_ms.saturating_mul(2).min(supervise.backoff_max_ms())
 }
 
-fn gave_up(supervise: &Supervise, message: &str) -> String {
+fn budget_exhausted_message(supervise: &Supervise, message: &str) -> String {
     format!(
         "gave up after {} restarts within {} ms: {message}",
         supervise.max_restarts(),
@@ -207,7 +209,7 @@ mod tests {
     }
 
     fn state(driver: &DriverRecord, end: TaskState) -> DriverState {
-        after(driver, End::Task(end), "", NOW).state
+        decide_next(driver, RunEnd::Task(end), "", NOW).state
     }
 
     #[test]
@@ -241,38 +243,38 @@ mod tests {
         {
             assert_eq!(state(&killed, end), DriverState::DriverKilled);
         }
-        for end in [End::Lease { agent_connected: true }, End::Unreachable] {
-            assert_eq!(after(&killed, end, "", NOW).state, DriverState::DriverKilled);
+        for end in [RunEnd::LeaseExpired { agent_connected: true }, RunEnd::Unreachable] {
+            assert_eq!(decide_next(&killed, end, "", NOW).state, DriverState::DriverKilled);
         }
     }
 
     #[test]
     fn backoff_doubles_up_to_the_maximum_and_resets_after_a_long_run() {
         let mut driver = driver(Policy::OnFailure);
-        let mut seen = Vec::new();
+        let mut backoffs = Vec::new();
         for _ in 0..5 {
-            let decision = after(&driver, End::Task(TaskState::TaskFailed), "", NOW);
+            let decision = decide_next(&driver, RunEnd::Task(TaskState::TaskFailed), "", NOW);
             assert_eq!(decision.next_launch_ms, NOW + decision.backoff_ms, "an absolute time");
-            seen.push(decision.backoff_ms);
+            backoffs.push(decision.backoff_ms);
             driver.backoff_ms = decision.backoff_ms;
         }
-        assert_eq!(seen, [1_000, 2_000, 4_000, 5_000, 5_000]);
+        assert_eq!(backoffs, [1_000, 2_000, 4_000, 5_000, 5_000]);
         driver.launched_ms = NOW - 30_000;
-        assert_eq!(after(&driver, End::Task(TaskState::TaskFailed), "", NOW).backoff_ms, 1_000);
+        assert_eq!(decide_next(&driver, RunEnd::Task(TaskState::TaskFailed), "", NOW).backoff_ms, 1_000);
     }
 
     #[test]
     fn the_budget_is_a_sliding_window() {
         let mut driver = driver(Policy::OnFailure);
         driver.failed_at_ms = vec![NOW - 70_000, NOW - 60_000, NOW - 59_999, NOW - 10];
-        let decision = after(&driver, End::Task(TaskState::TaskFailed), "exit 1", NOW);
+        let decision = decide_next(&driver, RunEnd::Task(TaskState::TaskFailed), "exit 1", NOW);
         assert_eq!(
             (decision.state, decision.counted),
             (DriverState::DriverBackoff, true),
             "the third of three"
         );
         driver.failed_at_ms.push(NOW - 5);
-        let decision = after(&driver, End::Task(TaskState::TaskFailed), "exit 1", NOW);
+        let decision = decide_next(&driver, RunEnd::Task(TaskState::TaskFailed), "exit 1", NOW);
         assert_eq!((decision.state, decision.counted), (DriverState::DriverFailed, true));
         assert_eq!(decision.message, "gave up after 3 restarts within 60000 ms: exit 1");
     }
@@ -290,7 +292,7 @@ mod tests {
         driver.spec.as_mut().unwrap().labels.push(final_exit::label(&[65]));
         driver.agent_id = "a".to_owned();
         let state = |driver: &DriverRecord, message: &str| {
-            after(driver, End::Task(TaskState::TaskFailed), message, NOW).state
+            decide_next(driver, RunEnd::Task(TaskState::TaskFailed), message, NOW).state
         };
         driver.attempts = vec![Attempt::default()];
         assert_eq!(state(&driver, &bad), DriverState::DriverBackoff, "the first time");
@@ -299,15 +301,15 @@ mod tests {
         driver.failed_at_ms = vec![NOW - 5];
         assert_eq!(state(&driver, &bad), DriverState::DriverFailed);
         assert_eq!(state(&driver, &other), DriverState::DriverBackoff);
-        let killed = after(&driver, End::Task(TaskState::TaskKilled), &bad, NOW);
+        let killed = decide_next(&driver, RunEnd::Task(TaskState::TaskKilled), &bad, NOW);
         assert_eq!(killed.state, DriverState::DriverBackoff, "it was killed and did not exit");
-        let long = DriverRecord { launched_ms: NOW - PAST_IT_MS, ..driver.clone() };
+        let long = DriverRecord { launched_ms: NOW - UNRELATED_FAILURE_AFTER_MS, ..driver.clone() };
         assert_eq!(state(&long, &bad), DriverState::DriverBackoff, "the run outlasted the previous error");
         driver.spec.as_mut().unwrap().labels.clear();
         assert_eq!(state(&driver, &bad), DriverState::DriverBackoff, "the spec has no non-retryable code");
 
         driver.spec.as_mut().unwrap().labels.push(final_exit::label(&[65]));
-        for (attempts, doubted) in [
+        for (attempts, suspect) in [
             (vec![attempt(&bad, "a")], true),
             (vec![attempt(&bad, "b")], false),
             (vec![attempt(&other, "a")], false),
@@ -315,7 +317,7 @@ mod tests {
             (vec![attempt(&other, "a"), attempt(&other, "a")], true),
         ] {
             driver.attempts = attempts;
-            assert_eq!(doubts_its_agent(&driver), doubted, "{:?}", driver.attempts);
+            assert_eq!(is_agent_suspect(&driver), suspect, "{:?}", driver.attempts);
         }
     }
 
@@ -332,10 +334,10 @@ mod tests {
         let mut driver = driver(Policy::OnFailure);
         driver.failed_at_ms = vec![NOW - 3, NOW - 2, NOW - 1];
         for end in [TaskState::TaskLost, TaskState::TaskGone, TaskState::TaskDropped] {
-            let decision = after(&driver, End::Task(end), "", NOW);
+            let decision = decide_next(&driver, RunEnd::Task(end), "", NOW);
             assert_eq!((decision.state, decision.counted), (DriverState::DriverQueued, false));
         }
-        let decision = after(&driver, End::Lease { agent_connected: false }, "", NOW);
+        let decision = decide_next(&driver, RunEnd::LeaseExpired { agent_connected: false }, "", NOW);
         assert_eq!((decision.state, decision.counted), (DriverState::DriverUnreachable, false));
     }
 
@@ -346,7 +348,7 @@ mod tests {
             backoff_ms: 1_000,
             ..driver(Policy::OnFailure)
         };
-        let decision = after(&staging, End::Task(TaskState::TaskDropped), "", NOW);
+        let decision = decide_next(&staging, RunEnd::Task(TaskState::TaskDropped), "", NOW);
         assert_eq!(
             (decision.state, decision.counted, decision.backoff_ms),
             (DriverState::DriverBackoff, false, 2_000)
@@ -356,18 +358,18 @@ mod tests {
     #[test]
     fn a_hang_counts_against_the_restart_budget() {
         let mut driver = driver(Policy::OnFailure);
-        let hang = End::Lease { agent_connected: true };
-        let decision = after(&driver, hang, "", NOW);
+        let hang = RunEnd::LeaseExpired { agent_connected: true };
+        let decision = decide_next(&driver, hang, "", NOW);
         assert_eq!((decision.state, decision.counted), (DriverState::DriverUnreachable, true));
         driver.failed_at_ms = vec![NOW - 3, NOW - 2, NOW - 1];
-        assert_eq!(after(&driver, hang, "", NOW).state, DriverState::DriverFailed);
+        assert_eq!(decide_next(&driver, hang, "", NOW).state, DriverState::DriverFailed);
         // The hang is not counted for a driver that is about to be replaced.
         let replaced = DriverRecord { replace: Some(DriverKill::default()), ..driver.clone() };
-        let decision = after(&replaced, hang, "", NOW);
+        let decision = decide_next(&replaced, hang, "", NOW);
         assert_eq!((decision.state, decision.counted), (DriverState::DriverUnreachable, false));
         // The subsequent kill ends the same run, which has already been counted.
         driver.set_state(DriverState::DriverUnreachable);
-        let decision = after(&driver, End::Task(TaskState::TaskKilled), "", NOW);
+        let decision = decide_next(&driver, RunEnd::Task(TaskState::TaskKilled), "", NOW);
         assert_eq!((decision.state, decision.counted), (DriverState::DriverQueued, false));
         // A driver that finished in the meantime is FINISHED.
         assert_eq!(state(&driver, TaskState::TaskFinished), DriverState::DriverFinished);

@@ -19,40 +19,40 @@ mod runs;
 const LEASE_MS: u64 = 10_000;
 
 /// A cluster with one driver `d`.
-pub(super) struct Story {
+pub(super) struct Fixture {
     pub(super) harness: Harness,
     updates: u8,
 }
 
 /// The values that a driver's process receives at launch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Launched {
+pub(super) struct DriverLaunch {
     pub(super) task_id: String,
     pub(super) generation: u64,
     pub(super) token: String,
     pub(super) framework_id: String,
 }
 
-impl Story {
-    pub(super) fn new() -> Story {
-        Story { harness: Harness::new(), updates: 0 }
+impl Fixture {
+    pub(super) fn new() -> Fixture {
+        Fixture { harness: Harness::new(), updates: 0 }
     }
 
     /// Returns a cluster with one agent, on which `d` has been submitted and launched.
-    pub(super) fn launched(spec: DriverSpec) -> (Story, AgentPeer, Launched) {
-        let mut story = Story::new();
-        let mut agent = story.harness.agent("cpus:4;mem:1024");
-        assert!(story.submit(spec).created());
-        let launched = story.take_launch(&mut agent);
-        (story, agent, launched)
+    pub(super) fn launched(spec: DriverSpec) -> (Fixture, AgentPeer, DriverLaunch) {
+        let mut fixture = Fixture::new();
+        let mut agent = fixture.harness.agent("cpus:4;mem:1024");
+        assert!(fixture.submit(spec).created());
+        let launched = fixture.take_launch(&mut agent);
+        (fixture, agent, launched)
     }
 
     /// Like `launched`, with the task running.
-    pub(super) fn running(spec: DriverSpec) -> (Story, AgentPeer, Launched) {
-        let (mut story, mut agent, launched) = Story::launched(spec);
-        story.report(&mut agent, &launched, TaskState::TaskRunning);
-        assert_eq!(story.state(), DriverState::DriverRunning);
-        (story, agent, launched)
+    pub(super) fn running(spec: DriverSpec) -> (Fixture, AgentPeer, DriverLaunch) {
+        let (mut fixture, mut agent, launched) = Fixture::launched(spec);
+        fixture.report(&mut agent, &launched, TaskState::TaskRunning);
+        assert_eq!(fixture.state(), DriverState::DriverRunning);
+        (fixture, agent, launched)
     }
 
     pub(super) fn submit(&mut self, spec: DriverSpec) -> response::SubmitDriver {
@@ -83,11 +83,11 @@ impl Story {
     }
 
     /// Runs the allocator and lets the agent accept the expected launch.
-    pub(super) fn take_launch(&mut self, agent: &mut AgentPeer) -> Launched {
+    pub(super) fn take_launch(&mut self, agent: &mut AgentPeer) -> DriverLaunch {
         self.harness.advance(50);
         loop {
-            let order = self.harness.order(agent);
-            let Some(run) = order.run_task else { continue };
+            let event = self.harness.agent_event(agent);
+            let Some(run) = event.run_task else { continue };
             agent.accepted_launch_seq = run.launch_seq.unwrap();
             let task = run.task.unwrap();
             agent.frameworks = vec![run.framework.clone().unwrap()];
@@ -100,13 +100,13 @@ impl Story {
             });
             let variables = task.command.unwrap().environment.unwrap().variables;
             let value = |name: &str| {
-                let found: Vec<_> = variables.iter().filter(|one| one.name() == name).collect();
+                let found: Vec<_> = variables.iter().filter(|variable| variable.name() == name).collect();
                 assert_eq!(found.len(), 1, "{name}");
                 found[0].value().to_owned()
             };
             assert_eq!(value("TEPUI_DRIVER_NAME"), "d");
             assert_eq!(value("TEPUI_MASTERS"), self.harness.config.masters);
-            return Launched {
+            return DriverLaunch {
                 task_id: task.task_id.unwrap().value().to_owned(),
                 generation: value("TEPUI_DRIVER_GENERATION").parse().unwrap(),
                 token: value("TEPUI_DRIVER_TOKEN"),
@@ -116,14 +116,14 @@ impl Story {
     }
 
     /// Asserts that nothing is launched on the agent for `ms`.
-    pub(super) fn no_launch(&mut self, agent: &AgentPeer, ms: u64) {
-        self.quiet(agent, ms);
-        let orders = self.harness.orders(agent);
-        assert!(orders.iter().all(|order| order.run_task.is_none()), "{orders:?}");
+    pub(super) fn assert_no_launch(&mut self, agent: &AgentPeer, ms: u64) {
+        self.advance(agent, ms);
+        let events = self.harness.agent_events(agent);
+        assert!(events.iter().all(|event| event.run_task.is_none()), "{events:?}");
     }
 
     /// Advances time while the agent responds to pings.
-    pub(super) fn quiet(&mut self, agent: &AgentPeer, ms: u64) {
+    pub(super) fn advance(&mut self, agent: &AgentPeer, ms: u64) {
         for _ in 0..ms / 1_000 {
             self.harness.advance(1_000);
             if !self.harness.is_closed(agent.connection) {
@@ -133,29 +133,29 @@ impl Story {
         self.harness.advance(ms % 1_000);
     }
 
-    pub(super) fn report(&mut self, agent: &mut AgentPeer, launched: &Launched, state: TaskState) {
+    pub(super) fn report(&mut self, agent: &mut AgentPeer, launched: &DriverLaunch, state: TaskState) {
         self.updates += 1;
         let status = self.harness.report(agent, &launched.task_id, state, uuid(self.updates));
         assert_eq!(status, 202);
         // Wait until the batch of reports is committed.
         self.harness.advance(self.harness.config.observe_interval_ms + 1);
         if state.is_terminal() {
-            self.harness.forget(agent, &launched.task_id);
+            self.harness.remove_task(agent, &launched.task_id);
         }
     }
 
     /// Reports that the driver's command exited with this code, in the agents' message format.
-    pub(super) fn exit(&mut self, agent: &mut AgentPeer, launched: &Launched, code: u8) {
+    pub(super) fn exit(&mut self, agent: &mut AgentPeer, launched: &DriverLaunch, code: u8) {
         let message = format!("{}{code}", tepui_proto::final_exit::EXITED);
-        self.tell_failed(agent, launched, TaskState::TaskFailed, Some(message));
-        self.harness.forget(agent, &launched.task_id);
+        self.report_with_latest_failed(agent, launched, TaskState::TaskFailed, Some(message));
+        self.harness.remove_task(agent, &launched.task_id);
     }
 
     /// Sends an update in `state` whose latest state is TASK_FAILED.
-    pub(super) fn tell_failed(
+    pub(super) fn report_with_latest_failed(
         &mut self,
         agent: &mut AgentPeer,
-        launched: &Launched,
+        launched: &DriverLaunch,
         state: TaskState,
         message: Option<String>,
     ) {
@@ -173,19 +173,24 @@ impl Story {
         self.harness.advance(self.harness.config.observe_interval_ms + 1);
     }
 
-    pub(super) fn renew(&mut self, launched: &Launched) -> response::RenewLease {
+    pub(super) fn renew(&mut self, launched: &DriverLaunch) -> response::RenewLease {
         let call = call::RenewLease { name: Some("d".into()), generation: Some(launched.generation) };
         let response = self.harness.operate(OperatorCall::RenewLease(call), Some(&launched.token));
         response.renew_lease.unwrap()
     }
 
-    pub(super) fn subscribe(&mut self, launched: &Launched) -> FrameworkPeer {
+    pub(super) fn subscribe(&mut self, launched: &DriverLaunch) -> FrameworkPeer {
         let id = Some(v1::FrameworkId { value: Some(launched.framework_id.clone()) });
         let info = v1::FrameworkInfo { id, failover_timeout: None, ..framework_info("stream") };
         self.harness.subscribe(info, Some(&launched.token))
     }
 
-    pub(super) fn write(&mut self, launched: &Launched, expected: u64, value: &str) -> response::StateCas {
+    pub(super) fn write(
+        &mut self,
+        launched: &DriverLaunch,
+        expected: u64,
+        value: &str,
+    ) -> response::StateCas {
         let call = call::StateCas {
             scope: Some("d".into()),
             key: Some("stream".into()),
@@ -198,25 +203,25 @@ impl Story {
     }
 
     /// Simulates the loss of an agent by closing its stream.
-    pub(super) fn lose(&mut self, agent: &AgentPeer) {
+    pub(super) fn disconnect(&mut self, agent: &AgentPeer) {
         self.harness.break_stream(agent.connection);
     }
 
-    pub(super) fn task_state(&self, launched: &Launched) -> Option<TaskState> {
+    pub(super) fn task_state(&self, launched: &DriverLaunch) -> Option<TaskState> {
         let key = TaskKey::new(crate::ids::DRIVERS_FRAMEWORK, launched.task_id.as_str());
         self.harness.registry.tasks.get(&key).map(|record| record.state())
     }
 
     /// Returns the IDs of the tasks for which the agent was sent a kill.
     pub(super) fn kills(&mut self, agent: &AgentPeer) -> Vec<String> {
-        let orders = self.harness.orders(agent);
-        let kills = orders.into_iter().filter_map(|order| order.kill_task);
+        let events = self.harness.agent_events(agent);
+        let kills = events.into_iter().filter_map(|event| event.kill_task);
         kills.map(|kill| kill.task_id.unwrap().value().to_owned()).collect()
     }
 }
 
 /// Returns the spec of driver `d` with this policy, three restarts per minute and a backoff of one to four seconds.
-pub(super) fn under(policy: Policy) -> DriverSpec {
+pub(super) fn spec_with(policy: Policy) -> DriverSpec {
     DriverSpec {
         supervise: Some(Supervise {
             policy: Some(policy as i32),

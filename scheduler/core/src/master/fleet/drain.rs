@@ -4,7 +4,7 @@ use tepui_proto::tepui::agent_link::{Event, event};
 use tepui_proto::v1::{DurationInfo, KillPolicy, TaskState, TaskStatus, task_status::Reason};
 
 use super::super::core::Master;
-use super::super::effect::{Level, LocalChange};
+use super::super::effect::{LocalChange, LogLevel};
 use super::super::input::RequestId;
 use super::super::pipeline::Pending;
 use super::FleetPending;
@@ -21,7 +21,7 @@ impl Master {
         max_grace_ms: Option<u64>,
         mark_gone: bool,
     ) {
-        if self.refuse_unknown(request, id) {
+        if self.reject_if_unknown(request, id) {
             return;
         }
         let drain = DrainAgent { agent_id: id.as_str().to_owned(), max_grace_ms, mark_gone };
@@ -30,13 +30,13 @@ impl Master {
     }
 
     pub(super) fn on_deactivate(&mut self, request: RequestId, id: &AgentId) {
-        if !self.refuse_unknown(request, id) {
+        if !self.reject_if_unknown(request, id) {
             self.propose_activation(request, id, false);
         }
     }
 
     pub(super) fn on_reactivate(&mut self, request: RequestId, id: &AgentId) {
-        if self.refuse_unknown(request, id) {
+        if self.reject_if_unknown(request, id) {
             return;
         }
         let record = self.registry.agents.get(id);
@@ -56,10 +56,10 @@ impl Master {
     }
 
     /// Rejects the request if the agent is unknown or is being marked gone. Returns whether it did.
-    fn refuse_unknown(&mut self, request: RequestId, id: &AgentId) -> bool {
+    fn reject_if_unknown(&mut self, request: RequestId, id: &AgentId) -> bool {
         if !self.registry.agents.contains_key(id) {
             self.reject(request, 400, format!("agent {id} cannot be found"));
-        } else if self.going(id) {
+        } else if self.is_being_marked_gone(id) {
             self.reject(request, 409, format!("agent {id} is being marked gone"));
         } else {
             return false;
@@ -67,18 +67,18 @@ impl Master {
         true
     }
 
-    pub(super) fn drain_began(&mut self, id: &AgentId) {
-        self.note(Level::Info, "agent is being drained", vec![("agent_id", id.to_string())]);
+    pub(super) fn on_drain_started(&mut self, id: &AgentId) {
+        self.log(LogLevel::Info, "agent is being drained", vec![("agent_id", id.to_string())]);
         self.fleet.draining.insert(id.clone());
-        self.activation_changed(id);
+        self.on_activation_changed(id);
         self.kill_drained_tasks(id);
     }
 
-    pub(super) fn activation_changed(&mut self, id: &AgentId) {
-        self.withdraw_offers_of_agent(id);
-        self.tell_allocator_agent(id);
-        self.tell_agent_of_drain(id);
-        self.changed(LocalChange::Agent(id.clone()));
+    pub(super) fn on_activation_changed(&mut self, id: &AgentId) {
+        self.rescind_offers_on(id);
+        self.sync_allocator_agent(id);
+        self.send_drain_if_changed(id);
+        self.notify_changed(LocalChange::Agent(id.clone()));
     }
 
     /// Sends kills for the remaining tasks of a draining agent. Called again whenever the agent re-registers.
@@ -88,14 +88,14 @@ impl Master {
         for key in self.registry.tasks_on(id) {
             let Some(record) = self.registry.tasks.get(&key).cloned() else { continue };
             // Tasks of a removed framework are already being shut down.
-            let ended = self.reports.seen(&key).is_some_and(|seen| seen.latest.is_terminal());
+            let ended = self.reports.pending(&key).is_some_and(|report| report.latest.is_terminal());
             if ended || record.state().is_terminal() || self.registry.is_orphan(&key) {
                 continue;
             }
             let kill = event::KillTask {
                 framework_id: Some(key.framework.to_proto()),
                 task_id: Some(key.task.to_proto()),
-                kill_policy: kill_policy(&record.read(), drain.max_grace_ms),
+                kill_policy: kill_policy(&record.decode(), drain.max_grace_ms),
                 max_grace_ms: drain.max_grace_ms,
             };
             self.send_to_agent(
@@ -116,23 +116,25 @@ impl Master {
         key: &TaskKey,
         agent: AgentId,
         reason: Reason,
-        text: &str,
+        message: &str,
     ) {
-        let aware = self.registry.frameworks.get(&key.framework).is_some_and(|one| one.partition_aware());
-        let state = TaskState::TaskDropped.for_framework(aware);
-        let status = self.verdict(key, Some(agent.to_proto()), state, reason, text);
+        let partition_aware =
+            self.registry.frameworks.get(&key.framework).is_some_and(|record| record.is_partition_aware());
+        let state = TaskState::TaskDropped.for_framework(partition_aware);
+        let status = self.build_status(key, Some(agent.to_proto()), state, reason, message);
         self.report_status(&agent, key, status.clone(), state);
-        self.tell(&key.framework.clone(), status, state);
+        self.send_update(&key.framework.clone(), status, state);
     }
 
     /// Proposes the completion of the drain for each draining agent that has become empty.
-    pub(in super::super) fn settle_drains(&mut self) {
+    pub(in super::super) fn complete_drains(&mut self) {
         let empty = self.fleet.draining.iter().filter(|id| {
-            let here = self.agents.get(*id).is_some_and(|session| session.registered().is_some());
-            here && !self.fleet.finishing.contains(*id)
+            let registered = self.agents.get(*id).is_some_and(|session| session.registered().is_some());
+            registered
+                && !self.fleet.completing.contains(*id)
                 && !self.registry.tasks_by_agent.contains_key(*id)
-                && self.pipeline.launches_on(id).next().is_none()
-                && !self.drain_changes(id)
+                && self.proposals.launches_on(id).next().is_none()
+                && !self.is_drain_pending(id)
         });
         let empty: Vec<AgentId> = empty.cloned().collect();
         for id in empty {
@@ -141,7 +143,7 @@ impl Master {
                 self.fleet.draining.remove(&id);
                 continue;
             };
-            self.fleet.finishing.insert(id.clone());
+            self.fleet.completing.insert(id.clone());
             let agent_id = id.as_str().to_owned();
             if drain.mark_gone {
                 let pending = FleetPending::Gone { agent: id, request: None };
@@ -154,42 +156,42 @@ impl Master {
     }
 
     /// Returns whether another drain of the agent is in flight. It would be applied first and may change `mark_gone`.
-    fn drain_changes(&self, id: &AgentId) -> bool {
-        let mut all = self.pipeline.all();
-        all.any(|one| matches!(one, Pending::Fleet(FleetPending::Drain { agent, .. }) if agent == id))
+    fn is_drain_pending(&self, id: &AgentId) -> bool {
+        let mut all = self.proposals.all();
+        all.any(|pending| matches!(pending, Pending::Fleet(FleetPending::Drain { agent, .. }) if agent == id))
     }
 
     /// Retries drain completions whose proposals failed.
     pub(in super::super) fn retry_drains(&mut self) {
-        self.fleet.finishing.clear();
-        self.settle_drains();
+        self.fleet.completing.clear();
+        self.complete_drains();
     }
 
     /// Catches up with drains that were started or ended by proposals with an unknown outcome, so that agents
     /// eventually learn of them.
-    pub(in super::super) fn settle_doubtful_drains(&mut self) {
+    pub(in super::super) fn resync_drains(&mut self) {
         let draining = self.registry.agent_index.draining.iter();
-        let unseen: Vec<AgentId> =
+        let untracked: Vec<AgentId> =
             draining.filter(|id| !self.fleet.draining.contains(*id)).cloned().collect();
-        for id in unseen {
-            self.drain_began(&id);
+        for id in untracked {
+            self.on_drain_started(&id);
         }
-        let here: Vec<AgentId> = self.agents.keys().cloned().collect();
-        for id in here {
-            self.tell_agent_of_drain(&id);
+        let connected: Vec<AgentId> = self.agents.keys().cloned().collect();
+        for id in connected {
+            self.send_drain_if_changed(&id);
         }
     }
 
-    pub(super) fn drain_ended(&mut self, id: &AgentId, outcome: &Outcome) {
-        self.fleet.finishing.remove(id);
+    pub(super) fn on_drain_completed(&mut self, id: &AgentId, outcome: &Outcome) {
+        self.fleet.completing.remove(id);
         let drained = self.registry.agents.get(id).and_then(|record| record.drain.as_ref());
         if drained.is_none_or(|drain| drain.drained) {
             self.fleet.draining.remove(id);
         }
-        self.tell_agent_of_drain(id);
+        self.send_drain_if_changed(id);
         if *outcome == Outcome::Done {
-            self.note(Level::Info, "agent is drained", vec![("agent_id", id.to_string())]);
-            self.changed(LocalChange::Agent(id.clone()));
+            self.log(LogLevel::Info, "agent is drained", vec![("agent_id", id.to_string())]);
+            self.notify_changed(LocalChange::Agent(id.clone()));
         }
     }
 }
@@ -197,8 +199,8 @@ impl Master {
 /// Returns the kill policy for a task on a draining agent: that of the framework's KILL, or else the task's own, capped
 /// at the operator's maximum grace period. Without a policy, the agent applies the cap to its own default.
 fn kill_policy(record: &TaskRecord, max_grace_ms: Option<u64>) -> Option<KillPolicy> {
-    let asked = record.kill.as_ref().and_then(|marker| marker.kill_policy);
-    let policy = asked.or_else(|| record.task.as_ref().and_then(|task| task.kill_policy))?;
+    let requested = record.kill.as_ref().and_then(|marker| marker.kill_policy);
+    let policy = requested.or_else(|| record.task.as_ref().and_then(|task| task.kill_policy))?;
     let grace = policy.grace_period.and_then(|grace| grace.nanoseconds);
     let (Some(max_ms), Some(grace)) = (max_grace_ms, grace) else { return Some(policy) };
     let max = i64::try_from(max_ms).unwrap_or(i64::MAX).saturating_mul(1_000_000);
@@ -206,14 +208,14 @@ fn kill_policy(record: &TaskRecord, max_grace_ms: Option<u64>) -> Option<KillPol
 }
 
 /// Rewrites a status update from a draining agent so that kills are attributed to the drain.
-pub(in super::super) fn drain_status(
+pub(in super::super) fn rewrite_drain_status(
     registry: &Registry,
     agent: Option<&AgentRecord>,
     framework: &FrameworkId,
     status: &mut TaskStatus,
     latest: TaskState,
 ) -> TaskState {
-    let Some(agent) = agent.filter(|agent| agent.draining()) else { return latest };
+    let Some(agent) = agent.filter(|agent| agent.is_draining()) else { return latest };
     if status.state() == TaskState::TaskKilled {
         status.reason = Some(Reason::AgentDraining as i32);
         status.state = Some(registry.drained_state(agent, framework, TaskState::TaskKilled) as i32);

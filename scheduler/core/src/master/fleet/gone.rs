@@ -1,7 +1,7 @@
 //! Handler of MARK_AGENT_GONE, with which an operator declares that an agent will never return.
 
 use super::super::core::Master;
-use super::super::effect::{Level, Reply};
+use super::super::effect::{LogLevel, Reply};
 use super::super::input::RequestId;
 use super::super::pipeline::Pending;
 use super::FleetPending;
@@ -12,7 +12,7 @@ impl Master {
     pub(super) fn on_mark_gone(&mut self, request: RequestId, id: &AgentId) {
         if self.registry.is_gone(id) {
             self.reply(request, Reply::Ok);
-        } else if self.in_transition(id) {
+        } else if self.is_in_transition(id) {
             self.reject(request, 503, format!("agent {id} is changing its state right now; try again"));
         } else if !self.registry.agents.contains_key(id) {
             self.reject(request, 404, format!("agent {id} cannot be found"));
@@ -24,14 +24,14 @@ impl Master {
     }
 
     /// Returns whether a proposal to mark the agent gone is in flight.
-    pub(super) fn going(&self, id: &AgentId) -> bool {
+    pub(super) fn is_being_marked_gone(&self, id: &AgentId) -> bool {
         let gone = |pending: &Pending| matches!(pending, Pending::Fleet(FleetPending::Gone { agent, .. }) if agent == id);
-        self.pipeline.all().any(gone)
+        self.proposals.all().any(gone)
     }
 
     /// Returns whether a proposal that changes the agent's state is in flight.
-    fn in_transition(&self, id: &AgentId) -> bool {
-        self.pipeline.all().any(|pending| match pending {
+    fn is_in_transition(&self, id: &AgentId) -> bool {
+        self.proposals.all().any(|pending| match pending {
             Pending::Registration { agent, .. }
             | Pending::AgentUnreachable { agent }
             | Pending::AgentRemoval { agent }
@@ -40,18 +40,18 @@ impl Master {
         })
     }
 
-    pub(super) fn agent_gone(&mut self, id: &AgentId, request: Option<RequestId>, outcome: Outcome) {
-        self.fleet.finishing.remove(id);
-        if let Outcome::Refused(refusal) = &outcome {
+    pub(super) fn on_agent_gone(&mut self, id: &AgentId, request: Option<RequestId>, outcome: Outcome) {
+        self.fleet.completing.remove(id);
+        if let Outcome::Rejected(rejection) = &outcome {
             if let Some(request) = request {
-                self.reject(request, 404, refusal.to_string());
+                self.reject(request, 404, rejection.to_string());
             }
             return;
         }
         self.fleet.draining.remove(id);
-        self.note(Level::Info, "agent marked gone", vec![("agent_id", id.to_string())]);
-        self.order_shutdown(id, "the agent was marked gone by an operator");
-        self.agent_lost(id, outcome);
+        self.log(LogLevel::Info, "agent marked gone", vec![("agent_id", id.to_string())]);
+        self.send_shutdown(id, "the agent was marked gone by an operator");
+        self.on_agent_lost(id, outcome);
         self.view.counters.removals += 1;
         self.view.counters.removals_unregistered += 1;
         if let Some(request) = request {

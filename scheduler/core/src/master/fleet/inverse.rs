@@ -19,63 +19,63 @@ use tepui_proto::v1::{self, Filters, InverseOffer};
 use super::super::core::Master;
 use super::super::effect::LocalChange;
 use super::super::timers::Timer;
-use super::{FleetTimer, SLICE};
+use super::{FleetTimer, MAX_AGENTS_PER_TURN};
 use crate::allocator::refuse_ms;
 use crate::ids::{AgentId, DRIVERS_FRAMEWORK, FrameworkId, OfferId};
 use crate::status::time_info;
 
-type Pair = (AgentId, FrameworkId);
+type AgentFramework = (AgentId, FrameworkId);
 
 #[derive(Debug, Default)]
-pub(super) struct Inverse {
+pub(super) struct InverseOfferTable {
     /// Outstanding inverse offers.
-    offers: BTreeMap<OfferId, Pair>,
-    by_pair: BTreeMap<Pair, OfferId>,
+    offers: BTreeMap<OfferId, AgentFramework>,
+    by_pair: BTreeMap<AgentFramework, OfferId>,
     /// Decline filters: the cluster time before which no new inverse offer is sent.
-    filters: BTreeMap<Pair, u64>,
+    filters: BTreeMap<AgentFramework, u64>,
     /// Agents whose frameworks may need an inverse offer.
     dirty: BTreeSet<AgentId>,
     armed: bool,
 }
 
-impl Inverse {
+impl InverseOfferTable {
     fn of_agent(&self, agent: &AgentId) -> Vec<OfferId> {
         let first = (agent.clone(), FrameworkId::from(""));
-        let pairs = self.by_pair.range(first..).take_while(|((at, _), _)| at == agent);
+        let pairs = self.by_pair.range(first..).take_while(|((agent_id, _), _)| agent_id == agent);
         pairs.map(|(_, offer)| offer.clone()).collect()
     }
 }
 
 impl Master {
     /// Schedules a check for frameworks that use this agent and have no inverse offer for it yet.
-    pub(in super::super) fn ask_inverse(&mut self, agent: &AgentId) {
+    pub(in super::super) fn queue_inverse_offers(&mut self, agent: &AgentId) {
         if self.fleet.unavailable.contains_key(agent) && self.fleet.inverse.dirty.insert(agent.clone()) {
-            self.arm_inverse();
+            self.arm_inverse_offers();
         }
     }
 
-    fn arm_inverse(&mut self) {
+    fn arm_inverse_offers(&mut self) {
         let inverse = &mut self.fleet.inverse;
         if !inverse.armed && !inverse.dirty.is_empty() {
             inverse.armed = true;
             let at_ms = self.now.cluster_ms + self.config.allocation_delay_ms;
-            self.timers.arm(at_ms, Timer::Fleet(FleetTimer::Inverse));
+            self.timers.arm(at_ms, Timer::Fleet(FleetTimer::InverseOffers));
         }
     }
 
-    pub(super) fn make_inverse_offers(&mut self) {
+    pub(super) fn send_inverse_offers(&mut self) {
         self.fleet.inverse.armed = false;
         let mut sent: BTreeMap<FrameworkId, Vec<InverseOffer>> = BTreeMap::new();
-        for _ in 0..SLICE {
+        for _ in 0..MAX_AGENTS_PER_TURN {
             let Some(agent) = self.fleet.inverse.dirty.pop_first() else { break };
-            for offer in self.inverse_offers_of(&agent) {
-                let framework = crate::ids::of(offer.framework_id.as_ref());
+            for offer in self.create_inverse_offers(&agent) {
+                let framework = crate::ids::from_wire(offer.framework_id.as_ref());
                 sent.entry(framework).or_default().push(offer);
             }
         }
         for (framework, inverse_offers) in sent {
-            let Some(connection) = self.live(&framework) else { continue };
-            self.changed(LocalChange::Framework(framework));
+            let Some(connection) = self.framework_stream(&framework) else { continue };
+            self.notify_changed(LocalChange::Framework(framework));
             self.send_to_framework(
                 connection,
                 Event {
@@ -85,28 +85,28 @@ impl Master {
                 },
             );
         }
-        self.arm_inverse();
+        self.arm_inverse_offers();
     }
 
     /// Creates an inverse offer for each framework that uses the agent and has neither an outstanding one nor a filter.
-    fn inverse_offers_of(&mut self, agent: &AgentId) -> Vec<InverseOffer> {
+    fn create_inverse_offers(&mut self, agent: &AgentId) -> Vec<InverseOffer> {
         let Some(unavailability) = self.fleet.unavailable.get(agent).copied() else { return Vec::new() };
         let registered = self.agents.get(agent).is_some_and(|session| session.registered().is_some());
         let (Some(record), true) = (self.registry.agents.get(agent).cloned(), registered) else {
             return Vec::new();
         };
-        let held = self.holdings.told().get(agent).into_iter().flatten();
+        let held = self.usage.reported().get(agent).into_iter().flatten();
         let users: BTreeSet<FrameworkId> = held.map(|((framework, _), _)| framework.clone()).collect();
         let now_ms = self.now.cluster_ms;
-        let mut minted = Vec::new();
+        let mut created = Vec::new();
         for framework in users {
             let pair = (agent.clone(), framework);
-            let refused = self.fleet.inverse.filters.get(&pair).is_some_and(|until_ms| *until_ms > now_ms);
-            let asked = refused || self.fleet.inverse.by_pair.contains_key(&pair);
-            if asked || self.live(&pair.1).is_none() || pair.1.as_str() == DRIVERS_FRAMEWORK {
+            let filtered = self.fleet.inverse.filters.get(&pair).is_some_and(|until_ms| *until_ms > now_ms);
+            let skip = filtered || self.fleet.inverse.by_pair.contains_key(&pair);
+            if skip || self.framework_stream(&pair.1).is_none() || pair.1.as_str() == DRIVERS_FRAMEWORK {
                 continue;
             }
-            let id = self.mint_offer_id();
+            let id = self.next_offer_id();
             let offer = InverseOffer {
                 id: Some(id.to_proto()),
                 url: Some(super::super::view::agent_url(&record)),
@@ -120,21 +120,21 @@ impl Master {
             self.fleet.inverse.offers.insert(id.clone(), pair);
             let at_ms = now_ms.saturating_add(self.config.offer_timeout_ms);
             self.timers.arm(at_ms, Timer::Fleet(FleetTimer::InverseExpiry(id)));
-            minted.push(offer);
+            created.push(offer);
         }
-        minted
+        created
     }
 
     /// Handles ACCEPT_INVERSE_OFFERS and DECLINE_INVERSE_OFFERS. Ignores IDs that are not outstanding.
-    pub(in super::super) fn on_inverse_answer(
+    pub(in super::super) fn on_inverse_offer_response(
         &mut self,
         framework: &FrameworkId,
         ids: &[v1::OfferId],
         filters: Option<&Filters>,
-        answer: Status,
+        response: Status,
     ) {
         let seconds = filters.and_then(|filters| filters.refuse_seconds);
-        let pause_ms = refuse_ms(seconds, self.config.allocation_interval_ms);
+        let filter_ms = refuse_ms(seconds, self.config.allocation_interval_ms);
         for id in ids.iter().map(OfferId::from) {
             if self.fleet.inverse.offers.get(&id).is_none_or(|(_, owner)| owner != framework) {
                 self.warn(format!(
@@ -142,19 +142,19 @@ impl Master {
                 ));
                 continue;
             }
-            let Some(pair) = self.take_inverse(&id) else { continue };
+            let Some(pair) = self.take_inverse_offer(&id) else { continue };
             let status = InverseOfferStatus {
-                status: Some(answer as i32),
+                status: Some(response as i32),
                 framework_id: Some(framework.to_proto()),
                 timestamp: Some(time_info(self.now.wall_ms)),
             };
             self.view.inverse_statuses.insert(pair.clone(), Arc::new(status));
-            if pause_ms > 0 {
-                let until_ms = self.now.cluster_ms.saturating_add(pause_ms);
+            if filter_ms > 0 {
+                let until_ms = self.now.cluster_ms.saturating_add(filter_ms);
                 self.fleet.inverse.filters.insert(pair, until_ms);
                 self.arm_inverse_filters();
             } else {
-                self.ask_inverse(&pair.0);
+                self.queue_inverse_offers(&pair.0);
             }
         }
     }
@@ -168,42 +168,43 @@ impl Master {
 
     pub(super) fn expire_inverse_filters(&mut self) {
         let now_ms = self.now.cluster_ms;
-        self.forget_filters(|_, until_ms| until_ms <= now_ms);
+        self.remove_inverse_filters(|_, until_ms| until_ms <= now_ms);
         self.arm_inverse_filters();
     }
 
-    fn forget_filters(&mut self, over: impl Fn(&Pair, u64) -> bool) {
-        let ended = self.fleet.inverse.filters.iter().filter(|(pair, until_ms)| over(pair, **until_ms));
-        let ended: Vec<Pair> = ended.map(|(pair, _)| pair.clone()).collect();
-        for pair in ended {
+    fn remove_inverse_filters(&mut self, should_remove: impl Fn(&AgentFramework, u64) -> bool) {
+        let removed =
+            self.fleet.inverse.filters.iter().filter(|(pair, until_ms)| should_remove(pair, **until_ms));
+        let removed: Vec<AgentFramework> = removed.map(|(pair, _)| pair.clone()).collect();
+        for pair in removed {
             self.fleet.inverse.filters.remove(&pair);
-            self.ask_inverse(&pair.0);
+            self.queue_inverse_offers(&pair.0);
         }
     }
 
     /// Clears a framework's inverse offer filters on REVIVE.
-    pub(in super::super) fn revive_inverse(&mut self, framework: &FrameworkId) {
-        self.forget_filters(|(_, owner), _| owner == framework);
+    pub(in super::super) fn revive_inverse_offers(&mut self, framework: &FrameworkId) {
+        self.remove_inverse_filters(|(_, owner), _| owner == framework);
     }
 
     pub(super) fn expire_inverse_offer(&mut self, id: &OfferId) {
-        if let Some((agent, _)) = self.rescind_inverse(id) {
-            self.ask_inverse(&agent);
+        if let Some((agent, _)) = self.rescind_inverse_offer(id) {
+            self.queue_inverse_offers(&agent);
         }
     }
 
-    fn take_inverse(&mut self, id: &OfferId) -> Option<Pair> {
+    fn take_inverse_offer(&mut self, id: &OfferId) -> Option<AgentFramework> {
         let pair = self.fleet.inverse.offers.remove(id)?;
         self.fleet.inverse.by_pair.remove(&pair);
         self.view.inverse_offers.remove(id);
         self.timers.cancel(&Timer::Fleet(FleetTimer::InverseExpiry(id.clone())));
-        self.changed(LocalChange::Framework(pair.1.clone()));
+        self.notify_changed(LocalChange::Framework(pair.1.clone()));
         Some(pair)
     }
 
-    fn rescind_inverse(&mut self, id: &OfferId) -> Option<Pair> {
-        let pair = self.take_inverse(id)?;
-        if let Some(connection) = self.live(&pair.1) {
+    fn rescind_inverse_offer(&mut self, id: &OfferId) -> Option<AgentFramework> {
+        let pair = self.take_inverse_offer(id)?;
+        if let Some(connection) = self.framework_stream(&pair.1) {
             let rescind = event::RescindInverseOffer { inverse_offer_id: Some(id.to_proto()) };
             self.send_to_framework(
                 connection,
@@ -218,44 +219,44 @@ impl Master {
     }
 
     /// Rescinds the inverse offers of a disconnected agent. Frameworks need not vacate it until it re-registers.
-    pub(in super::super) fn rescind_inverse_of_agent(&mut self, agent: &AgentId) {
+    pub(in super::super) fn rescind_inverse_offers_on(&mut self, agent: &AgentId) {
         for id in self.fleet.inverse.of_agent(agent) {
-            self.rescind_inverse(&id);
+            self.rescind_inverse_offer(&id);
         }
     }
 
     /// Discards an agent's inverse offers, filters and responses after its unavailability changed.
-    pub(super) fn forget_inverse_of_agent(&mut self, agent: &AgentId) {
-        self.rescind_inverse_of_agent(agent);
-        self.fleet.inverse.filters.retain(|(at, _), _| at != agent);
-        let statuses = self.view.inverse_statuses.keys().filter(|(at, _)| at == agent);
-        let answered: Vec<Pair> = statuses.cloned().collect();
-        for pair in answered {
+    pub(super) fn reset_inverse_offers_on(&mut self, agent: &AgentId) {
+        self.rescind_inverse_offers_on(agent);
+        self.fleet.inverse.filters.retain(|(agent_id, _), _| agent_id != agent);
+        let statuses = self.view.inverse_statuses.keys().filter(|(agent_id, _)| agent_id == agent);
+        let responded: Vec<AgentFramework> = statuses.cloned().collect();
+        for pair in responded {
             self.view.inverse_statuses.remove(&pair);
         }
     }
 
     /// Updates inverse offers after a framework connected, disconnected or was removed.
-    pub(in super::super) fn refresh_inverse_of(&mut self, framework: &FrameworkId) {
+    pub(in super::super) fn refresh_inverse_offers_of(&mut self, framework: &FrameworkId) {
         if self.fleet.unavailable.is_empty() {
             return;
         }
-        if self.live(framework).is_some() {
+        if self.framework_stream(framework).is_some() {
             let agents: Vec<AgentId> = self.fleet.unavailable.keys().cloned().collect();
             self.fleet.inverse.dirty.extend(agents);
-            self.arm_inverse();
+            self.arm_inverse_offers();
             return;
         }
         let offers = self.fleet.inverse.offers.iter().filter(|(_, (_, owner))| owner == framework);
         let offers: Vec<OfferId> = offers.map(|(id, _)| id.clone()).collect();
         for id in offers {
-            self.take_inverse(&id);
+            self.take_inverse_offer(&id);
         }
         if !self.registry.frameworks.contains_key(framework) {
             self.fleet.inverse.filters.retain(|(_, owner), _| owner != framework);
             let statuses = self.view.inverse_statuses.keys().filter(|(_, owner)| owner == framework);
-            let answered: Vec<Pair> = statuses.cloned().collect();
-            for pair in answered {
+            let responded: Vec<AgentFramework> = statuses.cloned().collect();
+            for pair in responded {
                 self.view.inverse_statuses.remove(&pair);
             }
         }

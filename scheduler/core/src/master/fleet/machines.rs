@@ -5,18 +5,18 @@ use std::collections::BTreeSet;
 use tepui_proto::v1::{MachineId, maintenance::Schedule};
 
 use super::super::core::Master;
-use super::super::effect::Level;
+use super::super::effect::LogLevel;
 use super::super::input::RequestId;
 use super::super::timers::Timer;
-use super::{FleetPending, FleetTimer, SLICE};
+use super::{FleetPending, FleetTimer, MAX_AGENTS_PER_TURN};
 use crate::ids::AgentId;
 use crate::registry::{Operation, Outcome, StartMaintenance, StopMaintenance, UpdateSchedule, machine_key};
 use crate::validation::{self, machine_name};
 
 impl Master {
     pub(super) fn on_update_schedule(&mut self, request: RequestId, schedule: Schedule) {
-        let checked = validation::schedule(&schedule).map_err(|rejection| rejection.reason);
-        if let Err(reason) = checked.and_then(|()| self.keeps_down_machines(&schedule)) {
+        let checked = validation::validate_schedule(&schedule).map_err(|rejection| rejection.reason);
+        if let Err(reason) = checked.and_then(|()| self.validate_down_machines_kept(&schedule)) {
             self.reject(request, 400, reason);
             return;
         }
@@ -24,10 +24,10 @@ impl Master {
         self.propose_fleet(Operation::UpdateSchedule(update), FleetPending::Maintenance { request });
     }
 
-    fn keeps_down_machines(&self, schedule: &Schedule) -> Result<(), String> {
-        let named = schedule.windows.iter().flat_map(|window| &window.machine_ids);
-        let named: BTreeSet<_> = named.map(machine_key).collect();
-        let missing = self.registry.maintenance.down.iter().find(|id| !named.contains(&machine_key(id)));
+    fn validate_down_machines_kept(&self, schedule: &Schedule) -> Result<(), String> {
+        let scheduled = schedule.windows.iter().flat_map(|window| &window.machine_ids);
+        let scheduled: BTreeSet<_> = scheduled.map(machine_key).collect();
+        let missing = self.registry.maintenance.down.iter().find(|id| !scheduled.contains(&machine_key(id)));
         match missing {
             Some(id) => Err(format!("machine {} is down and must stay in the schedule", machine_name(id))),
             None => Ok(()),
@@ -35,7 +35,7 @@ impl Master {
     }
 
     pub(super) fn on_start_maintenance(&mut self, request: RequestId, machines: Vec<MachineId>) {
-        if let Err(reason) = self.check_machines(&machines, false) {
+        if let Err(reason) = self.validate_machines(&machines, false) {
             self.reject(request, 400, reason);
             return;
         }
@@ -44,7 +44,7 @@ impl Master {
     }
 
     pub(super) fn on_stop_maintenance(&mut self, request: RequestId, machines: Vec<MachineId>) {
-        if let Err(reason) = self.check_machines(&machines, true) {
+        if let Err(reason) = self.validate_machines(&machines, true) {
             self.reject(request, 400, reason);
             return;
         }
@@ -52,8 +52,8 @@ impl Master {
         self.propose_fleet(Operation::StopMaintenance(stop), FleetPending::Maintenance { request });
     }
 
-    fn check_machines(&self, machines: &[MachineId], down: bool) -> Result<(), String> {
-        validation::machines(machines).map_err(|rejection| rejection.reason)?;
+    fn validate_machines(&self, machines: &[MachineId], down: bool) -> Result<(), String> {
+        validation::validate_machines(machines).map_err(|rejection| rejection.reason)?;
         for id in machines {
             let name = machine_name(id);
             match (self.registry.machines.get(&machine_key(id)).map(|machine| machine.down), down) {
@@ -66,21 +66,21 @@ impl Master {
         Ok(())
     }
 
-    pub(super) fn maintenance_changed(&mut self, outcome: Outcome) {
+    pub(super) fn on_maintenance_changed(&mut self, outcome: Outcome) {
         if let Outcome::MachinesDown { agents, lost } = outcome {
             for (framework, status) in lost {
                 let latest = status.state();
-                self.tell(&framework, status, latest);
+                self.send_update(&framework, status, latest);
             }
             for id in agents {
-                self.order_shutdown(&id, "the agent's machine is down for maintenance");
+                self.send_shutdown(&id, "the agent's machine is down for maintenance");
                 self.fleet.draining.remove(&id);
-                self.agent_lost(&id, Outcome::Lost(Vec::new()));
+                self.on_agent_lost(&id, Outcome::Lost(Vec::new()));
                 self.view.counters.removals += 1;
                 self.view.counters.removals_unregistered += 1;
             }
         }
-        self.note(Level::Info, "maintenance schedule changed", Vec::new());
+        self.log(LogLevel::Info, "maintenance schedule changed", Vec::new());
         self.refresh_machines();
     }
 
@@ -88,25 +88,25 @@ impl Master {
     /// new ones carry the new value.
     pub(super) fn refresh_machines(&mut self) {
         if self.registry.machines.is_empty() {
-            self.fleet.unseen.extend(self.fleet.unavailable.keys().cloned());
+            self.fleet.unchecked.extend(self.fleet.unavailable.keys().cloned());
         } else {
             // Building the set in bulk takes a tenth of the time of individual inserts.
             let gone = self.fleet.unavailable.keys().filter(|id| !self.registry.agents.contains_key(*id));
             let gone: Vec<AgentId> = gone.cloned().collect();
-            self.fleet.unseen = self.registry.agents.keys().cloned().collect();
-            self.fleet.unseen.extend(gone);
+            self.fleet.unchecked = self.registry.agents.keys().cloned().collect();
+            self.fleet.unchecked.extend(gone);
         }
-        self.refresh_some_machines();
+        self.refresh_machines_slice();
     }
 
     /// Checks one slice of the pending agents and leaves the rest to the next turn. Each agent is checked against the
     /// current schedule, so all agents converge even if it changes in between.
-    pub(super) fn refresh_some_machines(&mut self) {
-        for _ in 0..SLICE {
-            let Some(id) = self.fleet.unseen.pop_first() else { return };
+    pub(super) fn refresh_machines_slice(&mut self) {
+        for _ in 0..MAX_AGENTS_PER_TURN {
+            let Some(id) = self.fleet.unchecked.pop_first() else { return };
             self.refresh_machine_of(&id);
         }
-        if !self.fleet.unseen.is_empty() {
+        if !self.fleet.unchecked.is_empty() {
             // Continue immediately, but in a separate turn.
             self.timers.arm(self.now.cluster_ms + 1, Timer::Fleet(FleetTimer::Machines));
         }
@@ -114,16 +114,17 @@ impl Master {
 
     pub(in super::super) fn refresh_machine_of(&mut self, id: &AgentId) {
         let record = self.registry.agents.get(id);
-        let machine = record.and_then(|record| self.registry.machine_of(record)).filter(|one| !one.down);
+        let machine =
+            record.and_then(|record| self.registry.machine_of(record)).filter(|candidate| !candidate.down);
         let new = machine.map(|machine| machine.unavailability);
         let old = match new {
             Some(unavailability) => self.fleet.unavailable.insert(id.clone(), unavailability),
             None => self.fleet.unavailable.remove(id),
         };
         if old != new {
-            self.withdraw_offers_of_agent(id);
-            self.forget_inverse_of_agent(id);
-            self.ask_inverse(id);
+            self.rescind_offers_on(id);
+            self.reset_inverse_offers_on(id);
+            self.queue_inverse_offers(id);
         }
     }
 }

@@ -1,12 +1,12 @@
 //! Fleet management: operator calls on agents and machines, and the removal of unresponsive agents.
 //!
 //! ```text
-//! drain     DRAIN_AGENT, DEACTIVATE_AGENT, REACTIVATE_AGENT: empty an agent and keep it empty
-//! gone      MARK_AGENT_GONE: remove an agent permanently
-//! machines  maintenance schedule, taking machines down and up
-//! inverse   inverse offers: ask frameworks to vacate scheduled machines
-//! removals  rate limit and safety limit for marking agents unreachable
-//! collect   garbage collection of unreachable and gone agents
+//! drain            DRAIN_AGENT, DEACTIVATE_AGENT, REACTIVATE_AGENT: empty an agent and keep it empty
+//! gone             MARK_AGENT_GONE: remove an agent permanently
+//! maintenance      maintenance schedule, taking machines down and up
+//! inverse_offers   inverse offers: ask frameworks to vacate scheduled machines
+//! removal_limiter  rate limit and safety limit for marking agents unreachable
+//! registry_gc      garbage collection of unreachable and gone agents
 //! ```
 //!
 //! This module holds the leader-local state. Durable state is in the registry.
@@ -23,21 +23,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use tepui_proto::tepui::agent_link::{Event, event};
 use tepui_proto::v1;
 
-pub(super) use drain::drain_status;
-use inverse::Inverse;
-use removals::Removals;
+pub(super) use drain::rewrite_drain_status;
+use inverse::InverseOfferTable;
+use removals::RemovalLimiter;
 
 use super::core::Master;
 use super::effect::Reply;
 use super::input::RequestId;
-use super::outcomes::RETRY_MS;
+use super::outcomes::RETRY_DELAY_MS;
 use super::pipeline::Pending;
 use super::timers::Timer;
 use crate::ids::{AgentId, OfferId};
 use crate::registry::{Operation, Outcome};
 
 /// Maximum number of agents processed in one turn, to keep turns short.
-const SLICE: usize = 512;
+const MAX_AGENTS_PER_TURN: usize = 512;
 
 /// An operator call on agents or machines, with its fields already checked for syntax.
 #[derive(Clone, Debug)]
@@ -84,11 +84,11 @@ pub(super) enum FleetTimer {
     /// Marks the next queued agent unreachable.
     Removal,
     /// Runs registry garbage collection.
-    Collect,
+    RegistryGc,
     /// Checks more agents against the maintenance schedule.
     Machines,
     /// Sends pending inverse offers.
-    Inverse,
+    InverseOffers,
     InverseExpiry(OfferId),
     /// Expires the decline filter of an inverse offer.
     InverseFilter,
@@ -111,13 +111,13 @@ pub(super) struct Fleet {
     /// Draining agents that are not empty yet.
     draining: BTreeSet<AgentId>,
     /// Draining agents whose drain completion has been proposed.
-    finishing: BTreeSet<AgentId>,
-    removals: Removals,
+    completing: BTreeSet<AgentId>,
+    removals: RemovalLimiter,
     /// Unavailability of the agents on scheduled machines that are not down.
     unavailable: BTreeMap<AgentId, v1::Unavailability>,
     /// Agents that remain to be checked against the schedule.
-    unseen: BTreeSet<AgentId>,
-    inverse: Inverse,
+    unchecked: BTreeSet<AgentId>,
+    inverse: InverseOfferTable,
 }
 
 impl Master {
@@ -135,51 +135,51 @@ impl Master {
         }
     }
 
-    pub(super) fn fleet_took_lead(&mut self) {
+    pub(super) fn init_fleet(&mut self) {
         self.fleet.draining = self.registry.agent_index.draining.iter().cloned().collect();
-        self.removals_took_lead();
+        self.init_removal_limiter();
         self.refresh_machines();
-        self.arm_collection();
+        self.arm_registry_gc();
     }
 
-    pub(super) fn fleet_timer(&mut self, timer: FleetTimer) {
+    pub(super) fn on_fleet_timer(&mut self, timer: FleetTimer) {
         match timer {
-            FleetTimer::Removal => self.removals_due(),
-            FleetTimer::Collect => self.collect(),
-            FleetTimer::Machines => self.refresh_some_machines(),
-            FleetTimer::Inverse => self.make_inverse_offers(),
+            FleetTimer::Removal => self.process_removal_queue(),
+            FleetTimer::RegistryGc => self.run_registry_gc(),
+            FleetTimer::Machines => self.refresh_machines_slice(),
+            FleetTimer::InverseOffers => self.send_inverse_offers(),
             FleetTimer::InverseExpiry(offer) => self.expire_inverse_offer(&offer),
             FleetTimer::InverseFilter => self.expire_inverse_filters(),
         }
     }
 
-    pub(super) fn fleet_outcome(&mut self, pending: FleetPending, outcome: Outcome) {
+    pub(super) fn on_fleet_outcome(&mut self, pending: FleetPending, outcome: Outcome) {
         match pending {
             FleetPending::Drain { agent, request } => {
-                if self.settled(request, &outcome) {
-                    self.drain_began(&agent);
+                if self.reply_with_outcome(request, &outcome) {
+                    self.on_drain_started(&agent);
                 }
             }
             FleetPending::Activation { agent, request } => {
-                if self.settled(request, &outcome) {
-                    self.activation_changed(&agent);
+                if self.reply_with_outcome(request, &outcome) {
+                    self.on_activation_changed(&agent);
                 }
             }
-            FleetPending::Drained { agent } => self.drain_ended(&agent, &outcome),
-            FleetPending::Gone { agent, request } => self.agent_gone(&agent, request, outcome),
+            FleetPending::Drained { agent } => self.on_drain_completed(&agent, &outcome),
+            FleetPending::Gone { agent, request } => self.on_agent_gone(&agent, request, outcome),
             FleetPending::Maintenance { request } => {
-                if self.settled(request, &outcome) {
-                    self.maintenance_changed(outcome);
+                if self.reply_with_outcome(request, &outcome) {
+                    self.on_maintenance_changed(outcome);
                 }
             }
-            FleetPending::Prune => self.collected(),
+            FleetPending::Prune => self.on_agents_pruned(),
         }
     }
 
-    pub(super) fn fleet_failed(&mut self, pending: FleetPending, reason: &str) {
+    pub(super) fn on_fleet_proposal_failed(&mut self, pending: FleetPending, reason: &str) {
         if matches!(&pending, FleetPending::Drain { agent, .. } if self.fleet.draining.contains(agent)) {
             // The completion of an earlier drain may have been waiting for this proposal.
-            self.timers.arm(self.now.cluster_ms + RETRY_MS, Timer::Retry);
+            self.timers.arm(self.now.cluster_ms + RETRY_DELAY_MS, Timer::Retry);
         }
         match pending {
             FleetPending::Drain { request, .. }
@@ -190,16 +190,16 @@ impl Master {
             }
             FleetPending::Drained { .. } | FleetPending::Gone { request: None, .. } => {
                 // Delay the retry: an immediate one would fail for the same reason.
-                self.timers.arm(self.now.cluster_ms + RETRY_MS, Timer::Retry);
+                self.timers.arm(self.now.cluster_ms + RETRY_DELAY_MS, Timer::Retry);
             }
             FleetPending::Prune => {}
         }
     }
 
     /// Responds to the operator and returns whether the operation succeeded.
-    fn settled(&mut self, request: RequestId, outcome: &Outcome) -> bool {
-        if let Outcome::Refused(refusal) = outcome {
-            self.reject(request, 400, refusal.to_string());
+    fn reply_with_outcome(&mut self, request: RequestId, outcome: &Outcome) -> bool {
+        if let Outcome::Rejected(rejection) = outcome {
+            self.reject(request, 400, rejection.to_string());
             return false;
         }
         self.reply(request, Reply::Ok);
@@ -211,7 +211,7 @@ impl Master {
     }
 
     /// Sends an agent SHUTDOWN, which makes it stop all its tasks and exit.
-    fn order_shutdown(&mut self, agent: &AgentId, message: &str) {
+    fn send_shutdown(&mut self, agent: &AgentId, message: &str) {
         let shutdown = event::Shutdown { message: Some(message.to_owned()) };
         self.send_to_agent(
             agent,

@@ -1,14 +1,14 @@
 //! Tests of ACCEPT: tasks are launched and unused resources are offered again.
 
-use tepui_proto::tepui::agent_link::event::Type as Order;
+use tepui_proto::tepui::agent_link::event::Type as AgentEventType;
 use tepui_proto::v1::framework_info::{Capability, capability};
 use tepui_proto::v1::offer::{Operation, operation};
 use tepui_proto::v1::task_status::{Reason, Source};
 use tepui_proto::v1::{self, TaskState};
 
-use crate::testing::{FrameworkPeer, Harness, amount_to, framework_info, launch, task, uuid};
+use crate::testing::{FrameworkPeer, Harness, equals_resources, framework_info, launch, task, uuid};
 
-fn aware(harness: &mut Harness) -> FrameworkPeer {
+fn aware_framework(harness: &mut Harness) -> FrameworkPeer {
     let mut info = framework_info("aware");
     info.capabilities = vec![Capability { r#type: Some(capability::Type::PartitionAware as i32) }];
     harness.framework_with(info)
@@ -22,17 +22,17 @@ fn a_task_is_committed_then_sent_and_the_rest_is_offered_again() {
     let offer = harness.offer(&peer);
     harness.hold();
     assert_eq!(harness.accept(&peer, &[&offer], vec![task("t", "cpus:1;mem:64")]), 202);
-    assert_eq!(harness.try_order(&agent), None, "nothing is sent before the commit");
+    assert_eq!(harness.try_agent_event(&agent), None, "nothing is sent before the commit");
     let rest = harness.offer(&peer);
-    assert!(amount_to(&rest.resources, "cpus:3;mem:960"), "the launch is charged while it is pending");
+    assert!(equals_resources(&rest.resources, "cpus:3;mem:960"), "the launch is charged while it is pending");
     harness.commit();
     let run = harness.take_launch(&mut agent);
     assert_eq!(run.launch_seq, Some(1));
     assert_eq!(run.framework.unwrap().id, Some(peer.id.to_proto()));
     let info = run.task.unwrap();
-    assert!(info.resources.iter().all(|one| one.allocation_info.as_ref().unwrap().role() == "*"));
+    assert!(info.resources.iter().all(|resource| resource.allocation_info.as_ref().unwrap().role() == "*"));
     harness.registry.check_capacity();
-    let record = harness.registry.tasks.values().next().unwrap().read();
+    let record = harness.registry.tasks.values().next().unwrap().decode();
     assert_eq!(record.state(), TaskState::TaskStaging);
     assert_eq!(record.task.as_ref().unwrap().user(), "nobody", "the framework's user runs it");
 }
@@ -43,9 +43,9 @@ fn the_resources_of_an_ended_task_are_free_at_once() {
     harness.hold();
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));
     harness.events(&peer);
-    harness.bare(&peer, v1::scheduler::call::Type::Revive);
+    harness.bare_call(&peer, v1::scheduler::call::Type::Revive);
     let offer = harness.offer(&peer);
-    assert!(amount_to(&offer.resources, "cpus:4;mem:1024"), "before the report is committed");
+    assert!(equals_resources(&offer.resources, "cpus:4;mem:1024"), "before the report is committed");
     harness.accept(&peer, &[&offer], vec![task("next", "cpus:4;mem:1024")]);
     harness.commit();
     assert_eq!(harness.registry.tasks.len(), 2, "the report precedes the launch in the log");
@@ -56,14 +56,14 @@ fn the_resources_of_an_ended_task_are_free_at_once() {
 fn one_invalid_offer_fails_the_whole_call() {
     let mut harness = Harness::new();
     harness.agent("cpus:4;mem:1024");
-    let peer = aware(&mut harness);
+    let peer = aware_framework(&mut harness);
     let offer = harness.offer(&peer);
     let mut gone = offer.clone();
     gone.id = Some(v1::OfferId { value: Some("m1-O99".to_owned()) });
     harness.accept(&peer, &[&offer, &gone], vec![task("a", "cpus:1"), task("b", "cpus:1")]);
-    let told = harness.statuses(&peer);
-    assert_eq!(told.len(), 2);
-    for (status, id) in told.iter().zip(["a", "b"]) {
+    let received = harness.statuses(&peer);
+    assert_eq!(received.len(), 2);
+    for (status, id) in received.iter().zip(["a", "b"]) {
         assert_eq!(status.task_id.as_ref().unwrap().value(), id);
         assert_eq!(status.state(), TaskState::TaskDropped);
         assert_eq!(status.reason(), Reason::InvalidOffers);
@@ -125,8 +125,8 @@ fn an_invalid_task_does_not_affect_the_others() {
         assert_eq!(status.state(), TaskState::TaskError);
         assert_eq!(status.reason(), Reason::TaskInvalid);
     }
-    assert_eq!(harness.order_types(&agent), [Order::RunTask, Order::RunTask]);
-    assert_eq!(harness.log_of_launches(), [2], "one entry for the whole call");
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::RunTask, AgentEventType::RunTask]);
+    assert_eq!(harness.launch_sizes(), [2], "one entry for the whole call");
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn no_operations_means_decline() {
     let offer = harness.offer(&peer);
     harness.accept_with(&peer, &[&offer], vec![], Some(1000.0));
     assert_eq!(harness.offers(&peer), []);
-    harness.bare(&peer, v1::scheduler::call::Type::Revive);
+    harness.bare_call(&peer, v1::scheduler::call::Type::Revive);
     assert_eq!(harness.offers(&peer).len(), 1);
 }
 
@@ -184,10 +184,10 @@ fn invalid_task_groups_and_operations_get_error_statuses() {
     let mut plain = task("t", "cpus:1;mem:64");
     plain.agent_id = offer.agent_id.clone();
     harness.accept_with(&peer, &[&offer], vec![grouped, reserve, launch(vec![plain])], Some(0.0));
-    let told = harness.events(&peer);
-    let update = told.iter().find_map(|event| event.update.clone()).unwrap().status.unwrap();
+    let received = harness.events(&peer);
+    let update = received.iter().find_map(|event| event.update.clone()).unwrap().status.unwrap();
     assert_eq!((update.state(), update.reason()), (TaskState::TaskError, Reason::TaskGroupInvalid));
-    let operation = told.iter().find_map(|event| event.update_operation_status.clone()).unwrap();
+    let operation = received.iter().find_map(|event| event.update_operation_status.clone()).unwrap();
     assert_eq!(operation.status.unwrap().state(), v1::OperationState::OperationError);
     assert_eq!(harness.registry.tasks.len(), 1, "only the invalid operations fail");
 }
@@ -214,7 +214,7 @@ fn offers_of_one_agent_can_be_used_together() {
 fn a_launch_on_a_disconnected_agent_is_dropped() {
     let mut harness = Harness::new();
     let agent = harness.agent("cpus:4;mem:1024");
-    let peer = aware(&mut harness);
+    let peer = aware_framework(&mut harness);
     let offer = harness.offer(&peer);
     harness.hold();
     harness.break_stream(agent.connection);
@@ -229,15 +229,15 @@ fn a_launch_on_a_disconnected_agent_is_dropped() {
 fn a_lost_proposal_drops_its_tasks_and_frees_their_resources() {
     let mut harness = Harness::new();
     let agent = harness.agent("cpus:4;mem:1024");
-    let peer = aware(&mut harness);
+    let peer = aware_framework(&mut harness);
     let offer = harness.offer(&peer);
-    harness.orders(&agent);
+    harness.agent_events(&agent);
     harness.hold();
     harness.accept(&peer, &[&offer], vec![task("t", "cpus:4;mem:1024")]);
     harness.lose(false);
     assert_eq!(harness.update(&peer).state(), TaskState::TaskDropped);
     assert_eq!(harness.offer(&peer).resources, offer.resources);
-    assert_eq!(harness.orders(&agent), []);
+    assert_eq!(harness.agent_events(&agent), []);
 }
 
 #[test]

@@ -15,7 +15,7 @@ fn status_of(harness: &mut Harness, peer: &FrameworkPeer, principal: Option<&str
     let stream_id = Some(peer.stream_id.clone()).filter(|id| !id.is_empty());
     harness.input(Input::Call { request, stream_id, call, principal: principal.map(str::to_owned) });
     match harness.reply(request).unwrap() {
-        Reply::Accepted | Reply::Warned(_) => 202,
+        Reply::Accepted | Reply::AcceptedWithWarning(_) => 202,
         Reply::Rejected { status, .. } => status,
         other => panic!("{other:?}"),
     }
@@ -47,9 +47,9 @@ fn the_first_failing_check_determines_the_status() {
 fn calls_without_their_required_field_are_rejected() {
     let mut harness = Harness::new();
     let peer = harness.framework("f");
-    assert_eq!(harness.bare(&peer, call::Type::Kill), 400);
-    assert_eq!(harness.bare(&peer, call::Type::Revive), 202);
-    assert_eq!(harness.bare(&peer, call::Type::Suppress), 202);
+    assert_eq!(harness.bare_call(&peer, call::Type::Kill), 400);
+    assert_eq!(harness.bare_call(&peer, call::Type::Revive), 202);
+    assert_eq!(harness.bare_call(&peer, call::Type::Suppress), 202);
     assert_eq!(harness.call(&peer, Call { r#type: Some(99), ..Default::default() }), 501);
 }
 
@@ -68,11 +68,11 @@ fn no_call_is_served_before_take_lead_is_applied() {
     let mut harness = Harness::new();
     harness.held = true;
     harness.elect();
-    assert!(!harness.master.serving());
+    assert!(!harness.master.is_serving());
     let peer = harness.subscribe(framework_info("f"), None);
     assert!(harness.is_closed(peer.connection));
-    assert_eq!(harness.bare(&peer, call::Type::Revive), 503);
+    assert_eq!(harness.bare_call(&peer, call::Type::Revive), 503);
     harness.commit();
-    assert!(harness.master.serving());
+    assert!(harness.master.is_serving());
     harness.framework("f");
 }

@@ -1,25 +1,25 @@
 //! Tests of the display-only state sent to agents. In every test, the harness also checks after each input that this
 //! state matches the leader's.
 
-use tepui_proto::tepui::agent_link::event::Type as News;
+use tepui_proto::tepui::agent_link::event::Type as AgentEventType;
 use tepui_proto::tepui::agent_link::{Event, event};
 use tepui_proto::v1::scheduler::call;
 use tepui_proto::v1::{self, OperationState, TaskState};
 
-use super::drains::order;
-use super::operations::{story, told};
+use super::drains::fleet_call;
+use super::operations::{setup, statuses};
 use super::running;
 use crate::master::FleetCall;
-use crate::testing::{AgentPeer, FrameworkPeer, Harness, named, reserve, reserved, uuid};
+use crate::testing::{AgentPeer, FrameworkPeer, Harness, reserve, reserved, uuid, with_id};
 
 /// Reserves one CPU for `web` with this operation ID and returns the operation's status.
 fn reserve_named(harness: &mut Harness, peer: &FrameworkPeer, id: &str) -> v1::OperationStatus {
     let offer = harness.offer(peer);
-    let operation = named(id, reserve(reserved("cpus:1", &["web"])));
+    let operation = with_id(id, reserve(reserved("cpus:1", &["web"])));
     assert_eq!(harness.accept_with(peer, &[&offer], vec![operation], Some(0.0)), 202);
-    let mut told = told(harness, peer);
-    told.retain(|status| status.operation_id.as_ref().is_some_and(|known| known.value() == id));
-    told.pop().expect("a terminal status")
+    let mut received = statuses(harness, peer);
+    received.retain(|status| status.operation_id.as_ref().is_some_and(|known| known.value() == id));
+    received.pop().expect("a terminal status")
 }
 
 /// Acknowledges an operation status and waits until the change reaches the agent.
@@ -28,8 +28,8 @@ fn acknowledge(harness: &mut Harness, peer: &FrameworkPeer, status: &v1::Operati
     harness.advance(200);
 }
 
-fn operations(event: &Event) -> event::UpdateOperations {
-    assert_eq!(event.r#type(), News::UpdateOperations, "{event:?}");
+fn operations_update(event: &Event) -> event::UpdateOperations {
+    assert_eq!(event.r#type(), AgentEventType::UpdateOperations, "{event:?}");
     event.update_operations.clone().unwrap()
 }
 
@@ -40,22 +40,22 @@ fn ids(update: &event::UpdateOperations) -> Vec<&str> {
 
 fn drain(harness: &mut Harness, agent: &AgentPeer, max_grace_ms: Option<u64>) {
     let call = FleetCall::Drain { agent: agent.id.clone(), max_grace_ms, mark_gone: false };
-    assert_eq!(order(harness, call), 200);
+    assert_eq!(fleet_call(harness, call), 200);
 }
 
-fn draining(event: &Event) -> event::UpdateDrain {
-    assert_eq!(event.r#type(), News::UpdateDrain, "{event:?}");
+fn drain_update(event: &Event) -> event::UpdateDrain {
+    assert_eq!(event.r#type(), AgentEventType::UpdateDrain, "{event:?}");
     event.update_drain.unwrap()
 }
 
 #[test]
 fn an_agent_shows_operations_until_they_are_acknowledged() {
-    let (mut harness, agent, peer) = story();
-    assert_eq!(harness.news(&agent), [], "a new agent is sent nothing");
+    let (mut harness, agent, peer) = setup();
+    assert_eq!(harness.display_events(&agent), [], "a new agent is sent nothing");
     let status = reserve_named(&mut harness, &peer, "one");
-    let news = harness.news(&agent);
-    let update = operations(&news[0]);
-    assert_eq!((news.len(), update.reset, ids(&update)), (1, None, vec!["one"]));
+    let events = harness.display_events(&agent);
+    let update = operations_update(&events[0]);
+    assert_eq!((events.len(), update.reset, ids(&update)), (1, None, vec!["one"]));
     let shown = &update.operations[0];
     assert_eq!(
         shown.latest_status.as_ref().map(v1::OperationStatus::state),
@@ -68,68 +68,68 @@ fn an_agent_shows_operations_until_they_are_acknowledged() {
     assert_eq!(shown.uuid.as_ref().and_then(|uuid| uuid.value.as_ref()).map(|uuid| uuid.len()), Some(16));
 
     acknowledge(&mut harness, &peer, &status);
-    let news = harness.news(&agent);
-    let update = operations(&news[0]);
-    assert_eq!((news.len(), update.reset, ids(&update).len()), (1, None, 0));
+    let events = harness.display_events(&agent);
+    let update = operations_update(&events[0]);
+    assert_eq!((events.len(), update.reset, ids(&update).len()), (1, None, 0));
     assert_eq!(update.settled[0].operation_id, status.operation_id);
     assert_eq!(update.settled[0].framework_id, Some(peer.id.to_proto()));
-    assert!(harness.shown(&agent).operations.is_empty());
+    assert!(harness.display_state(&agent).operations.is_empty());
 }
 
 #[test]
 fn an_agent_receives_only_its_own_operations() {
-    let (mut harness, agent, peer) = story();
+    let (mut harness, agent, peer) = setup();
     let other = harness.agent("cpus:4;mem:1024;disk:1000");
     for offer in harness.offers(&peer) {
         let operation =
-            named(offer.agent_id.as_ref().unwrap().value(), reserve(reserved("cpus:1", &["web"])));
+            with_id(offer.agent_id.as_ref().unwrap().value(), reserve(reserved("cpus:1", &["web"])));
         assert_eq!(harness.accept_with(&peer, &[&offer], vec![operation], Some(1e6)), 202);
     }
     for agent in [&agent, &other] {
-        let news = harness.news(agent);
-        assert_eq!((news.len(), ids(&operations(&news[0]))), (1, vec![agent.id.as_str()]));
+        let events = harness.display_events(agent);
+        assert_eq!((events.len(), ids(&operations_update(&events[0]))), (1, vec![agent.id.as_str()]));
     }
 }
 
 #[test]
 fn framework_removal_clears_its_operations_on_the_agent() {
-    let (mut harness, agent, peer) = story();
+    let (mut harness, agent, peer) = setup();
     reserve_named(&mut harness, &peer, "one");
-    harness.news(&agent);
-    harness.bare(&peer, call::Type::Teardown);
-    let news = harness.news(&agent);
-    assert_eq!(operations(&news[0]).settled.len(), 1);
+    harness.display_events(&agent);
+    harness.bare_call(&peer, call::Type::Teardown);
+    let events = harness.display_events(&agent);
+    assert_eq!(operations_update(&events[0]).settled.len(), 1);
 }
 
 #[test]
 fn a_reregistered_agent_receives_the_full_state() {
-    let (mut harness, mut agent, peer) = story();
+    let (mut harness, mut agent, peer) = setup();
     let status = reserve_named(&mut harness, &peer, "one");
     reserve_named(&mut harness, &peer, "two");
     harness.take_resources(&mut agent);
-    harness.orders(&agent);
-    harness.news(&agent);
+    harness.agent_events(&agent);
+    harness.display_events(&agent);
     // The agent process restarts.
     harness.break_stream(agent.connection);
-    harness.forget_shown(&agent);
+    harness.reset_display_state(&agent);
     harness.register(&mut agent);
-    let news = harness.news(&agent);
-    assert_eq!(draining(&news[0]), event::UpdateDrain::default());
-    let update = operations(&news[1]);
-    assert_eq!((news.len(), update.reset, ids(&update)), (2, Some(true), vec!["one", "two"]));
-    assert_eq!(harness.shown(&agent).operations.len(), 2);
+    let events = harness.display_events(&agent);
+    assert_eq!(drain_update(&events[0]), event::UpdateDrain::default());
+    let update = operations_update(&events[1]);
+    assert_eq!((events.len(), update.reset, ids(&update)), (2, Some(true), vec!["one", "two"]));
+    assert_eq!(harness.display_state(&agent).operations.len(), 2);
     // An operation acknowledged while the agent was disconnected is removed.
     harness.break_stream(agent.connection);
     acknowledge(&mut harness, &peer, &status);
     harness.register(&mut agent);
-    let news = harness.news(&agent);
-    assert_eq!(ids(&operations(&news[1])), ["two"]);
-    assert_eq!(harness.shown(&agent).operations.len(), 1);
+    let events = harness.display_events(&agent);
+    assert_eq!(ids(&operations_update(&events[1])), ["two"]);
+    assert_eq!(harness.display_state(&agent).operations.len(), 1);
 }
 
 #[test]
 fn a_new_leader_sends_an_agent_the_state_in_the_registry() {
-    let (mut harness, mut agent, peer) = story();
+    let (mut harness, mut agent, peer) = setup();
     let status = reserve_named(&mut harness, &peer, "one");
     harness.take_resources(&mut agent);
     drain(&mut harness, &agent, Some(5_000));
@@ -138,45 +138,45 @@ fn a_new_leader_sends_an_agent_the_state_in_the_registry() {
     harness.events(&peer);
     acknowledge(&mut harness, &peer, &status);
     harness.register(&mut agent);
-    let news = harness.news(&agent);
-    assert_eq!(ids(&operations(&news[1])).len(), 0);
-    assert_eq!(operations(&news[1]).reset, Some(true), "the previous leader's list is reset");
-    assert!(harness.shown(&agent).operations.is_empty());
-    assert!(news.iter().all(|event| event.epoch == Some(2)));
+    let events = harness.display_events(&agent);
+    assert_eq!(ids(&operations_update(&events[1])).len(), 0);
+    assert_eq!(operations_update(&events[1]).reset, Some(true), "the previous leader's list is reset");
+    assert!(harness.display_state(&agent).operations.is_empty());
+    assert!(events.iter().all(|event| event.epoch == Some(2)));
 }
 
 #[test]
 fn an_agent_shows_its_drain_until_it_is_empty() {
     let (mut harness, mut agent, peer) = running();
-    harness.news(&agent);
+    harness.display_events(&agent);
     drain(&mut harness, &agent, None);
-    let news = harness.news(&agent);
-    assert_eq!(news.len(), 1);
-    let told = draining(&news[0]);
-    assert_eq!(told.config, Some(v1::DrainConfig { max_grace_period: None, mark_gone: Some(false) }));
-    assert_eq!(told.start_wall_ms, Some(harness.now.wall_ms));
+    let events = harness.display_events(&agent);
+    assert_eq!(events.len(), 1);
+    let received = drain_update(&events[0]);
+    assert_eq!(received.config, Some(v1::DrainConfig { max_grace_period: None, mark_gone: Some(false) }));
+    assert_eq!(received.start_wall_ms, Some(harness.now.wall_ms));
     drain(&mut harness, &agent, Some(5_000));
-    let shortened = draining(&harness.news(&agent)[0]).config.unwrap();
+    let shortened = drain_update(&harness.display_events(&agent)[0]).config.unwrap();
     assert_eq!(shortened.max_grace_period.and_then(|grace| grace.nanoseconds), Some(5_000_000_000));
     // The drain is sent again after an agent restart and after a leader change.
     harness.break_stream(agent.connection);
     harness.register(&mut agent);
-    assert_eq!(draining(&harness.news(&agent)[0]).config, Some(shortened));
+    assert_eq!(drain_update(&harness.display_events(&agent)[0]).config, Some(shortened));
     harness.elect();
     let peer = harness.resubscribe(&peer);
     harness.register(&mut agent);
-    assert_eq!(draining(&harness.news(&agent)[0]).config, Some(shortened));
+    assert_eq!(drain_update(&harness.display_events(&agent)[0]).config, Some(shortened));
 
     harness.events(&peer);
     harness.report(&mut agent, "t", TaskState::TaskKilled, uuid(2));
     let status = harness.update(&peer);
-    assert_eq!(harness.news(&agent), [], "the terminal update is not acknowledged");
+    assert_eq!(harness.display_events(&agent), [], "the terminal update is not acknowledged");
     harness.acknowledge(&peer, &status);
     harness.advance(200);
-    let news = harness.news(&agent);
-    assert_eq!((news.len(), draining(&news[0])), (1, event::UpdateDrain::default()), "drained");
-    assert_eq!(order(&mut harness, FleetCall::Reactivate(agent.id.clone())), 200);
-    assert_eq!(harness.news(&agent), [], "the drain status is already cleared");
+    let events = harness.display_events(&agent);
+    assert_eq!((events.len(), drain_update(&events[0])), (1, event::UpdateDrain::default()), "drained");
+    assert_eq!(fleet_call(&mut harness, FleetCall::Reactivate(agent.id.clone())), 200);
+    assert_eq!(harness.display_events(&agent), [], "the drain status is already cleared");
 }
 
 #[test]
@@ -185,8 +185,8 @@ fn a_disconnected_agent_receives_its_drain_when_it_reregisters() {
     harness.break_stream(agent.connection);
     drain(&mut harness, &agent, None);
     harness.register(&mut agent);
-    assert!(draining(&harness.news(&agent)[0]).config.is_some());
-    assert!(harness.shown(&agent).drain.is_some());
+    assert!(drain_update(&harness.display_events(&agent)[0]).config.is_some());
+    assert!(harness.display_state(&agent).drain.is_some());
 }
 
 #[test]
@@ -200,10 +200,10 @@ fn a_drain_committed_after_an_unknown_outcome_starts() {
         let reason = "timed out".to_owned();
         harness.input(crate::master::Input::ProposalFailed { proposal, unknown: true, reason });
     }
-    assert!(harness.shown(&agent).drain.is_none());
+    assert!(harness.display_state(&agent).drain.is_none());
     harness.commit();
-    assert!(harness.shown(&agent).drain.is_some());
-    assert!(harness.orders(&agent).iter().any(|order| order.kill_task.is_some()), "its task is killed");
+    assert!(harness.display_state(&agent).drain.is_some());
+    assert!(harness.agent_events(&agent).iter().any(|event| event.kill_task.is_some()), "its task is killed");
     harness.report(&mut agent, "t", TaskState::TaskKilled, uuid(2));
     let status = harness.update(&peer);
     harness.acknowledge(&peer, &status);

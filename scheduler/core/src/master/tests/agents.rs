@@ -1,6 +1,6 @@
 //! Tests of agent sessions: pings, disconnection, unreachability and re-registration.
 
-use tepui_proto::tepui::agent_link::event::Type as Order;
+use tepui_proto::tepui::agent_link::event::Type as AgentEventType;
 use tepui_proto::tepui::agent_link::{Call, call};
 use tepui_proto::v1::framework_info::{Capability, capability};
 use tepui_proto::v1::scheduler::event;
@@ -17,7 +17,7 @@ fn pings_are_sent_every_interval_and_pongs_keep_the_agent_connected() {
     let agent = harness.agent("cpus:1;mem:64");
     for _ in 0..20 {
         harness.advance(5_000);
-        assert_eq!(harness.order(&agent).r#type(), Order::Ping);
+        assert_eq!(harness.agent_event(&agent).r#type(), AgentEventType::Ping);
         harness.pong(&agent);
     }
     assert!(!harness.is_closed(agent.connection));
@@ -42,7 +42,7 @@ fn an_agent_is_marked_unreachable_after_five_missed_pings() {
 #[test]
 fn a_broken_stream_rescinds_offers_and_leaves_time_to_reregister() {
     let (mut harness, mut agent, peer) = running();
-    harness.bare(&peer, v1::scheduler::call::Type::Revive);
+    harness.bare_call(&peer, v1::scheduler::call::Type::Revive);
     let offer = harness.offer(&peer);
     harness.break_stream(agent.connection);
     let events = harness.events(&peer);
@@ -51,7 +51,7 @@ fn a_broken_stream_rescinds_offers_and_leaves_time_to_reregister() {
     harness.advance(24_000);
     assert_eq!(harness.events(&peer), []);
     harness.register(&mut agent);
-    assert_eq!(harness.orders(&agent), [], "nothing to reconcile");
+    assert_eq!(harness.agent_events(&agent), [], "nothing to reconcile");
     assert_eq!(harness.offer(&peer).resources, offer.resources);
     let record = harness.registry.tasks.values().next().unwrap();
     assert_eq!(record.state(), TaskState::TaskRunning);
@@ -83,13 +83,16 @@ fn tasks_of_an_unreachable_agent_are_lost_or_unreachable_and_come_back() {
 
     harness.break_stream(agent.connection);
     harness.advance(26_000);
-    let told = harness.events(&plain);
-    let status = told[0].update.as_ref().unwrap().status.as_ref().unwrap();
+    let received = harness.events(&plain);
+    let status = received[0].update.as_ref().unwrap().status.as_ref().unwrap();
     assert_eq!((status.state(), status.reason()), (TaskState::TaskLost, Reason::AgentRemoved));
     assert!(status.unreachable_time.is_some());
-    assert_eq!(told[1].failure.as_ref().unwrap().agent_id, Some(agent.id.to_proto()));
-    let told = harness.events(&aware);
-    assert_eq!(told[0].update.as_ref().unwrap().status.as_ref().unwrap().state(), TaskState::TaskUnreachable);
+    assert_eq!(received[1].failure.as_ref().unwrap().agent_id, Some(agent.id.to_proto()));
+    let received = harness.events(&aware);
+    assert_eq!(
+        received[0].update.as_ref().unwrap().status.as_ref().unwrap().state(),
+        TaskState::TaskUnreachable
+    );
     assert!(harness.registry.charges.is_empty());
     harness.reconcile(&aware, &[]);
     assert_eq!(harness.events(&aware), [], "implicit reconciliation names active tasks only");
@@ -105,7 +108,7 @@ fn tasks_of_an_unreachable_agent_are_lost_or_unreachable_and_come_back() {
     }
     assert_eq!(harness.registry.charges.len(), 1);
     harness.registry.check_capacity();
-    assert_eq!(harness.orders(&agent), []);
+    assert_eq!(harness.agent_events(&agent), []);
 }
 
 #[test]
@@ -120,7 +123,7 @@ fn an_agent_that_unregisters_is_removed_permanently() {
     assert_eq!(events[1].r#type(), event::Type::Failure);
     assert!(harness.registry.tasks.is_empty() && harness.registry.agents.is_empty());
     harness.send_register(&mut agent);
-    assert_eq!(harness.order_types(&agent), [Order::Shutdown]);
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::Shutdown]);
     assert!(harness.is_closed(agent.connection));
 }
 
@@ -135,7 +138,7 @@ fn calls_on_an_old_stream_make_the_agent_register_again() {
     assert_eq!(harness.agent_call(&agent, pong), 202);
     harness.break_stream(old.connection);
     let record = harness.registry.agents.get(&agent.id).unwrap();
-    assert!(harness.registry.agent_connected(record), "closing the old stream has no effect");
+    assert!(harness.registry.is_agent_connected(record), "closing the old stream has no effect");
 }
 
 #[test]
@@ -143,15 +146,15 @@ fn returned_tasks_are_reported_even_if_the_stream_breaks_before_the_commit() {
     let (mut harness, mut agent, peer) = running();
     harness.break_stream(agent.connection);
     harness.advance(26_000);
-    let told = harness.events(&peer);
-    assert_eq!(told.last().unwrap().r#type(), event::Type::Failure);
+    let received = harness.events(&peer);
+    assert_eq!(received.last().unwrap().r#type(), event::Type::Failure);
     harness.hold();
     harness.send_register(&mut agent);
     harness.break_stream(agent.connection);
     harness.commit();
-    let told = harness.statuses(&peer);
-    let told: Vec<_> = told.iter().map(|status| (status.state(), status.reason())).collect();
-    assert_eq!(told, [(TaskState::TaskRunning, Reason::AgentReregistered)]);
+    let received = harness.statuses(&peer);
+    let received: Vec<_> = received.iter().map(|status| (status.state(), status.reason())).collect();
+    assert_eq!(received, [(TaskState::TaskRunning, Reason::AgentReregistered)]);
     harness.register(&mut agent);
     assert_eq!(harness.statuses(&peer), [], "the update is sent only once");
 }
@@ -167,14 +170,14 @@ fn a_framework_recovered_from_an_agent_is_eventually_removed() {
         harness.advance(1_000);
         harness.pong(&agent);
     }
-    assert!(harness.registry.completed(&peer.id).is_some());
+    assert!(harness.registry.completed_framework(&peer.id).is_some());
 }
 
 #[test]
 fn large_tasks_do_not_keep_their_agent_from_registering() {
     let (mut harness, mut agent, _peer) = running();
-    for told in &mut agent.tasks {
-        let info = told.task.as_mut().unwrap();
+    for reported in &mut agent.tasks {
+        let info = reported.task.as_mut().unwrap();
         info.data = Some(vec![1; 1 << 20].into());
         info.command.get_or_insert_default().value = Some("x".repeat(1 << 20));
     }

@@ -1,6 +1,6 @@
 //! Tests of draining, deactivating and marking agents gone.
 
-use tepui_proto::tepui::agent_link::event::Type as Order;
+use tepui_proto::tepui::agent_link::event::Type as AgentEventType;
 use tepui_proto::v1::framework_info::{Capability, capability};
 use tepui_proto::v1::scheduler::event;
 use tepui_proto::v1::task_status::Reason;
@@ -12,7 +12,7 @@ use crate::master::{FleetCall, Input, OperatorCall, Reply};
 use crate::testing::{AgentPeer, FrameworkPeer, Harness, framework_info, launch, task, uuid};
 
 /// Makes a fleet call and returns its HTTP status.
-pub(super) fn order(harness: &mut Harness, call: FleetCall) -> u16 {
+pub(super) fn fleet_call(harness: &mut Harness, call: FleetCall) -> u16 {
     match harness.operator(OperatorCall::Fleet(call), None) {
         Some(Reply::Ok) => 200,
         Some(Reply::Rejected { status, .. }) => status,
@@ -21,18 +21,18 @@ pub(super) fn order(harness: &mut Harness, call: FleetCall) -> u16 {
 }
 
 fn drain(harness: &mut Harness, agent: &AgentPeer, max_grace_ms: Option<u64>, mark_gone: bool) -> u16 {
-    order(harness, FleetCall::Drain { agent: agent.id.clone(), max_grace_ms, mark_gone })
+    fleet_call(harness, FleetCall::Drain { agent: agent.id.clone(), max_grace_ms, mark_gone })
 }
 
 fn reactivate(harness: &mut Harness, agent: &AgentPeer) -> u16 {
-    order(harness, FleetCall::Reactivate(agent.id.clone()))
+    fleet_call(harness, FleetCall::Reactivate(agent.id.clone()))
 }
 
 fn nanoseconds(policy: Option<v1::KillPolicy>) -> Option<i64> {
     policy?.grace_period?.nanoseconds
 }
 
-fn aware() -> v1::FrameworkInfo {
+fn aware_info() -> v1::FrameworkInfo {
     let mut info = framework_info("aware");
     info.capabilities = vec![Capability { r#type: Some(capability::Type::PartitionAware as i32) }];
     info
@@ -42,30 +42,30 @@ fn aware() -> v1::FrameworkInfo {
 fn aware_running() -> (Harness, AgentPeer, FrameworkPeer) {
     let mut harness = Harness::new();
     let mut agent = harness.agent("cpus:4;mem:1024");
-    let peer = harness.framework_with(aware());
+    let peer = harness.framework_with(aware_info());
     let offer = harness.offer(&peer);
-    let mut one = task("t", "cpus:1;mem:64");
-    one.agent_id = Some(agent.id.to_proto());
+    let mut info = task("t", "cpus:1;mem:64");
+    info.agent_id = Some(agent.id.to_proto());
     let grace_period = Some(v1::DurationInfo { nanoseconds: Some(60_000_000_000) });
-    one.kill_policy = Some(v1::KillPolicy { grace_period });
-    harness.accept_with(&peer, &[&offer], vec![launch(vec![one])], Some(1e9));
+    info.kill_policy = Some(v1::KillPolicy { grace_period });
+    harness.accept_with(&peer, &[&offer], vec![launch(vec![info])], Some(1e9));
     harness.take_launch(&mut agent);
     harness.report(&mut agent, "t", TaskState::TaskRunning, uuid(1));
     let status = harness.update(&peer);
     harness.acknowledge(&peer, &status);
     harness.advance(200);
     harness.events(&peer);
-    harness.orders(&agent);
+    harness.agent_events(&agent);
     (harness, agent, peer)
 }
 
 /// Reports the task as killed and acknowledges the update.
-fn end(harness: &mut Harness, agent: &mut AgentPeer, peer: &FrameworkPeer) -> v1::TaskStatus {
+fn finish_kill(harness: &mut Harness, agent: &mut AgentPeer, peer: &FrameworkPeer) -> v1::TaskStatus {
     harness.report(agent, "t", TaskState::TaskKilled, uuid(2));
     let status = harness.update(peer);
     harness.acknowledge(peer, &status);
     harness.advance(200);
-    harness.forget(agent, "t");
+    harness.remove_task(agent, "t");
     status
 }
 
@@ -73,20 +73,20 @@ fn record(harness: &Harness, agent: &AgentPeer) -> crate::registry::AgentRecord 
     harness.registry.agents.get(&agent.id).expect("the agent").as_ref().clone()
 }
 
-fn drained(harness: &Harness, agent: &AgentPeer) -> bool {
+fn is_drained(harness: &Harness, agent: &AgentPeer) -> bool {
     record(harness, agent).drain.is_some_and(|drain| drain.drained)
 }
 
 #[test]
 fn a_drained_agent_is_emptied_and_offered_again_when_it_is_reactivated() {
     let (mut harness, mut agent, peer) = running();
-    harness.bare(&peer, v1::scheduler::call::Type::Revive);
+    harness.bare_call(&peer, v1::scheduler::call::Type::Revive);
     let offer = harness.offer(&peer);
     assert_eq!(drain(&mut harness, &agent, None, false), 200);
     let rescinded = harness.events(&peer);
     assert_eq!(rescinded[0].rescind.as_ref().unwrap().offer_id, offer.id);
-    let kill = harness.order(&agent);
-    assert_eq!(kill.r#type(), Order::KillTask);
+    let kill = harness.agent_event(&agent);
+    assert_eq!(kill.r#type(), AgentEventType::KillTask);
     assert_eq!(kill.kill_task.unwrap().kill_policy, None, "the default grace period applies");
     assert_eq!(reactivate(&mut harness, &agent), 400, "still draining");
 
@@ -95,10 +95,10 @@ fn a_drained_agent_is_emptied_and_offered_again_when_it_is_reactivated() {
     assert_eq!((status.state(), status.reason()), (TaskState::TaskKilled, Reason::AgentDraining));
     harness.advance(5_000);
     harness.pong(&agent);
-    assert!(!drained(&harness, &agent), "the terminal update is not acknowledged");
+    assert!(!is_drained(&harness, &agent), "the terminal update is not acknowledged");
     harness.acknowledge(&peer, &status);
     harness.advance(200);
-    assert!(drained(&harness, &agent));
+    assert!(is_drained(&harness, &agent));
     assert_eq!(harness.offers(&peer), [], "the agent is not offered");
 
     assert_eq!(reactivate(&mut harness, &agent), 200);
@@ -113,7 +113,7 @@ fn grace_periods_are_capped_at_the_operators_maximum() {
     {
         let (mut harness, agent, _) = aware_running();
         drain(&mut harness, &agent, max_ms, false);
-        let kill = harness.order(&agent).kill_task.unwrap();
+        let kill = harness.agent_event(&agent).kill_task.unwrap();
         let expected = expected.or(Some(60_000_000_000));
         assert_eq!(nanoseconds(kill.kill_policy), expected, "{max_ms:?}");
         assert_eq!(kill.max_grace_ms, max_ms, "caps the agent's default grace period");
@@ -124,9 +124,9 @@ fn grace_periods_are_capped_at_the_operators_maximum() {
 fn a_later_drain_shortens_the_grace() {
     let (mut harness, agent, _) = aware_running();
     drain(&mut harness, &agent, None, false);
-    harness.orders(&agent);
+    harness.agent_events(&agent);
     assert_eq!(drain(&mut harness, &agent, Some(1_000), false), 200);
-    let kill = harness.order(&agent).kill_task.unwrap();
+    let kill = harness.agent_event(&agent).kill_task.unwrap();
     assert_eq!(nanoseconds(kill.kill_policy), Some(1_000_000_000));
 }
 
@@ -134,11 +134,11 @@ fn a_later_drain_shortens_the_grace() {
 fn with_mark_gone_tasks_are_gone_by_operator_and_then_the_agent_is() {
     let (mut harness, mut agent, peer) = aware_running();
     drain(&mut harness, &agent, None, true);
-    harness.orders(&agent);
-    let status = end(&mut harness, &mut agent, &peer);
+    harness.agent_events(&agent);
+    let status = finish_kill(&mut harness, &mut agent, &peer);
     assert_eq!((status.state(), status.reason()), (TaskState::TaskGoneByOperator, Reason::AgentDraining));
     assert!(harness.registry.is_gone(&agent.id));
-    assert_eq!(harness.order_types(&agent), [Order::Acknowledge, Order::Shutdown]);
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::Acknowledge, AgentEventType::Shutdown]);
     assert!(harness.is_closed(agent.connection));
     let types: Vec<_> = harness.events(&peer).iter().map(|event| event.r#type()).collect();
     assert_eq!(types, [event::Type::Failure]);
@@ -150,7 +150,7 @@ fn with_mark_gone_tasks_are_gone_by_operator_and_then_the_agent_is() {
 fn a_launch_in_flight_is_dropped_with_reason_draining() {
     let mut harness = Harness::new();
     let agent = harness.agent("cpus:4;mem:1024");
-    let peer = harness.framework_with(aware());
+    let peer = harness.framework_with(aware_info());
     let offer = harness.offer(&peer);
     harness.hold();
     let request = harness.operator(
@@ -167,7 +167,7 @@ fn a_launch_in_flight_is_dropped_with_reason_draining() {
     let status = harness.update(&peer);
     assert_eq!((status.state(), status.reason()), (TaskState::TaskDropped, Reason::AgentDraining));
     harness.advance(200);
-    assert!(drained(&harness, &agent), "nothing was on it");
+    assert!(is_drained(&harness, &agent), "nothing was on it");
 }
 
 #[test]
@@ -178,11 +178,11 @@ fn an_undelivered_launch_is_dropped_when_the_draining_agent_reregisters() {
     drain(&mut harness, &agent, None, false);
     harness.events(&peer);
     harness.register(&mut agent);
-    assert_eq!(harness.orders(&agent), [], "neither launched nor killed");
+    assert_eq!(harness.agent_events(&agent), [], "neither launched nor killed");
     let status = harness.update(&peer);
     assert_eq!((status.state(), status.reason()), (TaskState::TaskLost, Reason::AgentDraining));
     harness.advance(500);
-    assert!(drained(&harness, &agent));
+    assert!(is_drained(&harness, &agent));
 }
 
 #[test]
@@ -192,14 +192,14 @@ fn a_disconnected_agent_is_drained_when_it_reregisters() {
     assert_eq!(drain(&mut harness, &agent, Some(7), false), 200);
     harness.advance(30_000);
     assert!(record(&harness, &agent).unreachable_ms.is_some());
-    assert!(!drained(&harness, &agent), "an unreachable agent is not known to be empty");
+    assert!(!is_drained(&harness, &agent), "an unreachable agent is not known to be empty");
     harness.events(&peer);
     harness.register(&mut agent);
-    let kill = harness.order(&agent);
+    let kill = harness.agent_event(&agent);
     assert_eq!(nanoseconds(kill.kill_task.unwrap().kill_policy), Some(7_000_000));
     harness.events(&peer);
-    end(&mut harness, &mut agent, &peer);
-    assert!(drained(&harness, &agent));
+    finish_kill(&mut harness, &mut agent, &peer);
+    assert!(is_drained(&harness, &agent));
 }
 
 #[test]
@@ -209,14 +209,14 @@ fn a_new_leader_continues_a_drain() {
     harness.elect();
     let peer = harness.resubscribe(&peer);
     harness.register(&mut agent);
-    assert_eq!(harness.order_types(&agent), [Order::KillTask]);
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::KillTask]);
     assert_eq!(harness.offers(&peer), []);
-    end(&mut harness, &mut agent, &peer);
-    assert!(drained(&harness, &agent));
+    finish_kill(&mut harness, &mut agent, &peer);
+    assert!(is_drained(&harness, &agent));
     harness.elect();
     harness.register(&mut agent);
-    assert!(drained(&harness, &agent), "still drained after a leader change");
-    assert_eq!(harness.orders(&agent), []);
+    assert!(is_drained(&harness, &agent), "still drained after a leader change");
+    assert_eq!(harness.agent_events(&agent), []);
 }
 
 #[test]
@@ -229,12 +229,12 @@ fn a_drain_completion_that_fails_to_commit_is_retried() {
     let input = harness.queue.len();
     assert_eq!(input, 1);
     harness.commit();
-    assert!(drained(&harness, &agent), "at once");
+    assert!(is_drained(&harness, &agent), "at once");
     // Repeat with a failing log.
     assert_eq!(reactivate(&mut harness, &agent), 200);
     drain_but_fail(&mut harness, &agent);
     harness.advance(1_000);
-    assert!(drained(&harness, &agent));
+    assert!(is_drained(&harness, &agent));
 }
 
 /// Commits a drain, then fails the first proposals that would complete it.
@@ -261,13 +261,13 @@ fn drain_but_fail(harness: &mut Harness, agent: &AgentPeer) {
 #[test]
 fn a_deactivated_agent_keeps_its_tasks_and_is_not_offered() {
     let (mut harness, mut agent, peer) = running();
-    harness.bare(&peer, v1::scheduler::call::Type::Revive);
+    harness.bare_call(&peer, v1::scheduler::call::Type::Revive);
     harness.offer(&peer);
-    assert_eq!(order(&mut harness, FleetCall::Deactivate(agent.id.clone())), 200);
-    assert_eq!(order(&mut harness, FleetCall::Deactivate(agent.id.clone())), 200, "idempotent");
+    assert_eq!(fleet_call(&mut harness, FleetCall::Deactivate(agent.id.clone())), 200);
+    assert_eq!(fleet_call(&mut harness, FleetCall::Deactivate(agent.id.clone())), 200, "idempotent");
     let types: Vec<_> = harness.events(&peer).iter().map(|event| event.r#type()).collect();
     assert_eq!(types, [event::Type::Rescind]);
-    assert_eq!(harness.orders(&agent), []);
+    assert_eq!(harness.agent_events(&agent), []);
     harness.elect();
     let peer = harness.resubscribe(&peer);
     harness.register(&mut agent);
@@ -280,22 +280,22 @@ fn a_deactivated_agent_keeps_its_tasks_and_is_not_offered() {
 fn a_gone_agent_is_shut_down_and_never_admitted_again() {
     let (mut harness, mut agent, peer) = aware_running();
     let gone = |agent: &AgentPeer| FleetCall::MarkGone(agent.id.clone());
-    assert_eq!(order(&mut harness, FleetCall::MarkGone(AgentId::from("nobody"))), 404);
-    assert_eq!(order(&mut harness, gone(&agent)), 200);
-    assert_eq!(order(&mut harness, gone(&agent)), 200, "idempotent");
+    assert_eq!(fleet_call(&mut harness, FleetCall::MarkGone(AgentId::from("nobody"))), 404);
+    assert_eq!(fleet_call(&mut harness, gone(&agent)), 200);
+    assert_eq!(fleet_call(&mut harness, gone(&agent)), 200, "idempotent");
     let status = harness.events(&peer)[0].update.clone().unwrap().status.unwrap();
     let expected = (TaskState::TaskGoneByOperator, Reason::AgentRemovedByOperator);
     assert_eq!((status.state(), status.reason()), expected);
-    assert_eq!(harness.order_types(&agent), [Order::Shutdown]);
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::Shutdown]);
     harness.reconcile(&peer, &[("t", Some(agent.id.as_str()))]);
     assert_eq!(harness.update(&peer).state(), TaskState::TaskGoneByOperator);
     for _ in 0..2 {
         harness.send_register(&mut agent);
-        assert_eq!(harness.order_types(&agent), [Order::Shutdown]);
+        assert_eq!(harness.agent_event_types(&agent), [AgentEventType::Shutdown]);
         harness.elect();
     }
     let call = FleetCall::Drain { agent: agent.id.clone(), max_grace_ms: None, mark_gone: false };
-    assert_eq!(order(&mut harness, call), 400, "there is nothing to drain");
+    assert_eq!(fleet_call(&mut harness, call), 400, "there is nothing to drain");
 }
 
 #[test]
@@ -304,19 +304,19 @@ fn calls_on_an_agent_in_transition_are_rejected() {
     harness.hold();
     let gone = || OperatorCall::Fleet(FleetCall::MarkGone(agent.id.clone()));
     assert_eq!(harness.operator(gone(), None), None, "the response waits for the commit");
-    let refused = |harness: &mut Harness, call| match harness.operator(call, None) {
+    let rejected = |harness: &mut Harness, call| match harness.operator(call, None) {
         Some(Reply::Rejected { status, .. }) => status,
         other => panic!("{other:?}"),
     };
-    assert_eq!(refused(&mut harness, gone()), 503);
+    assert_eq!(rejected(&mut harness, gone()), 503);
     let call = FleetCall::Drain { agent: agent.id.clone(), max_grace_ms: None, mark_gone: false };
-    assert_eq!(refused(&mut harness, OperatorCall::Fleet(call)), 409);
+    assert_eq!(rejected(&mut harness, OperatorCall::Fleet(call)), 409);
     harness.lose(false);
     assert!(harness.registry.agents.contains_key(&agent.id));
     harness.break_stream(agent.connection);
     harness.hold();
     harness.send_register(&mut agent);
-    assert_eq!(refused(&mut harness, OperatorCall::Fleet(FleetCall::MarkGone(agent.id.clone()))), 503);
+    assert_eq!(rejected(&mut harness, OperatorCall::Fleet(FleetCall::MarkGone(agent.id.clone()))), 503);
 }
 
 #[test]
@@ -337,7 +337,7 @@ fn a_drain_moves_a_driver_without_using_its_restart_budget() {
     let driver = harness.registry.driver("d").unwrap();
     assert_eq!(driver.state(), DriverState::DriverQueued);
     assert!(driver.failed_at_ms.is_empty(), "no failure is counted");
-    assert!(drained(&harness, &agent));
+    assert!(is_drained(&harness, &agent));
     let mut other = harness.agent("cpus:4;mem:1024");
     harness.advance(100);
     harness.take_launch(&mut other);
@@ -345,25 +345,25 @@ fn a_drain_moves_a_driver_without_using_its_restart_budget() {
 
 #[test]
 fn explain_offers_distinguishes_deactivated_draining_and_disconnected_agents() {
-    fn why(harness: &mut Harness, peer: &FrameworkPeer) -> String {
+    fn obstacle_reason(harness: &mut Harness, peer: &FrameworkPeer) -> String {
         let explained = harness.operate(OperatorCall::ExplainOffers(peer.id.clone()), None);
         let role = &explained.explain_offers.unwrap().roles[0];
         assert_eq!(role.obstacles.len(), 1, "{:?}", role.obstacles);
         role.obstacles[0].reason().to_owned()
     }
     let (mut harness, mut agent, peer) = aware_running();
-    assert_eq!(order(&mut harness, FleetCall::Deactivate(agent.id.clone())), 200);
-    assert_eq!(why(&mut harness, &peer), "AGENT_DEACTIVATED");
+    assert_eq!(fleet_call(&mut harness, FleetCall::Deactivate(agent.id.clone())), 200);
+    assert_eq!(obstacle_reason(&mut harness, &peer), "AGENT_DEACTIVATED");
     assert_eq!(reactivate(&mut harness, &agent), 200);
     assert_eq!(drain(&mut harness, &agent, None, false), 200);
-    assert_eq!(why(&mut harness, &peer), "AGENT_DRAINING");
+    assert_eq!(obstacle_reason(&mut harness, &peer), "AGENT_DRAINING");
     harness.report(&mut agent, "t", TaskState::TaskKilled, uuid(2));
     let status = harness.update(&peer);
     harness.acknowledge(&peer, &status);
     harness.advance(200);
-    assert_eq!(why(&mut harness, &peer), "AGENT_DRAINED");
+    assert_eq!(obstacle_reason(&mut harness, &peer), "AGENT_DRAINED");
     harness.input(Input::ConnectionClosed { connection: agent.connection });
-    assert_eq!(why(&mut harness, &peer), "AGENT_NOT_CONNECTED");
+    assert_eq!(obstacle_reason(&mut harness, &peer), "AGENT_NOT_CONNECTED");
 }
 
 #[test]
@@ -386,6 +386,6 @@ fn the_last_committed_drain_decides_whether_the_agent_is_marked_gone() {
         harness.advance(1_000);
         let gone = if second_fails { first } else { !first };
         assert_eq!(harness.registry.is_gone(&agent.id), gone, "{first}, {second_fails}");
-        assert!(gone || drained(&harness, &agent));
+        assert!(gone || is_drained(&harness, &agent));
     }
 }

@@ -1,6 +1,6 @@
 //! Tests of the framework life cycle: subscription, failover, disconnection and removal.
 
-use tepui_proto::tepui::agent_link::event::Type as Order;
+use tepui_proto::tepui::agent_link::event::Type as AgentEventType;
 use tepui_proto::v1::framework_info::{Capability, capability};
 use tepui_proto::v1::scheduler::{Call, call, event};
 use tepui_proto::v1::{self, TaskState};
@@ -27,8 +27,9 @@ fn the_first_events_are_subscribed_and_a_heartbeat() {
     );
     let address = master.address.unwrap();
     assert_eq!((address.ip(), address.port(), address.hostname()), ("10.0.0.1", 5050, "master.example"));
-    let able: Vec<&str> = master.capabilities.iter().map(|one| one.r#type().as_str_name()).collect();
-    assert_eq!(able, ["AGENT_UPDATE", "AGENT_DRAINING", "QUOTA_V2"]);
+    let capabilities: Vec<&str> =
+        master.capabilities.iter().map(|capability| capability.r#type().as_str_name()).collect();
+    assert_eq!(capabilities, ["AGENT_UPDATE", "AGENT_DRAINING", "QUOTA_V2"]);
     assert_eq!(harness.event(&peer).r#type(), event::Type::Heartbeat);
     assert_eq!(harness.try_event(&peer), None);
 }
@@ -71,7 +72,7 @@ fn a_second_instance_takes_over() {
     assert_eq!(new.id, old.id);
     assert_eq!(harness.error(&old), "framework failed over");
     assert!(harness.is_closed(old.connection));
-    assert_eq!(harness.bare(&old, call::Type::Revive), 400, "the old stream id");
+    assert_eq!(harness.bare_call(&old, call::Type::Revive), 400, "the old stream id");
     let again = harness.offer(&new);
     assert_ne!(again.id, offer.id, "offers of the old instance are gone");
     assert_eq!(again.resources, offer.resources);
@@ -105,7 +106,7 @@ fn another_principal_is_rejected() {
     let thief = harness.subscribe(info, None);
     assert!(harness.error(&thief).contains("principal"));
     assert!(harness.is_closed(thief.connection));
-    assert_eq!(harness.bare(&old, call::Type::Revive), 202, "the owner is not disturbed");
+    assert_eq!(harness.bare_call(&old, call::Type::Revive), 202, "the owner is not disturbed");
 }
 
 #[test]
@@ -124,15 +125,15 @@ fn a_framework_that_does_not_come_back_is_removed_with_its_tasks() {
     let mut info = framework.info.clone();
     info.failover_timeout = Some(20.0);
     let framework = harness.framework_with(info);
-    harness.orders(&agent);
+    harness.agent_events(&agent);
     harness.break_stream(framework.connection);
     harness.advance(19_000);
     assert!(harness.registry.frameworks.contains_key(&framework.id));
     harness.pong(&agent);
     harness.advance(2_000);
     assert!(!harness.registry.frameworks.contains_key(&framework.id));
-    assert!(harness.registry.completed(&framework.id).is_some());
-    assert!(harness.order_types(&agent).contains(&Order::ShutdownFramework));
+    assert!(harness.registry.completed_framework(&framework.id).is_some());
+    assert!(harness.agent_event_types(&agent).contains(&AgentEventType::ShutdownFramework));
     let history = harness.registry.history.get(&framework.id).unwrap();
     assert_eq!(history.last().unwrap().state(), TaskState::TaskKilled);
     assert_eq!(harness.registry.charges.len(), 1, "charged until the agent reports a terminal state");
@@ -140,7 +141,7 @@ fn a_framework_that_does_not_come_back_is_removed_with_its_tasks() {
     harness.report(&mut agent, "t", TaskState::TaskKilled, uuid(2));
     harness.advance(200);
     assert!(harness.registry.charges.is_empty());
-    assert_eq!(harness.order_types(&agent), [Order::Acknowledge], "on the framework's behalf");
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::Acknowledge], "on the framework's behalf");
     assert!(harness.registry.tasks.is_empty());
 
     let late = harness.subscribe(framework.info.clone(), None);
@@ -154,7 +155,7 @@ fn without_a_failover_timeout_a_framework_is_removed_on_disconnect() {
     info.failover_timeout = None;
     let peer = harness.framework_with(info);
     harness.break_stream(peer.connection);
-    assert!(harness.registry.completed(&peer.id).is_some());
+    assert!(harness.registry.completed_framework(&peer.id).is_some());
 }
 
 #[test]
@@ -172,7 +173,7 @@ fn resubscribing_cancels_the_failover_timeout() {
     harness.advance(9_000);
     assert!(harness.registry.frameworks.contains_key(&peer.id), "a new disconnection has a new deadline");
     harness.advance(2_000);
-    assert!(harness.registry.completed(&peer.id).is_some());
+    assert!(harness.registry.completed_framework(&peer.id).is_some());
 }
 
 #[test]
@@ -184,7 +185,7 @@ fn a_stream_that_closes_before_the_commit_leaves_the_framework_disconnected() {
     harness.commit();
     let (id, record) = harness.registry.frameworks.iter().next().unwrap();
     assert_eq!(id.as_str(), "m1-0000");
-    assert!(!harness.registry.framework_connected(record));
+    assert!(!harness.registry.is_framework_connected(record));
     assert!(record.deadline_ms.is_some());
 }
 
@@ -199,7 +200,7 @@ fn a_break_during_failover_does_not_disconnect_the_successor() {
     assert_eq!(harness.event(&new).r#type(), event::Type::Subscribed);
     harness.advance(10_000);
     let record = harness.registry.frameworks.get(&old.id).unwrap();
-    assert!(harness.registry.framework_connected(record));
+    assert!(harness.registry.is_framework_connected(record));
 }
 
 #[test]
@@ -220,26 +221,26 @@ fn the_later_of_two_subscriptions_with_the_same_new_id_wins() {
 #[test]
 fn teardown_removes_the_framework_and_its_tasks_immediately() {
     let (mut harness, agent, framework) = running();
-    assert_eq!(harness.bare(&framework, call::Type::Teardown), 202);
+    assert_eq!(harness.bare_call(&framework, call::Type::Teardown), 202);
     assert!(harness.is_closed(framework.connection));
     assert_eq!(harness.events(&framework), [], "terminal task states are recorded but not sent");
-    assert_eq!(harness.order_types(&agent), [Order::ShutdownFramework]);
-    let ended = harness.registry.history.get(&framework.id).unwrap().last().unwrap().read();
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::ShutdownFramework]);
+    let ended = harness.registry.history.get(&framework.id).unwrap().last().unwrap().decode();
     assert_eq!(ended.state(), TaskState::TaskKilled);
     let reason = ended.last_status.as_ref().unwrap().reason();
     assert_eq!(reason, v1::task_status::Reason::FrameworkRemoved);
-    assert_eq!(harness.bare(&framework, call::Type::Revive), 400, "unknown from now on");
+    assert_eq!(harness.bare_call(&framework, call::Type::Revive), 400, "unknown from now on");
 }
 
 #[test]
 fn between_teardown_and_commit_nothing_more_is_allowed() {
     let (mut harness, _, framework) = running();
     harness.hold();
-    assert_eq!(harness.bare(&framework, call::Type::Teardown), 202);
-    assert_eq!(harness.bare(&framework, call::Type::Revive), 403);
+    assert_eq!(harness.bare_call(&framework, call::Type::Teardown), 202);
+    assert_eq!(harness.bare_call(&framework, call::Type::Revive), 403);
     let late = harness.subscribe(framework.info.clone(), None);
     harness.commit();
-    assert!(harness.registry.completed(&framework.id).is_some());
+    assert!(harness.registry.completed_framework(&framework.id).is_some());
     assert!(harness.error(&late).contains("has been removed"), "reported only after the commit");
     assert!(harness.is_closed(late.connection));
 }
@@ -268,15 +269,16 @@ fn a_launch_in_flight_is_dropped_when_its_framework_is_removed() {
     let agent = harness.agent("cpus:4;mem:1024");
     let framework = harness.framework("f");
     let offer = harness.offer(&framework);
-    harness.orders(&agent);
+    harness.agent_events(&agent);
     harness.hold();
     harness.accept(&framework, &[&offer], vec![task("t", "cpus:1;mem:64")]);
-    harness.bare(&framework, call::Type::Teardown);
+    harness.bare_call(&framework, call::Type::Teardown);
     harness.commit();
-    let orders = harness.orders(&agent);
-    assert!(orders.iter().all(|order| order.r#type() != Order::RunTask), "{orders:?}");
-    let asked = orders.iter().find(|order| order.r#type() == Order::Reconcile).expect("asks the agent");
-    assert_eq!(asked.reconcile.as_ref().unwrap().launch_seq, Some(1));
+    let events = harness.agent_events(&agent);
+    assert!(events.iter().all(|event| event.r#type() != AgentEventType::RunTask), "{events:?}");
+    let reconcile_event =
+        events.iter().find(|event| event.r#type() == AgentEventType::Reconcile).expect("asks the agent");
+    assert_eq!(reconcile_event.reconcile.as_ref().unwrap().launch_seq, Some(1));
     let status = v1::TaskStatus {
         task_id: Some(v1::TaskId { value: Some("t".to_owned()) }),
         state: Some(TaskState::TaskDropped as i32),
@@ -287,7 +289,7 @@ fn a_launch_in_flight_is_dropped_when_its_framework_is_removed() {
     harness.report_status(&agent, Some(framework.id.to_proto()), status, TaskState::TaskDropped);
     harness.advance(200);
     assert!(harness.registry.charges.is_empty() && harness.registry.tasks.is_empty());
-    assert_eq!(harness.order_types(&agent), [Order::Acknowledge]);
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::Acknowledge]);
 }
 
 #[test]

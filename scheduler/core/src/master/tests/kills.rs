@@ -1,6 +1,6 @@
 //! Tests of KILL: before the launch is committed, while the task runs, and while the agent is disconnected.
 
-use tepui_proto::tepui::agent_link::event::Type as Order;
+use tepui_proto::tepui::agent_link::event::Type as AgentEventType;
 use tepui_proto::v1::scheduler::{Call, call};
 use tepui_proto::v1::task_status::Reason;
 use tepui_proto::v1::{self, TaskState};
@@ -13,12 +13,12 @@ use crate::testing::{Harness, task};
 fn a_running_task_is_killed_at_once_and_marked() {
     let (mut harness, agent, peer) = running();
     assert_eq!(harness.kill(&peer, "t"), 202);
-    let order = harness.order(&agent);
-    assert_eq!(order.r#type(), Order::KillTask);
-    assert_eq!(order.kill_task.unwrap().task_id.unwrap().value(), "t");
-    assert!(harness.registry.tasks.values().next().unwrap().read().kill.is_some());
+    let event = harness.agent_event(&agent);
+    assert_eq!(event.r#type(), AgentEventType::KillTask);
+    assert_eq!(event.kill_task.unwrap().task_id.unwrap().value(), "t");
+    assert!(harness.registry.tasks.values().next().unwrap().decode().kill.is_some());
     harness.kill(&peer, "t");
-    assert_eq!(harness.order_types(&agent), [Order::KillTask], "sent again each time");
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::KillTask], "sent again each time");
 }
 
 #[test]
@@ -31,7 +31,7 @@ fn a_kill_for_another_agent_is_ignored() {
     };
     let call = Call { r#type: Some(call::Type::Kill as i32), kill: Some(kill), ..Default::default() };
     assert_eq!(harness.call(&peer, call), 202);
-    assert_eq!(harness.orders(&agent), []);
+    assert_eq!(harness.agent_events(&agent), []);
     assert_eq!(harness.events(&peer), []);
 }
 
@@ -45,9 +45,9 @@ fn a_task_killed_before_the_commit_is_never_sent() {
     harness.accept(&peer, &[&offer], vec![task("t", "cpus:1;mem:64"), task("u", "cpus:1;mem:64")]);
     harness.kill(&peer, "t");
     harness.commit();
-    let orders = harness.orders(&agent);
-    assert_eq!(orders.len(), 1, "{orders:?}");
-    assert_eq!(orders[0].run_task.as_ref().unwrap().task.as_ref().unwrap().name(), "u");
+    let events = harness.agent_events(&agent);
+    assert_eq!(events.len(), 1, "{events:?}");
+    assert_eq!(events[0].run_task.as_ref().unwrap().task.as_ref().unwrap().name(), "u");
     let status = harness.update(&peer);
     assert_eq!((status.state(), status.reason()), (TaskState::TaskKilled, Reason::TaskKilledDuringLaunch));
     harness.advance(200);
@@ -69,7 +69,7 @@ fn a_kill_for_a_disconnected_agent_is_sent_when_it_reregisters() {
     harness.break_stream(agent.connection);
     harness.kill(&peer, "t");
     harness.register(&mut agent);
-    assert_eq!(harness.order_types(&agent), [Order::KillTask]);
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::KillTask]);
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn a_kill_of_a_launch_that_never_arrived_ends_it_without_the_agent() {
     harness.break_stream(agent.connection);
     harness.kill(&peer, "t");
     harness.register(&mut agent);
-    assert_eq!(harness.orders(&agent), []);
+    assert_eq!(harness.agent_events(&agent), []);
     assert_eq!(harness.updates(&peer), [("t".to_owned(), TaskState::TaskKilled)]);
     harness.advance(200);
     assert!(harness.registry.tasks.is_empty() && harness.registry.charges.is_empty());
@@ -92,7 +92,7 @@ fn a_kill_marker_survives_a_leader_change() {
     harness.kill(&peer, "t");
     harness.elect();
     harness.register(&mut agent);
-    assert_eq!(harness.order_types(&agent), [Order::KillTask]);
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::KillTask]);
 }
 
 /// The task was reported lost because its machine was taken down while the agent was disconnected.
@@ -110,20 +110,21 @@ fn a_lost_task_with_a_pending_kill_is_killed_when_it_returns() {
         harness.hold();
         harness.send_register(&mut agent);
         harness.commit_first(1);
-        let asked =
-            |harness: &Harness| harness.registry.tasks.values().map(|row| row.kill_asked).collect::<Vec<_>>();
-        assert_eq!(asked(&harness), [false]);
+        let kill_requested = |harness: &Harness| {
+            harness.registry.tasks.values().map(|row| row.kill_requested).collect::<Vec<_>>()
+        };
+        assert_eq!(kill_requested(&harness), [false]);
         harness.held = false;
         harness.elect();
         if by_digest {
             // Use the registry's digest, as if both sides agreed on the task's last update.
-            let standing = harness.registry.standing(&agent.id).unwrap();
-            harness.attach(&mut agent, standing);
+            let digest = harness.registry.agent_state_digest(&agent.id).unwrap();
+            harness.send_reregister(&mut agent, digest);
         } else {
             harness.register(&mut agent);
         }
-        assert!(harness.order_types(&agent).contains(&Order::KillTask));
-        assert_eq!(asked(&harness), [true]);
+        assert!(harness.agent_event_types(&agent).contains(&AgentEventType::KillTask));
+        assert_eq!(kill_requested(&harness), [true]);
     }
 }
 
@@ -135,6 +136,6 @@ fn a_lost_task_without_a_pending_kill_keeps_running_when_it_returns() {
     start(&mut harness, &agent);
     stop(&mut harness, &agent);
     harness.register(&mut agent);
-    assert!(!harness.order_types(&agent).contains(&Order::KillTask));
+    assert!(!harness.agent_event_types(&agent).contains(&AgentEventType::KillTask));
     assert_eq!(harness.registry.tasks.len(), 1);
 }

@@ -6,21 +6,24 @@ use tepui_proto::v1::scheduler::call;
 use super::running;
 use crate::master::{Input, Master, Now, OperatorCall, Reply};
 use crate::registry::{Envelope, Operation, TakeLead};
-use crate::testing::{Harness, amount_to, framework_info, uuid};
+use crate::testing::{Harness, equals_resources, framework_info, uuid};
 
 #[test]
 fn a_new_leader_has_all_committed_state_and_no_connections() {
     let (mut harness, mut agent, peer) = running();
     harness.elect();
-    assert!(harness.master.serving());
+    assert!(harness.master.is_serving());
     assert_eq!(harness.registry.epoch, 2);
     assert_eq!(harness.registry.tasks.len(), 1);
-    assert!(!harness.registry.agent_connected(harness.registry.agents.values().next().unwrap()));
+    assert!(!harness.registry.is_agent_connected(harness.registry.agents.values().next().unwrap()));
     let peer = harness.resubscribe(&peer);
     assert_eq!(harness.offers(&peer), [], "an agent is offered only after it re-registers");
     harness.register(&mut agent);
     let offer = harness.offer(&peer);
-    assert!(amount_to(&offer.resources, "cpus:3;mem:960"), "its task is charged from the first moment");
+    assert!(
+        equals_resources(&offer.resources, "cpus:3;mem:960"),
+        "its task is charged from the first moment"
+    );
     assert_eq!(offer.id.as_ref().unwrap().value(), "m2-O0");
     assert_eq!(harness.events(&peer), [], "no spurious update");
 }
@@ -69,7 +72,7 @@ fn agent_events_carry_the_new_epoch() {
     let (mut harness, mut agent, _) = running();
     harness.elect();
     harness.send_register(&mut agent);
-    assert_eq!(harness.order(&agent).epoch, Some(2));
+    assert_eq!(harness.agent_event(&agent).epoch, Some(2));
 }
 
 #[test]
@@ -92,7 +95,7 @@ fn an_agent_that_left_just_before_the_leader_did_may_still_come_back() {
     harness.break_stream(agent.connection);
     harness.elect();
     let record = harness.registry.agents.values().next().unwrap();
-    assert!(record.disconnected_ms.is_some() && harness.registry.agent_awaited(record));
+    assert!(record.disconnected_ms.is_some() && harness.registry.is_agent_awaited(record));
     let peer = harness.resubscribe(&peer);
     harness.reconcile(&peer, &[("x", Some(agent.id.as_str()))]);
     assert_eq!(harness.events(&peer), [], "the task's state is not known yet");
@@ -113,7 +116,7 @@ fn a_framework_that_left_just_before_the_leader_did_gets_ten_seconds() {
     harness.advance(9_500);
     assert!(harness.registry.frameworks.contains_key(&peer.id));
     harness.advance(1_000);
-    assert!(harness.registry.completed(&peer.id).is_some());
+    assert!(harness.registry.completed_framework(&peer.id).is_some());
 }
 
 #[test]
@@ -144,7 +147,7 @@ fn a_leader_change_alone_kills_no_framework() {
     harness.advance(29_000);
     assert!(harness.registry.frameworks.contains_key(&peer.id));
     harness.advance(2_000);
-    assert!(harness.registry.completed(&peer.id).is_some(), "the grace period is 30 s");
+    assert!(harness.registry.completed_framework(&peer.id).is_some(), "the grace period is 30 s");
 }
 
 #[test]
@@ -160,7 +163,7 @@ fn a_disconnected_framework_keeps_its_deadline_but_gets_at_least_ten_seconds() {
         harness.advance(survives_ms);
         assert!(harness.registry.frameworks.contains_key(&peer.id), "{failover_timeout}");
         harness.advance(2_500);
-        assert!(harness.registry.completed(&peer.id).is_some(), "{failover_timeout}");
+        assert!(harness.registry.completed_framework(&peer.id).is_some(), "{failover_timeout}");
     }
 }
 
@@ -181,7 +184,7 @@ fn time_without_a_leader_does_not_count_toward_deadlines() {
     harness.advance(35_000);
     assert!(harness.registry.frameworks.contains_key(&peer.id));
     harness.advance(10_000);
-    assert!(harness.registry.completed(&peer.id).is_some());
+    assert!(harness.registry.completed_framework(&peer.id).is_some());
 }
 
 #[test]
@@ -226,7 +229,7 @@ fn two_leaderships_in_one_batch_are_not_confused() {
     let (first, _) = harness.registry.apply(&envelope);
     harness.registry.apply(&envelope);
     harness.input(Input::Applied { registry: harness.registry.clone(), outcomes: vec![(proposal, first)] });
-    assert!(!harness.master.serving(), "the later leadership wins");
+    assert!(!harness.master.is_serving(), "the later leadership wins");
 }
 
 #[test]
@@ -235,7 +238,7 @@ fn an_election_without_a_prior_deposed_closes_the_old_streams() {
     let (registry, identity) = (harness.registry.clone(), Default::default());
     harness.input(Input::Elected { registry, identity, seed: [9; 32] });
     assert!(harness.is_closed(agent.connection) && harness.is_closed(peer.connection));
-    assert!(harness.master.serving());
+    assert!(harness.master.is_serving());
 }
 
 #[test]
@@ -269,21 +272,21 @@ fn a_deposed_leader_closes_all_streams_and_responds_to_all_requests() {
     harness.input(Input::Deposed);
     assert!(matches!(harness.reply(request), Some(Reply::Rejected { status: 503, .. })));
     assert!(harness.is_closed(agent.connection) && harness.is_closed(peer.connection));
-    assert!(!harness.master.serving());
-    assert_eq!(harness.bare(&peer, call::Type::Revive), 503);
+    assert!(!harness.master.is_serving());
+    assert_eq!(harness.bare_call(&peer, call::Type::Revive), 503);
 }
 
 #[test]
 fn a_superseded_leader_stops_serving() {
     let (mut harness, agent, peer) = running();
-    harness.orders(&agent);
+    harness.agent_events(&agent);
     // Another leadership began in the log.
     let take = TakeLead { node_id: 9, master_id: "other".to_owned(), ..Default::default() };
     let envelope = Envelope { operation: Some(Operation::TakeLead(take)), ..Default::default() };
     harness.registry.apply(&envelope);
     harness.kill(&peer, "t");
-    assert!(!harness.master.serving());
-    assert_eq!(harness.bare(&peer, call::Type::Revive), 503);
+    assert!(!harness.master.is_serving());
+    assert_eq!(harness.bare_call(&peer, call::Type::Revive), 503);
 }
 
 #[test]
@@ -292,9 +295,9 @@ fn take_lead_is_retried_if_the_first_proposal_fails() {
     harness.hold();
     harness.elect();
     harness.lose(false);
-    assert!(!harness.master.serving());
+    assert!(!harness.master.is_serving());
     harness.advance(200);
-    assert!(harness.master.serving());
+    assert!(harness.master.is_serving());
 }
 
 #[test]
@@ -345,5 +348,5 @@ fn a_failed_subscription_does_not_shorten_the_grace_period() {
     harness.advance(29_000);
     assert!(harness.registry.frameworks.contains_key(&peer.id));
     harness.advance(2_000);
-    assert!(harness.registry.completed(&peer.id).is_some());
+    assert!(harness.registry.completed_framework(&peer.id).is_some());
 }

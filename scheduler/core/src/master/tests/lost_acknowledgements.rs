@@ -20,14 +20,14 @@ fn acknowledged() -> (Harness, AgentPeer, FrameworkPeer) {
 
 /// Lets the agent retry the update, and checks that it is acknowledged and that the task has completed once.
 fn assert_completes_once(mut harness: Harness, mut agent: AgentPeer, framework: FrameworkPeer) {
-    harness.orders(&agent);
+    harness.agent_events(&agent);
     harness.events(&framework);
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));
     let status = harness.update(&framework);
     assert_eq!(status.uuid, Some(uuid(2)));
     harness.acknowledge(&framework, &status);
     harness.advance(200);
-    assert!(harness.order_types(&agent).contains(&event::Type::Acknowledge));
+    assert!(harness.agent_event_types(&agent).contains(&event::Type::Acknowledge));
     assert_eq!(harness.registry.tasks.len(), 0);
     let completed: Vec<_> = harness.registry.history.values().flatten().map(|row| row.state()).collect();
     assert_eq!(completed, [TaskState::TaskFinished]);

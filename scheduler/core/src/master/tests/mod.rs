@@ -50,7 +50,7 @@ fn running() -> (Harness, AgentPeer, FrameworkPeer) {
     harness.acknowledge(&framework, &status);
     harness.advance(200);
     harness.events(&framework);
-    harness.orders(&agent);
+    harness.agent_events(&agent);
     (harness, agent, framework)
 }
 
@@ -60,9 +60,9 @@ fn launched(harness: &mut Harness) -> (AgentPeer, FrameworkPeer) {
     let agent = harness.agent("cpus:4;mem:1024");
     let framework = harness.framework("f");
     let offer = harness.offer(&framework);
-    let mut one = task("t", "cpus:1;mem:64");
-    one.agent_id = Some(agent.id.to_proto());
-    let operations = vec![crate::testing::launch(vec![one])];
+    let mut info = task("t", "cpus:1;mem:64");
+    info.agent_id = Some(agent.id.to_proto());
+    let operations = vec![crate::testing::launch(vec![info])];
     harness.accept_with(&framework, &[&offer], operations, Some(1e9));
     (agent, framework)
 }

@@ -4,7 +4,7 @@ use tepui_proto::v1;
 use tepui_proto::v1::framework_info::{Capability, capability};
 use tepui_proto::v1::scheduler::{call, event};
 
-use crate::testing::{Harness, amount_to, framework_info};
+use crate::testing::{Harness, equals_resources, framework_info};
 
 #[test]
 fn an_offer_describes_its_agent() {
@@ -19,7 +19,7 @@ fn an_offer_describes_its_agent() {
     let address = offer.url.as_ref().unwrap().address.as_ref().unwrap();
     assert_eq!((address.ip(), address.port()), ("10.0.0.9", 5051));
     assert_eq!(offer.allocation_info, None, "without MULTI_ROLE");
-    assert!(offer.resources.iter().all(|one| one.allocation_info.is_none()));
+    assert!(offer.resources.iter().all(|resource| resource.allocation_info.is_none()));
     assert_eq!(offer.resources.len(), 3);
 }
 
@@ -33,7 +33,9 @@ fn a_multi_role_framework_sees_allocations() {
     let peer = harness.framework_with(info);
     let offer = harness.offer(&peer);
     assert_eq!(offer.allocation_info.as_ref().unwrap().role(), "dev");
-    assert!(offer.resources.iter().all(|one| one.allocation_info.as_ref().unwrap().role() == "dev"));
+    assert!(
+        offer.resources.iter().all(|resource| resource.allocation_info.as_ref().unwrap().role() == "dev")
+    );
 }
 
 #[test]
@@ -58,15 +60,15 @@ fn a_declined_offer_comes_back_after_its_filter() {
     let peer = harness.framework("f");
     let offer = harness.offer(&peer);
     assert_eq!(harness.decline(&peer, &offer, 10.0), 202);
-    keep(&mut harness, &agent, 9_900);
+    pong_and_advance(&mut harness, &agent, 9_900);
     assert_eq!(harness.events(&peer), []);
-    keep(&mut harness, &agent, 200);
+    pong_and_advance(&mut harness, &agent, 200);
     let again = harness.events(&peer);
     assert_eq!(again.len(), 1);
     assert_ne!(again[0].offers.as_ref().unwrap().offers[0].id, offer.id);
 }
 
-fn keep(harness: &mut Harness, agent: &crate::testing::AgentPeer, ms: u64) {
+fn pong_and_advance(harness: &mut Harness, agent: &crate::testing::AgentPeer, ms: u64) {
     harness.pong(agent);
     harness.advance(ms);
 }
@@ -92,7 +94,7 @@ fn revive_drops_filters() {
     let offer = harness.offer(&peer);
     harness.decline(&peer, &offer, 1000.0);
     assert_eq!(harness.offers(&peer), []);
-    assert_eq!(harness.bare(&peer, call::Type::Revive), 202);
+    assert_eq!(harness.bare_call(&peer, call::Type::Revive), 202);
     assert_eq!(harness.offers(&peer).len(), 1);
 }
 
@@ -100,10 +102,10 @@ fn revive_drops_filters() {
 fn suppressed_frameworks_get_no_offers_until_they_revive() {
     let mut harness = Harness::new();
     let peer = harness.framework("f");
-    assert_eq!(harness.bare(&peer, call::Type::Suppress), 202);
+    assert_eq!(harness.bare_call(&peer, call::Type::Suppress), 202);
     harness.agent("cpus:4;mem:1024");
     assert_eq!(harness.offers(&peer), []);
-    harness.bare(&peer, call::Type::Revive);
+    harness.bare_call(&peer, call::Type::Revive);
     assert_eq!(harness.offers(&peer).len(), 1);
 }
 
@@ -113,7 +115,7 @@ fn suppressing_does_not_rescind() {
     harness.agent("cpus:4;mem:1024");
     let peer = harness.framework("f");
     let offer = harness.offer(&peer);
-    harness.bare(&peer, call::Type::Suppress);
+    harness.bare_call(&peer, call::Type::Suppress);
     assert_eq!(harness.events(&peer), []);
     assert!(harness.master.local_view().offers.contains_key(offer.id.as_ref().unwrap().value()));
 }
@@ -142,7 +144,7 @@ fn an_old_offer_is_rescinded_and_made_again() {
     let peer = harness.framework("f");
     let offer = harness.offer(&peer);
     for _ in 0..31 {
-        keep(&mut harness, &agent, 10_000);
+        pong_and_advance(&mut harness, &agent, 10_000);
     }
     let events = harness.events(&peer);
     let types: Vec<_> = events.iter().map(|event| event.r#type()).collect();
@@ -159,7 +161,7 @@ fn offers_of_a_framework_that_leaves_go_to_others() {
     let second = harness.framework("g");
     assert_eq!(harness.offers(&second), []);
     harness.break_stream(first.connection);
-    assert!(amount_to(&harness.offer(&second).resources, "cpus:4;mem:1024"));
+    assert!(equals_resources(&harness.offer(&second).resources, "cpus:4;mem:1024"));
 }
 
 #[test]

@@ -56,23 +56,23 @@ fn free_resources_are_reserved_made_into_volumes_and_back() {
 fn invalid_operations_are_rejected_with_a_reason() {
     let mut harness = Harness::new();
     let agent = harness.agent("cpus:4;disk:100");
-    let nobody = AgentId::from("nobody");
-    let one = || reserve(reserved("cpus:1", &["web"]));
+    let unknown = AgentId::from("nobody");
+    let valid = || reserve(reserved("cpus:1", &["web"]));
     let cases = [
-        (&nobody, one(), None, 400, "'agent_id'"),
+        (&unknown, valid(), None, 400, "'agent_id'"),
         (&agent.id, reserve(resources("cpus:1")), None, 400, "'reserve.resources'"),
         (&agent.id, reserve(Vec::new()), None, 400, "'reserve.resources'"),
-        (&agent.id, one(), Some("me"), 400, "principal"),
+        (&agent.id, valid(), Some("me"), 400, "principal"),
         (&agent.id, reserve(reserved("cpus:5", &["web"])), None, 409, "does not have"),
         (&agent.id, destroy(resources("disk:1")), None, 400, "'destroy.volumes'"),
     ];
-    for (id, operation, principal, status, words) in cases {
+    for (id, operation, principal, status, expected) in cases {
         let (got, reason) = operate(&mut harness, id, operation, principal);
         assert_eq!(got, status, "{reason}");
-        assert!(reason.contains(words), "{words}: {reason}");
+        assert!(reason.contains(expected), "{expected}: {reason}");
     }
     harness.break_stream(agent.connection);
-    assert_eq!(operate(&mut harness, &agent.id, one(), None).0, 400, "disconnected");
+    assert_eq!(operate(&mut harness, &agent.id, valid(), None).0, 400, "disconnected");
 }
 
 #[test]
@@ -81,18 +81,18 @@ fn a_reservation_can_be_transferred_to_another_role() {
     let agent = harness.agent("cpus:4;cpus(eng):2");
     let id = agent.id.clone();
     assert_eq!(operate(&mut harness, &id, reserve(reserved("cpus:2", &["web"])), None).0, 202);
-    let over = |from: Vec<_>, to: Vec<_>| Operation {
+    let transfer = |from: Vec<_>, to: Vec<_>| Operation {
         reserve: Some(Reserve { resources: to, source: from }),
         ..crate::testing::operation(tepui_proto::v1::offer::operation::Type::Reserve)
     };
-    let operation = over(reserved("cpus:1", &["web"]), reserved("cpus:1", &["db"]));
+    let operation = transfer(reserved("cpus:1", &["web"]), reserved("cpus:1", &["db"]));
     assert_eq!(operate(&mut harness, &id, operation, None), (202, String::new()));
     assert_eq!(total(&harness, &agent), "cpus:2;cpus(eng):2;cpus(db, dynamic):1;cpus(web, dynamic):1");
     let (status, reason) =
-        operate(&mut harness, &id, over(reserved("cpus:1", &["web"]), reserved("cpus:2", &["db"])), None);
+        operate(&mut harness, &id, transfer(reserved("cpus:1", &["web"]), reserved("cpus:2", &["db"])), None);
     assert_eq!(status, 400, "{reason}");
     let fixed = resources("cpus(eng):1");
-    let (status, reason) = operate(&mut harness, &id, over(fixed, reserved("cpus:1", &["db"])), None);
+    let (status, reason) = operate(&mut harness, &id, transfer(fixed, reserved("cpus:1", &["db"])), None);
     assert_eq!(status, 400, "static reservations stay: {reason}");
 }
 
@@ -106,9 +106,9 @@ fn conflicting_offers_are_rescinded_and_filtered_but_tasks_keep_their_resources(
         &peer,
         &[&offer],
         vec![crate::testing::launch(vec![{
-            let mut one = task("t", "cpus:1;mem:64");
-            one.agent_id = Some(agent.id.to_proto());
-            one
+            let mut info = task("t", "cpus:1;mem:64");
+            info.agent_id = Some(agent.id.to_proto());
+            info
         }])],
         Some(0.0),
     );
@@ -129,7 +129,7 @@ fn conflicting_offers_are_rescinded_and_filtered_but_tasks_keep_their_resources(
     harness.advance(2_000);
     let offers = harness.events(&peer);
     assert_eq!(offers.len(), 1, "{offers:?}");
-    assert!(crate::testing::amount_to(
+    assert!(crate::testing::equals_resources(
         &offers[0].offers.clone().unwrap().offers[0].resources,
         "cpus:1;mem:960"
     ));
@@ -168,15 +168,15 @@ fn a_failed_proposal_returns_503() {
 /// As in Mesos, draining and deactivation affect tasks and offers but not reservations.
 #[test]
 fn agents_that_are_drained_or_deactivated_still_take_reservations() {
-    use super::drains::order;
+    use super::drains::fleet_call;
     use crate::master::FleetCall;
     let mut harness = Harness::new();
     let agent = harness.agent("cpus:4;disk:100");
     let id = agent.id.clone();
-    assert_eq!(order(&mut harness, FleetCall::Deactivate(id.clone())), 200);
+    assert_eq!(fleet_call(&mut harness, FleetCall::Deactivate(id.clone())), 200);
     assert_eq!(operate(&mut harness, &id, reserve(reserved("cpus:1", &["web"])), None).0, 202);
     let drain = FleetCall::Drain { agent: id.clone(), max_grace_ms: None, mark_gone: false };
-    assert_eq!(order(&mut harness, drain), 200);
+    assert_eq!(fleet_call(&mut harness, drain), 200);
     assert_eq!(operate(&mut harness, &id, reserve(reserved("cpus:1", &["web"])), None).0, 202);
     assert_eq!(total(&harness, &agent), "cpus:2;cpus(web, dynamic):2;disk:100");
 }
@@ -195,9 +195,9 @@ fn an_accept_that_races_with_a_drain_reserves_but_does_not_launch() {
     harness.hold();
     let drain = FleetCall::Drain { agent: agent.id.clone(), max_grace_ms: None, mark_gone: false };
     harness.operator(OperatorCall::Fleet(drain), None);
-    let mut one = task("t", "cpus:1;mem:8");
-    one.agent_id = Some(agent.id.to_proto());
-    let operations = vec![reserve(reserved("cpus:2", &["web"])), launch(vec![one])];
+    let mut info = task("t", "cpus:1;mem:8");
+    info.agent_id = Some(agent.id.to_proto());
+    let operations = vec![reserve(reserved("cpus:2", &["web"])), launch(vec![info])];
     assert_eq!(harness.accept_with(&peer, &[&offer], operations, None), 202);
     harness.commit();
     let status = harness.update(&peer);

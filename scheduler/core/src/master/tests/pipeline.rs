@@ -35,8 +35,8 @@ fn failed_proposals_are_retried_after_a_delay() {
         harness.break_stream(connection);
     }
     use tepui_proto::tepui::agent_link::{Call, call};
-    let farewell = Call { r#type: Some(call::Type::Unregister as i32), ..Default::default() };
-    harness.agent_call(&other, farewell);
+    let unregister = Call { r#type: Some(call::Type::Unregister as i32), ..Default::default() };
+    harness.agent_call(&other, unregister);
     assert_eq!(harness.queue.len(), 4);
     for _ in 0..3 {
         harness.fail(false);
@@ -47,9 +47,9 @@ fn failed_proposals_are_retried_after_a_delay() {
     harness.commit();
     harness.advance(1_000);
     assert!(harness.registry.is_gone(&other.id));
-    assert!(harness.registry.completed(&volatile.id).is_some());
-    let away = harness.registry.frameworks.get(&peer.id).unwrap();
-    assert!(!harness.registry.framework_connected(away));
+    assert!(harness.registry.completed_framework(&volatile.id).is_some());
+    let record = harness.registry.frameworks.get(&peer.id).unwrap();
+    assert!(!harness.registry.is_framework_connected(record));
     harness.register(&mut agent);
     harness.send_register(&mut other);
 }
@@ -59,7 +59,7 @@ fn the_log_order_matches_the_order_of_inputs() {
     let (mut harness, mut agent, peer) = super::running();
     let before = harness.log.len();
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));
-    harness.bare(&peer, tepui_proto::v1::scheduler::call::Type::Teardown);
+    harness.bare_call(&peer, tepui_proto::v1::scheduler::call::Type::Teardown);
     let kinds: Vec<_> = harness.log[before..]
         .iter()
         .map(|bytes| decode_envelope(bytes.clone()).unwrap().operation.unwrap())

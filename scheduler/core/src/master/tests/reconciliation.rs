@@ -8,7 +8,7 @@ use super::{launched, running};
 use crate::master::Config;
 use crate::testing::{FrameworkPeer, Harness, framework_info, uuid};
 
-fn aware(harness: &mut Harness) -> FrameworkPeer {
+fn aware_framework(harness: &mut Harness) -> FrameworkPeer {
     let mut info = framework_info("aware");
     info.capabilities = vec![Capability { r#type: Some(capability::Type::PartitionAware as i32) }];
     harness.framework_with(info)
@@ -56,10 +56,10 @@ fn a_task_without_any_update_is_staging() {
 #[test]
 fn the_state_of_an_unknown_task_follows_the_state_of_its_agent() {
     let mut harness = Harness::new();
-    let here = harness.agent("cpus:1;mem:64");
+    let connected = harness.agent("cpus:1;mem:64");
     let lost = harness.agent("cpus:1;mem:64");
     let gone = harness.agent("cpus:1;mem:64");
-    let (plain, aware) = (harness.framework("plain"), aware(&mut harness));
+    let (plain, aware) = (harness.framework("plain"), aware_framework(&mut harness));
     harness.agent_call(
         &gone,
         tepui_proto::tepui::agent_link::Call {
@@ -73,7 +73,7 @@ fn the_state_of_an_unknown_task_follows_the_state_of_its_agent() {
         harness.events(peer);
     }
     let cases = [
-        (Some(here.id.as_str()), TaskState::TaskGone),
+        (Some(connected.id.as_str()), TaskState::TaskGone),
         (Some(lost.id.as_str()), TaskState::TaskUnreachable),
         (Some(gone.id.as_str()), TaskState::TaskGoneByOperator),
         (Some("never-seen"), TaskState::TaskUnknown),
@@ -119,19 +119,19 @@ fn a_new_leader_responds_once_the_agent_has_reregistered() {
     assert_eq!(harness.updates(&peer), [], "the previous leader may have forwarded newer updates");
     harness.register(&mut agent);
     harness.advance(20);
-    let answers: Vec<_> =
-        harness.statuses(&peer).iter().map(|one| (one.task_id.clone(), one.state())).collect();
+    let responses: Vec<_> =
+        harness.statuses(&peer).iter().map(|status| (status.task_id.clone(), status.state())).collect();
     let named = |name: &str| Some(v1::TaskId { value: Some(name.to_owned()) });
-    assert_eq!(answers, [(named("t"), TaskState::TaskRunning), (named("x"), TaskState::TaskLost)]);
+    assert_eq!(responses, [(named("t"), TaskState::TaskRunning), (named("x"), TaskState::TaskLost)]);
 }
 
 #[test]
 fn a_task_with_a_pending_retry_is_not_reconciled_from_the_registry() {
-    for asked_first in [true, false] {
+    for reconcile_first in [true, false] {
         let (mut harness, mut agent, peer) = running();
         harness.elect();
         let peer = harness.resubscribe(&peer);
-        if asked_first {
+        if reconcile_first {
             harness.reconcile(&peer, &[("t", None)]);
         }
         // The previous leader forwarded the terminal update and failed before committing it. It is unacknowledged.
@@ -148,7 +148,7 @@ fn a_task_with_a_pending_retry_is_not_reconciled_from_the_registry() {
         harness.register(&mut agent);
         harness.reconcile(&peer, &[]);
         harness.advance(20);
-        assert_eq!(harness.updates(&peer), [], "asked first: {asked_first}");
+        assert_eq!(harness.updates(&peer), [], "asked first: {reconcile_first}");
         harness.report_status(&agent, framework, status, TaskState::TaskFinished);
         assert_eq!(harness.update(&peer).state(), TaskState::TaskFinished);
         harness.reconcile(&peer, &[]);
@@ -159,7 +159,7 @@ fn a_task_with_a_pending_retry_is_not_reconciled_from_the_registry() {
 /// The agent retries the update, but the retry is not forwarded to the framework.
 #[test]
 fn an_update_acknowledged_before_its_retry_unblocks_reconciliation() {
-    for asked_first in [true, false] {
+    for reconcile_first in [true, false] {
         let (mut harness, mut agent, peer) = running();
         harness.report(&mut agent, "t", TaskState::TaskKilling, uuid(2));
         let status = harness.update(&peer);
@@ -167,17 +167,17 @@ fn an_update_acknowledged_before_its_retry_unblocks_reconciliation() {
         harness.break_stream(agent.connection);
         harness.register(&mut agent);
         harness.events(&peer);
-        if asked_first {
+        if reconcile_first {
             harness.reconcile(&peer, &[]);
             assert_eq!(harness.updates(&peer), [], "the agent may have a newer state");
         }
         harness.acknowledge(&peer, &status);
-        if !asked_first {
+        if !reconcile_first {
             harness.reconcile(&peer, &[]);
         }
         harness.advance(20);
-        let told = harness.updates(&peer);
-        assert_eq!(told, [("t".to_owned(), TaskState::TaskKilling)], "asked first: {asked_first}");
+        let received = harness.updates(&peer);
+        assert_eq!(received, [("t".to_owned(), TaskState::TaskKilling)], "asked first: {reconcile_first}");
         harness.report(&mut agent, "t", TaskState::TaskKilling, uuid(2));
         assert_eq!(harness.updates(&peer), []);
     }
@@ -206,12 +206,12 @@ fn reconciliation_does_not_wait_for_the_full_state_of_an_unreachable_agent() {
     harness.break_stream(agent.connection);
     harness.advance(26_000);
     harness.events(&peer);
-    let standing = agent.standing();
-    harness.attach(&mut agent, standing);
+    let digest = agent.state_digest();
+    harness.send_reregister(&mut agent, digest);
     harness.reconcile(&peer, &[("t", None), ("x", Some(agent.id.as_str()))]);
     let lost = |name: &str| (name.to_owned(), TaskState::TaskLost);
     assert_eq!(harness.updates(&peer), [lost("t"), lost("x")]);
-    harness.tell(&agent);
+    harness.send_full_state(&agent);
     assert_eq!(harness.updates(&peer), [("t".to_owned(), TaskState::TaskRunning)], "re-registered");
 }
 
@@ -223,9 +223,9 @@ fn tasks_of_an_agent_marked_unreachable_are_reported_once() {
     harness.reconcile(&peer, &[("t", None), ("x", Some(agent.id.as_str()))]);
     harness.advance(700_000);
     let events = harness.events(&peer).into_iter();
-    let answers: Vec<_> = events.filter_map(|event| event.update?.status).collect();
-    assert_eq!(answers.len(), 2, "{answers:?}");
-    assert!(answers.iter().all(|one| one.state() == TaskState::TaskLost), "{answers:?}");
+    let responses: Vec<_> = events.filter_map(|event| event.update?.status).collect();
+    assert_eq!(responses.len(), 2, "{responses:?}");
+    assert!(responses.iter().all(|status| status.state() == TaskState::TaskLost), "{responses:?}");
 }
 
 #[test]
@@ -260,9 +260,9 @@ fn a_large_request_takes_several_turns_and_skips_acknowledged_terminal_tasks() {
     harness.advance(200);
     harness.events(&peer);
     let unknown: Vec<String> = (0..5_000).map(|number| format!("a{number}")).collect();
-    let mut asked: Vec<(&str, Option<&str>)> = unknown.iter().map(|name| (name.as_str(), None)).collect();
-    asked.push(("t", None));
-    harness.reconcile(&peer, &asked);
+    let mut tasks: Vec<(&str, Option<&str>)> = unknown.iter().map(|name| (name.as_str(), None)).collect();
+    tasks.push(("t", None));
+    harness.reconcile(&peer, &tasks);
     let at_once = harness.updates(&peer).len();
     assert!((1..1_000).contains(&at_once), "{at_once} responses in one turn");
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));

@@ -1,13 +1,13 @@
 //! Tests of REGISTER: agent IDs, retries, and tasks that differ between the agent and the registry.
 
-use tepui_proto::tepui::agent_link::event::Type as Order;
+use tepui_proto::tepui::agent_link::event::Type as AgentEventType;
 use tepui_proto::v1::task_status::Reason;
 use tepui_proto::v1::{self, TaskState};
 
 use super::{launched, running};
 use crate::ids::TaskKey;
 use crate::master::Input;
-use crate::testing::{Harness, amount_to, framework_info, task, uuid};
+use crate::testing::{Harness, equals_resources, framework_info, task, uuid};
 
 #[test]
 fn agents_are_numbered() {
@@ -72,7 +72,7 @@ fn a_launch_that_never_arrived_is_delivered_again_with_its_number() {
     assert_eq!(run.launch_seq, Some(1));
     harness.elect();
     harness.register(&mut agent);
-    assert_eq!(harness.orders(&agent), [], "the agent has accepted the launch");
+    assert_eq!(harness.agent_events(&agent), [], "the agent has accepted the launch");
 }
 
 #[test]
@@ -95,20 +95,20 @@ fn launches_are_delivered_again_in_order() {
 fn a_task_that_the_agent_lost_is_reconciled_with_it() {
     let (mut harness, mut agent, peer) = running();
     harness.break_stream(agent.connection);
-    harness.forget(&mut agent, "t");
+    harness.remove_task(&mut agent, "t");
     harness.register(&mut agent);
-    let asked = harness.order(&agent).reconcile.unwrap();
-    assert_eq!(asked.launch_seq, Some(1));
+    let reconcile = harness.agent_event(&agent).reconcile.unwrap();
+    assert_eq!(reconcile.launch_seq, Some(1));
     let status = v1::TaskStatus {
-        task_id: asked.task_id,
+        task_id: reconcile.task_id,
         state: Some(TaskState::TaskGone as i32),
         uuid: Some(uuid(7)),
         ..Default::default()
     };
-    harness.report_status(&agent, asked.framework_id, status, TaskState::TaskGone);
-    let told = harness.update(&peer);
-    assert_eq!(told.state(), TaskState::TaskLost, "the framework is not partition-aware");
-    harness.acknowledge(&peer, &told);
+    harness.report_status(&agent, reconcile.framework_id, status, TaskState::TaskGone);
+    let received = harness.update(&peer);
+    assert_eq!(received.state(), TaskState::TaskLost, "the framework is not partition-aware");
+    harness.acknowledge(&peer, &received);
     harness.advance(200);
     assert!(harness.registry.tasks.is_empty() && harness.registry.charges.is_empty());
 }
@@ -133,18 +133,18 @@ fn a_terminal_task_that_the_agent_no_longer_has_moves_to_the_history() {
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));
     let status = harness.update(&peer);
     harness.advance(200);
-    harness.orders(&agent);
+    harness.agent_events(&agent);
     harness.hold();
     harness.acknowledge(&peer, &status);
-    assert_eq!(harness.order_types(&agent), [Order::Acknowledge]);
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::Acknowledge]);
     // The leader fails before it commits the acknowledgement that the agent already has.
-    harness.forget(&mut agent, "t");
+    harness.remove_task(&mut agent, "t");
     harness.held = false;
     harness.elect();
     assert_eq!(harness.registry.tasks.len(), 1);
     harness.register(&mut agent);
     assert!(harness.registry.tasks.is_empty());
-    assert_eq!(harness.orders(&agent), []);
+    assert_eq!(harness.agent_events(&agent), []);
     let history = harness.registry.history.get(&peer.id).unwrap();
     assert_eq!(history.last().unwrap().state(), TaskState::TaskFinished);
 }
@@ -175,14 +175,14 @@ fn unknown_tasks_and_frameworks_are_adopted() {
 fn tasks_of_a_completed_framework_are_shut_down() {
     let (mut harness, mut agent, peer) = running();
     harness.break_stream(agent.connection);
-    harness.bare(&peer, v1::scheduler::call::Type::Teardown);
+    harness.bare_call(&peer, v1::scheduler::call::Type::Teardown);
     harness.register(&mut agent);
-    assert_eq!(harness.order_types(&agent), [Order::ShutdownFramework]);
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::ShutdownFramework]);
     assert!(!harness.registry.frameworks.contains_key(&peer.id), "not adopted again");
     harness.report(&mut agent, "t", TaskState::TaskKilled, uuid(2));
     harness.advance(200);
     assert!(harness.registry.charges.is_empty());
-    assert_eq!(harness.order_types(&agent), [Order::Acknowledge]);
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::Acknowledge]);
 }
 
 #[test]
@@ -192,12 +192,12 @@ fn a_task_with_a_duplicate_id_on_another_agent_is_killed() {
     harness.break_stream(second.connection);
     second.tasks = first.tasks.clone();
     harness.register(&mut second);
-    let order = harness.order(&second);
-    assert_eq!(order.r#type(), Order::KillTask);
+    let event = harness.agent_event(&second);
+    assert_eq!(event.r#type(), AgentEventType::KillTask);
     harness.events(&peer);
     harness.report(&mut second, "t", TaskState::TaskKilled, uuid(5));
     assert_eq!(harness.events(&peer), [], "the duplicate's update is not forwarded");
-    assert_eq!(harness.order_types(&second), [Order::Acknowledge]);
+    assert_eq!(harness.agent_event_types(&second), [AgentEventType::Acknowledge]);
     assert_eq!(harness.registry.tasks.values().next().unwrap().agent_id(), first.id);
 }
 
@@ -207,7 +207,7 @@ fn changed_resources_are_offered_as_they_are() {
     harness.break_stream(agent.connection);
     agent.info.resources = crate::testing::resources("cpus:8;mem:2048");
     harness.register(&mut agent);
-    assert!(amount_to(&harness.offer(&peer).resources, "cpus:7;mem:1984"));
+    assert!(equals_resources(&harness.offer(&peer).resources, "cpus:7;mem:1984"));
 }
 
 #[test]
@@ -220,7 +220,7 @@ fn a_registration_that_is_lost_is_tried_again() {
     assert!(harness.is_closed(agent.connection));
     harness.register(&mut agent);
     let record = harness.registry.agents.get(&agent.id).unwrap();
-    assert!(harness.registry.agent_connected(record));
+    assert!(harness.registry.is_agent_connected(record));
 }
 
 #[test]
@@ -233,7 +233,7 @@ fn a_stream_that_closes_before_the_commit_leaves_the_agent_disconnected() {
     harness.break_stream(agent.connection);
     harness.commit();
     let record = harness.registry.agents.get(&agent.id).unwrap();
-    assert!(!harness.registry.agent_connected(record));
+    assert!(!harness.registry.is_agent_connected(record));
     let peer = harness.framework_with(framework_info("f"));
     assert_eq!(harness.offers(&peer), []);
     harness.advance(26_000);
@@ -250,10 +250,10 @@ fn a_launch_that_no_longer_fits_is_dropped_when_the_agent_reregisters() {
         agent.info.resources = crate::testing::resources(shrunk);
         harness.register(&mut agent);
         if fits {
-            assert_eq!(harness.order_types(&agent), [Order::RunTask]);
+            assert_eq!(harness.agent_event_types(&agent), [AgentEventType::RunTask]);
             continue;
         }
-        assert_eq!(harness.orders(&agent), []);
+        assert_eq!(harness.agent_events(&agent), []);
         let status = harness.update(&peer);
         assert_eq!((status.state(), status.reason()), (TaskState::TaskLost, Reason::ResourcesUnknown));
         harness.advance(500);

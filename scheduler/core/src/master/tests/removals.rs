@@ -7,11 +7,11 @@ use tepui_proto::v1::{self, TaskState};
 use crate::master::Config;
 use crate::testing::{AgentPeer, Harness, framework_info, launch, task, uuid};
 
-fn limited() -> Harness {
+fn rate_limited() -> Harness {
     Harness::with(Config { agent_removal_interval_ms: 5_000, ..Config::default() })
 }
 
-fn unreachable(harness: &Harness) -> usize {
+fn unreachable_count(harness: &Harness) -> usize {
     harness.registry.agents.values().filter(|record| record.unreachable_ms.is_some()).count()
 }
 
@@ -22,35 +22,35 @@ fn counters(harness: &Harness) -> (u64, u64, u64) {
 
 #[test]
 fn removals_are_rate_limited_and_a_pong_cancels_one() {
-    let mut harness = limited();
+    let mut harness = rate_limited();
     let agents: Vec<AgentPeer> = (0..3).map(|_| harness.agent("cpus:1;mem:64")).collect();
     harness.advance(30_000);
-    assert_eq!(unreachable(&harness), 1);
+    assert_eq!(unreachable_count(&harness), 1);
     assert_eq!(counters(&harness), (3, 1, 0));
     let left: Vec<_> = agents.iter().filter(|agent| !harness.is_closed(agent.connection)).collect();
     assert_eq!(left.len(), 2, "the others keep their streams");
     harness.pong(left[0]);
     assert_eq!(counters(&harness), (3, 1, 1));
     harness.advance(4_900);
-    assert_eq!(unreachable(&harness), 1);
+    assert_eq!(unreachable_count(&harness), 1);
     harness.advance(200);
-    assert_eq!(unreachable(&harness), 2);
+    assert_eq!(unreachable_count(&harness), 2);
     harness.pong(left[0]);
     harness.advance(10_000);
-    assert_eq!(unreachable(&harness), 2, "its removal was canceled");
+    assert_eq!(unreachable_count(&harness), 2, "its removal was canceled");
     assert!(!harness.is_closed(left[0].connection));
     assert_eq!(counters(&harness), (3, 2, 1));
 }
 
 #[test]
 fn reregistering_cancels_a_queued_removal() {
-    let mut harness = limited();
+    let mut harness = rate_limited();
     let mut agents: Vec<AgentPeer> = (0..2).map(|_| harness.agent("cpus:1;mem:64")).collect();
     for agent in &agents {
         harness.break_stream(agent.connection);
     }
     harness.advance(26_000);
-    assert_eq!(unreachable(&harness), 1);
+    assert_eq!(unreachable_count(&harness), 1);
     let waiting = agents.iter_mut().find(|agent| {
         harness.registry.agents.get(&agent.id).is_some_and(|record| record.unreachable_ms.is_none())
     });
@@ -58,7 +58,7 @@ fn reregistering_cancels_a_queued_removal() {
     harness.register(&mut waiting);
     harness.advance(6_000);
     harness.pong(&waiting);
-    assert_eq!(unreachable(&harness), 1);
+    assert_eq!(unreachable_count(&harness), 1);
     assert_eq!(counters(&harness), (2, 1, 1));
 }
 
@@ -73,15 +73,15 @@ fn no_agent_is_marked_unreachable_above_the_recovery_limit() {
         harness.advance(5_000);
         harness.pong(&agents[0]);
     }
-    assert_eq!(unreachable(&harness), 0, "three of four are more than half");
-    assert!(harness.notes.iter().any(|note| note.message.contains("too many agents are missing")));
+    assert_eq!(unreachable_count(&harness), 0, "three of four are more than half");
+    assert!(harness.log_events.iter().any(|event| event.message.contains("too many agents are missing")));
     harness.register(&mut agents[1]);
     for _ in 0..16 {
         harness.advance(5_000);
         harness.pong(&agents[0]);
         harness.pong(&agents[1]);
     }
-    assert_eq!(unreachable(&harness), 2, "two of four are not");
+    assert_eq!(unreachable_count(&harness), 2, "two of four are not");
     assert_eq!(harness.master.local_view().counters.recovery_removals, 2);
 }
 
@@ -93,9 +93,9 @@ fn a_disconnect_loses_the_tasks_of_frameworks_without_checkpointing() {
     info.checkpoint = None;
     let peer = harness.framework_with(info);
     let offer = harness.offer(&peer);
-    let mut one = task("t", "cpus:1;mem:64");
-    one.agent_id = offer.agent_id.clone();
-    harness.accept_with(&peer, &[&offer], vec![launch(vec![one])], Some(1e9));
+    let mut launched = task("t", "cpus:1;mem:64");
+    launched.agent_id = offer.agent_id.clone();
+    harness.accept_with(&peer, &[&offer], vec![launch(vec![launched])], Some(1e9));
     harness.take_launch(&mut agent);
     harness.report(&mut agent, "t", TaskState::TaskRunning, uuid(1));
     harness.advance(200);
@@ -106,9 +106,9 @@ fn a_disconnect_loses_the_tasks_of_frameworks_without_checkpointing() {
     assert!(harness.registry.tasks.is_empty() && harness.registry.charges.is_empty());
     agent.tasks.clear();
     harness.register(&mut agent);
-    assert_eq!(harness.orders(&agent), []);
-    harness.bare(&peer, v1::scheduler::call::Type::Revive);
-    assert!(crate::testing::amount_to(&harness.offer(&peer).resources, "cpus:4;mem:1024"));
+    assert_eq!(harness.agent_events(&agent), []);
+    harness.bare_call(&peer, v1::scheduler::call::Type::Revive);
+    assert!(crate::testing::equals_resources(&harness.offer(&peer).resources, "cpus:4;mem:1024"));
 }
 
 #[test]

@@ -23,7 +23,7 @@ fn in_roles(roles: &[&str]) -> v1::FrameworkInfo {
 }
 
 /// Returns the status and error message of a reply.
-fn answer(reply: Option<Reply>) -> (u16, String) {
+fn status_of(reply: Option<Reply>) -> (u16, String) {
     match reply {
         Some(Reply::Ok) => (200, String::new()),
         Some(Reply::Rejected { status, reason }) => (status, reason),
@@ -34,19 +34,19 @@ fn answer(reply: Option<Reply>) -> (u16, String) {
 #[test]
 fn only_listed_roles_can_be_subscribed_to() {
     let mut harness = strict();
-    for refused in [in_roles(&["a", "c"]), in_roles(&["a/b/c"]), old("c")] {
-        let peer = harness.subscribe(refused, None);
+    for unlisted in [in_roles(&["a", "c"]), in_roles(&["a/b/c"]), single_role("c")] {
+        let peer = harness.subscribe(unlisted, None);
         let error = harness.error(&peer);
         assert!(error.contains("'framework_info.roles'") && error.contains("--roles"), "{error}");
         assert!(harness.is_closed(peer.connection) && harness.registry.frameworks.is_empty());
     }
-    for good in [in_roles(&["a", "a/b", "*"]), framework_info("f"), old("a"), in_roles(&[])] {
+    for good in [in_roles(&["a", "a/b", "*"]), framework_info("f"), single_role("a"), in_roles(&[])] {
         harness.framework_with(good);
     }
 }
 
 /// Returns a framework without the MULTI_ROLE capability.
-fn old(role: &str) -> v1::FrameworkInfo {
+fn single_role(role: &str) -> v1::FrameworkInfo {
     v1::FrameworkInfo { role: Some(role.to_owned()), ..framework_info("f") }
 }
 
@@ -83,21 +83,21 @@ fn quotas_and_weights_are_for_listed_roles() {
             ..Default::default()
         }],
     };
-    let older = |role: &str| {
+    let legacy_quota = |role: &str| {
         OperatorCall::SetQuota(quota::QuotaRequest {
             force: None,
             role: Some(role.to_owned()),
             guarantee: resources("cpus:1"),
         })
     };
-    for call in [weight("c"), quota("c"), older("c")] {
-        let (status, reason) = answer(harness.operator(call, None));
+    for call in [weight("c"), quota("c"), legacy_quota("c")] {
+        let (status, reason) = status_of(harness.operator(call, None));
         assert_eq!(status, 400);
         assert!(reason.contains("'c'") && reason.contains("--roles"), "{reason}");
     }
     assert!(harness.registry.weights.is_empty() && harness.registry.quotas.is_empty());
-    for call in [weight("a/b"), quota("a"), OperatorCall::RemoveQuota("a".to_owned()), older("a")] {
-        assert_eq!(answer(harness.operator(call, None)).0, 200);
+    for call in [weight("a/b"), quota("a"), OperatorCall::RemoveQuota("a".to_owned()), legacy_quota("a")] {
+        assert_eq!(status_of(harness.operator(call, None)).0, 200);
     }
 }
 
@@ -107,5 +107,5 @@ fn reservations_for_unlisted_roles_are_kept() {
     harness.agent("cpus(c):1;cpus:1;mem:64");
     let peer = harness.framework("f");
     let offered = harness.offer(&peer);
-    assert!(offered.resources.iter().all(|one| one.reservations.is_empty()));
+    assert!(offered.resources.iter().all(|resource| resource.reservations.is_empty()));
 }

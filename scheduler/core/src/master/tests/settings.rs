@@ -15,7 +15,7 @@ use crate::master::{Config, Input, OperatorCall, Reply};
 use crate::testing::{FrameworkPeer, Harness, framework_info, resources, task};
 
 fn in_roles(name: &str, roles: &[&str]) -> v1::FrameworkInfo {
-    with(
+    with_capability(
         v1::FrameworkInfo {
             roles: roles.iter().map(|role| (*role).to_owned()).collect(),
             ..framework_info(name)
@@ -24,7 +24,7 @@ fn in_roles(name: &str, roles: &[&str]) -> v1::FrameworkInfo {
     )
 }
 
-fn with(mut info: v1::FrameworkInfo, capability: Capability) -> v1::FrameworkInfo {
+fn with_capability(mut info: v1::FrameworkInfo, capability: Capability) -> v1::FrameworkInfo {
     info.capabilities.push(v1::framework_info::Capability { r#type: Some(capability as i32) });
     info
 }
@@ -49,11 +49,11 @@ fn status(reply: Option<Reply>) -> u16 {
 }
 
 impl Harness {
-    fn quota(&mut self, force: bool, configs: Vec<quota::QuotaConfig>) -> u16 {
+    fn set_quota(&mut self, force: bool, configs: Vec<quota::QuotaConfig>) -> u16 {
         status(self.operator(OperatorCall::UpdateQuota { force, configs }, None))
     }
 
-    fn weight(&mut self, role: &str, weight: f64) -> u16 {
+    fn set_weight(&mut self, role: &str, weight: f64) -> u16 {
         let infos = vec![v1::WeightInfo { weight: Some(weight), role: Some(role.to_owned()) }];
         status(self.operator(OperatorCall::UpdateWeights(infos), None))
     }
@@ -66,19 +66,19 @@ impl Harness {
     fn rescinded(&mut self, peer: &FrameworkPeer) -> (usize, Vec<v1::Offer>) {
         self.advance(self.config.allocation_delay_ms);
         let events = self.events(peer);
-        let rescinded = events.iter().filter(|one| one.r#type() == event::Type::Rescind).count();
-        let offers = events.into_iter().filter_map(|one| one.offers).flat_map(|offers| offers.offers);
+        let rescinded = events.iter().filter(|entry| entry.r#type() == event::Type::Rescind).count();
+        let offers = events.into_iter().filter_map(|entry| entry.offers).flat_map(|offers| offers.offers);
         (rescinded, offers.collect())
     }
 }
 
 fn cpus(offers: &[v1::Offer]) -> f64 {
     let all = offers.iter().flat_map(|offer| &offer.resources);
-    all.filter(|one| one.name() == "cpus").map(|one| one.scalar.as_ref().unwrap().value()).sum()
+    all.filter(|entry| entry.name() == "cpus").map(|entry| entry.scalar.as_ref().unwrap().value()).sum()
 }
 
 fn reasons(role: &RoleOffers) -> Vec<&str> {
-    role.obstacles.iter().map(|one| one.reason()).collect()
+    role.obstacles.iter().map(|entry| entry.reason()).collect()
 }
 
 #[test]
@@ -91,13 +91,13 @@ fn a_weight_is_kept_and_offers_of_its_role_are_rescinded() {
     }
     let before = (h.offers(&heavy).len(), h.offers(&light).len());
     assert_eq!(before, (3, 3));
-    assert_eq!(h.weight("heavy", 2.0), 200);
+    assert_eq!(h.set_weight("heavy", 2.0), 200);
     let (rescinded, offers) = h.rescinded(&heavy);
     assert_eq!(rescinded, 3);
     // None of the three freed agents goes to the other role, because the weights are two to one.
     assert_eq!((offers.len(), h.rescinded(&light).0), (3, 0));
     for bad in [0.0, -1.0, f64::NAN] {
-        assert_eq!(h.weight("heavy", bad), 400);
+        assert_eq!(h.set_weight("heavy", bad), 400);
     }
     h.elect();
     assert_eq!(h.registry.weights.get("heavy"), Some(&2.0));
@@ -114,22 +114,22 @@ fn quotas_are_set_together_or_not_at_all() {
     let mut h = Harness::new();
     h.agent("cpus:4;mem:1024");
     assert_eq!(
-        h.quota(false, vec![config("a", &[("cpus", 1.0)], &[]), config("b/c", &[], &[("cpus", 1.0)])]),
+        h.set_quota(false, vec![config("a", &[("cpus", 1.0)], &[]), config("b/c", &[], &[("cpus", 1.0)])]),
         400
     );
     assert!(h.registry.quotas.is_empty());
     assert_eq!(
-        h.quota(false, vec![config("a", &[("cpus", 3.0)], &[]), config("b", &[("cpus", 2.0)], &[])]),
+        h.set_quota(false, vec![config("a", &[("cpus", 3.0)], &[]), config("b", &[("cpus", 2.0)], &[])]),
         400
     );
     assert!(h.registry.quotas.is_empty(), "five are more than the cluster has");
     assert_eq!(
-        h.quota(true, vec![config("a", &[("cpus", 3.0)], &[]), config("b", &[("cpus", 2.0)], &[])]),
+        h.set_quota(true, vec![config("a", &[("cpus", 3.0)], &[]), config("b", &[("cpus", 2.0)], &[])]),
         200
     );
     assert_eq!(h.registry.quotas.len(), 2);
     // A quota without guarantees and limits is removed.
-    assert_eq!(h.quota(false, vec![config("a", &[], &[])]), 200);
+    assert_eq!(h.set_quota(false, vec![config("a", &[], &[])]), 200);
     assert_eq!(h.registry.quotas.keys().map(|role| role.to_string()).collect::<Vec<_>>(), ["b"]);
 }
 
@@ -142,12 +142,12 @@ fn a_limit_below_what_tasks_use_needs_force() {
     h.accept(&peer, &[&offer], vec![task("t", "cpus:3")]);
     h.take_launch(&mut agent);
     assert_eq!(cpus(&h.offers(&peer)), 1.0);
-    assert_eq!(h.quota(false, vec![config("r", &[], &[("cpus", 2.0)])]), 400);
+    assert_eq!(h.set_quota(false, vec![config("r", &[], &[("cpus", 2.0)])]), 400);
     // Offers do not count as usage. They are rescinded instead.
-    assert_eq!(h.quota(false, vec![config("r", &[], &[("cpus", 3.0)])]), 200);
+    assert_eq!(h.set_quota(false, vec![config("r", &[], &[("cpus", 3.0)])]), 200);
     let (rescinded, offers) = h.rescinded(&peer);
     assert_eq!((rescinded, cpus(&offers)), (1, 0.0), "the rest is memory: {offers:?}");
-    assert_eq!(h.quota(true, vec![config("r", &[], &[("cpus", 2.0)])]), 200);
+    assert_eq!(h.set_quota(true, vec![config("r", &[], &[("cpus", 2.0)])]), 200);
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn a_new_guarantee_takes_offers_from_others() {
     h.agent("cpus:4;mem:1024");
     let greedy = h.framework_with(in_roles("greedy", &["greedy"]));
     assert_eq!(h.offers(&greedy).len(), 2);
-    assert_eq!(h.quota(false, vec![config("r", &[("cpus", 3.0)], &[])]), 200);
+    assert_eq!(h.set_quota(false, vec![config("r", &[("cpus", 3.0)], &[])]), 200);
     let (rescinded, offers) = h.rescinded(&greedy);
     assert_eq!((rescinded, cpus(&offers)), (1, 1.0), "three of the four CPUs are held back");
     let poor = h.framework_with(in_roles("poor", &["r"]));
@@ -167,7 +167,7 @@ fn a_new_guarantee_takes_offers_from_others() {
 #[test]
 fn quota_headroom_is_offered_once_the_guarantee_is_met() {
     let mut harness = Harness::new();
-    assert_eq!(harness.quota(true, vec![config("owed", &[("cpus", 4.0)], &[])]), 200);
+    assert_eq!(harness.set_quota(true, vec![config("owed", &[("cpus", 4.0)], &[])]), 200);
     let peer = harness.framework("greedy");
     harness.agent("cpus:4;mem:512");
     assert_eq!(cpus(&harness.offers(&peer)), 0.0);
@@ -181,16 +181,16 @@ fn quota_headroom_is_offered_once_the_guarantee_is_met() {
 fn legacy_quota_calls_set_only_new_quotas_and_remove_only_existing_ones() {
     let mut h = Harness::new();
     h.agent("cpus:4;mem:1024");
-    let ask = |role: &str, text: &str| {
+    let set_quota = |role: &str, text: &str| {
         OperatorCall::SetQuota(quota::QuotaRequest {
             force: None,
             role: Some(role.to_owned()),
             guarantee: resources(text),
         })
     };
-    assert_eq!(status(h.operator(ask("r", "cpus:1"), None)), 200);
-    assert_eq!(status(h.operator(ask("r", "cpus:2"), None)), 400);
-    assert_eq!(status(h.operator(ask("s", "cpus:9"), None)), 400);
+    assert_eq!(status(h.operator(set_quota("r", "cpus:1"), None)), 200);
+    assert_eq!(status(h.operator(set_quota("r", "cpus:2"), None)), 400);
+    assert_eq!(status(h.operator(set_quota("s", "cpus:9"), None)), 400);
     assert_eq!(status(h.operator(OperatorCall::RemoveQuota("r".to_owned()), None)), 200);
     assert_eq!(status(h.operator(OperatorCall::RemoveQuota("r".to_owned()), None)), 400);
 }
@@ -201,7 +201,7 @@ fn with_a_quota_a_new_leader_waits_for_most_agents() {
     let mut agents: Vec<_> = (0..5).map(|_| h.agent("cpus:1;mem:64")).collect();
     let peer = h.framework_with(in_roles("f", &["f"]));
     h.offers(&peer);
-    h.quota(false, vec![config("r", &[("cpus", 1.0)], &[])]);
+    h.set_quota(false, vec![config("r", &[("cpus", 1.0)], &[])]);
     h.elect();
     let peer = h.resubscribe(&peer);
     for agent in &mut agents[..3] {
@@ -228,7 +228,7 @@ fn quota_recovery_times_out() {
     let mut h = Harness::with(Config { quota_recovery_ms: 5_000, ..Config::default() });
     let mut agents: Vec<_> = (0..5).map(|_| h.agent("cpus:1;mem:64")).collect();
     let peer = h.framework_with(in_roles("f", &["f"]));
-    h.quota(false, vec![config_of_one("r")]);
+    h.set_quota(false, vec![one_cpu_quota("r")]);
     h.elect();
     let peer = h.resubscribe(&peer);
     h.register(&mut agents[0]);
@@ -239,7 +239,7 @@ fn quota_recovery_times_out() {
     assert_eq!(cpus(&offers), 1.0, "two of five registered, one is held back for `r`");
 }
 
-fn config_of_one(role: &str) -> quota::QuotaConfig {
+fn one_cpu_quota(role: &str) -> quota::QuotaConfig {
     config(role, &[("cpus", 1.0)], &[])
 }
 
@@ -318,11 +318,11 @@ fn remote_regions_are_offered_only_to_region_aware_frameworks() {
     let plain = h.framework("plain");
     assert_eq!(h.offers(&plain).len(), 0);
     assert_eq!(reasons(&h.explain(&plain).roles[0]), ["OTHER_REGION"]);
-    let aware = h.framework_with(with(framework_info("aware"), Capability::RegionAware));
+    let aware = h.framework_with(with_capability(framework_info("aware"), Capability::RegionAware));
     let offer = h.offer(&aware);
     assert_eq!(offer.domain, domain("south"));
-    let here = h.agent("cpus:2;mem:64");
-    assert_eq!(h.offer(&plain).agent_id, Some(here.id.to_proto()), "no domain counts as local");
+    let local = h.agent("cpus:2;mem:64");
+    assert_eq!(h.offer(&plain).agent_id, Some(local.id.to_proto()), "no domain counts as local");
 }
 
 #[test]
@@ -356,10 +356,10 @@ fn hosts_that_are_not_listed_are_not_offered() {
 fn the_error_names_the_guarantee_that_exceeds_capacity() {
     let mut h = Harness::new();
     h.agent("cpus:4;mem:64");
-    assert_eq!(h.quota(false, vec![config("a", &[("cpus", 3.0)], &[])]), 200);
+    assert_eq!(h.set_quota(false, vec![config("a", &[("cpus", 3.0)], &[])]), 200);
     let configs = vec![config("c", &[("mem", 64.0)], &[]), config("b", &[("cpus", 2.0)], &[])];
-    let refused = h.operator(OperatorCall::UpdateQuota { force: false, configs }, None);
-    let Some(Reply::Rejected { status: 400, reason }) = refused else { panic!("{refused:?}") };
+    let rejected = h.operator(OperatorCall::UpdateQuota { force: false, configs }, None);
+    let Some(Reply::Rejected { status: 400, reason }) = rejected else { panic!("{rejected:?}") };
     let named = "2 of 'cpus' for role 'b' and 3 for other roles, of 4 in all";
     assert!(reason.contains("guarantees exceed") && reason.contains(named), "{reason}");
 }
@@ -399,9 +399,9 @@ fn explain_offers_reports_offer_counters_and_filters() {
     assert_eq!((role.filters(), role.filters_end_in_ms), (1, Some(99_000)));
     assert_eq!((role.dominant_share(), role.weight()), (0.25, 1.0));
     assert_eq!(role.largest_free["cpus"].value(), 3.0);
-    let refused = &role.obstacles[0];
-    assert_eq!((refused.reason(), refused.agents(), refused.ends_in_ms), ("REFUSED", 1, Some(99_000)));
-    h.bare(&peer, call::Type::Suppress);
+    let rejected = &role.obstacles[0];
+    assert_eq!((rejected.reason(), rejected.agents(), rejected.ends_in_ms), ("REFUSED", 1, Some(99_000)));
+    h.bare_call(&peer, call::Type::Suppress);
     assert!(h.explain(&peer).roles[0].blocked[0].contains("suppressed"));
     let unknown = h.operator(OperatorCall::ExplainOffers("nobody".into()), None);
     assert_eq!(status(unknown), 404);

@@ -5,9 +5,9 @@ use tepui_proto::v1::{self, TaskState};
 
 use super::running;
 use crate::registry::{Operation, decode_envelope};
-use crate::testing::{AgentPeer, Harness, LONGEST_COMMAND, resources, task, uuid};
+use crate::testing::{AgentPeer, Harness, MAX_ENTRY_BYTES, resources, task, uuid};
 
-fn longest(harness: &Harness) -> usize {
+fn largest_entry(harness: &Harness) -> usize {
     harness.log.iter().map(bytes::Bytes::len).max().unwrap_or_default()
 }
 
@@ -22,11 +22,11 @@ fn one_accept_of_many_large_tasks_becomes_several_launches() {
         ..task(&format!("t{number:03}"), "cpus:1;mem:32")
     };
     harness.accept(&peer, &[&offer], (0..100).map(long).collect());
-    let launches = harness.log_of_launches();
+    let launches = harness.launch_sizes();
     assert!(launches.len() > 2 && launches.iter().sum::<usize>() == 100, "{launches:?}");
-    assert!(longest(&harness) < LONGEST_COMMAND / 2);
-    let orders = harness.orders(&agent);
-    let sent = orders.iter().filter_map(|order| order.run_task.as_ref());
+    assert!(largest_entry(&harness) < MAX_ENTRY_BYTES / 2);
+    let events = harness.agent_events(&agent);
+    let sent = events.iter().filter_map(|event| event.run_task.as_ref());
     let names: Vec<_> =
         sent.map(|run| run.task.as_ref().unwrap().task_id.as_ref().unwrap().value()).collect();
     assert!(names.len() == 100 && names.is_sorted(), "all of them, in their order");
@@ -60,7 +60,7 @@ fn an_executor_with_megabytes_of_data_can_be_launched_and_joined() {
     let error = harness.update(&peer);
     assert_eq!(error.state(), TaskState::TaskError);
     assert!(error.message().contains("live executor"), "{}", error.message());
-    assert!(longest(&harness) < 1 << 20);
+    assert!(largest_entry(&harness) < 1 << 20);
 }
 
 #[test]
@@ -78,8 +78,8 @@ fn a_status_too_deeply_nested_to_decode_from_the_log_is_rejected() {
         uuid: Some(uuid(7)),
         ..Default::default()
     };
-    let answer = harness.report_status(&agent, Some(peer.id.to_proto()), status, TaskState::TaskFailed);
-    assert_eq!(answer, 400);
+    let code = harness.report_status(&agent, Some(peer.id.to_proto()), status, TaskState::TaskFailed);
+    assert_eq!(code, 400);
     // The harness decodes every log entry.
     harness.advance(200);
 }
@@ -99,8 +99,8 @@ fn a_huge_status_is_forwarded_in_full_and_recorded_trimmed() {
     harness.report_status(&agent, Some(peer.id.to_proto()), status.clone(), TaskState::TaskFailed);
     assert_eq!(harness.update(&peer).message, status.message);
     harness.advance(200);
-    assert!(longest(&harness) < 1 << 20);
-    let record = harness.registry.tasks.iter().next().unwrap().1.read();
+    assert!(largest_entry(&harness) < 1 << 20);
+    let record = harness.registry.tasks.iter().next().unwrap().1.decode();
     assert_eq!(record.state(), TaskState::TaskFailed);
     assert_eq!(record.last_status.as_ref().unwrap().uuid, Some(uuid(7)));
 }
@@ -131,7 +131,7 @@ fn batches_of_reports_are_bounded_and_a_failed_one_stays_as_it_was() {
             matches!(envelope.operation, Some(Operation::Observe(_)))
         };
         assert_eq!(
-            harness.queue.iter().filter(|one| observed(one)).count(),
+            harness.queue.iter().filter(|entry| observed(entry)).count(),
             batches,
             "none is merged or lost"
         );
@@ -145,19 +145,19 @@ fn batches_of_reports_are_bounded_and_a_failed_one_stays_as_it_was() {
         })
         .sum();
     assert_eq!(seen, 200);
-    assert!(longest(&harness) < LONGEST_COMMAND / 2);
-    let record = harness.registry.tasks.iter().next().unwrap().1.read();
+    assert!(largest_entry(&harness) < MAX_ENTRY_BYTES / 2);
+    let record = harness.registry.tasks.iter().next().unwrap().1.decode();
     assert_eq!(record.last_status.as_ref().unwrap().uuid, Some(uuid(201)), "in the order in which they came");
 }
 
 /// Returns an agent with `tasks` tasks of an unknown framework, each with a label of `bytes` bytes.
-fn loaded(harness: &mut Harness, tasks: usize, bytes: usize) -> AgentPeer {
+fn agent_with_tasks(harness: &mut Harness, tasks: usize, bytes: usize) -> AgentPeer {
     let mut agent = harness.agent("cpus:100");
     let framework_id = Some(v1::FrameworkId { value: Some("far".to_owned()) });
     agent.frameworks =
         vec![v1::FrameworkInfo { id: framework_id.clone(), ..crate::testing::framework_info("far") }];
     let label = v1::Label { key: Some("k".to_owned()), value: Some("x".repeat(bytes)) };
-    let told = |number: usize| AgentTask {
+    let build_task = |number: usize| AgentTask {
         framework_id: framework_id.clone(),
         task: Some(v1::TaskInfo {
             labels: Some(v1::Labels { labels: vec![label.clone()] }),
@@ -168,8 +168,8 @@ fn loaded(harness: &mut Harness, tasks: usize, bytes: usize) -> AgentPeer {
         state: Some(TaskState::TaskRunning as i32),
         ..Default::default()
     };
-    let tasks_told = (0..tasks).map(told).collect();
-    agent.tasks = tasks_told;
+    let reported = (0..tasks).map(build_task).collect();
+    agent.tasks = reported;
     agent.accepted_launch_seq = tasks as u64;
     agent
 }
@@ -177,31 +177,31 @@ fn loaded(harness: &mut Harness, tasks: usize, bytes: usize) -> AgentPeer {
 #[test]
 fn an_agent_with_thousands_of_large_tasks_reregisters_in_several_entries() {
     let mut harness = Harness::new();
-    let mut agent = loaded(&mut harness, 2500, 10 << 10);
+    let mut agent = agent_with_tasks(&mut harness, 2500, 10 << 10);
     let before = harness.log.len();
     harness.break_stream(agent.connection);
     harness.register(&mut agent);
     let commands = harness.log.len() - before;
     assert!((6..20).contains(&commands), "{commands} commands for 25 MB");
-    assert!(longest(&harness) < LONGEST_COMMAND / 2);
+    assert!(largest_entry(&harness) < MAX_ENTRY_BYTES / 2);
     assert_eq!(harness.registry.tasks.len(), 2500);
     let record = harness.registry.agents[&agent.id].clone();
-    assert!(harness.registry.agent_connected(&record));
-    assert!(harness.orders(&agent).is_empty(), "both sides agree");
+    assert!(harness.registry.is_agent_connected(&record));
+    assert!(harness.agent_events(&agent).is_empty(), "both sides agree");
     // After a leader change the agent reports all tasks but one. Only that one is reconciled.
     harness.elect();
     agent.tasks.remove(1234);
     harness.register(&mut agent);
-    let orders = harness.orders(&agent);
-    let asked: Vec<_> = orders.iter().filter_map(|order| order.reconcile.as_ref()).collect();
-    assert!(orders.len() == 1 && asked[0].task_id.as_ref().unwrap().value() == "t01234", "{orders:?}");
+    let events = harness.agent_events(&agent);
+    let reconciled: Vec<_> = events.iter().filter_map(|event| event.reconcile.as_ref()).collect();
+    assert!(events.len() == 1 && reconciled[0].task_id.as_ref().unwrap().value() == "t01234", "{events:?}");
     assert_eq!(harness.registry.tasks.len(), 2500);
 }
 
 #[test]
 fn a_multi_part_registration_that_fails_to_commit_is_retried() {
     let mut harness = Harness::new();
-    let mut agent = loaded(&mut harness, 600, 20 << 10);
+    let mut agent = agent_with_tasks(&mut harness, 600, 20 << 10);
     harness.break_stream(agent.connection);
     harness.hold();
     harness.send_register(&mut agent);
@@ -215,15 +215,16 @@ fn a_multi_part_registration_that_fails_to_commit_is_retried() {
 #[test]
 fn an_oversized_registration_is_rejected_with_a_reason_and_affects_no_other_agent() {
     let mut harness = Harness::new();
-    let mut agent = loaded(&mut harness, 1, 10);
+    let mut agent = agent_with_tasks(&mut harness, 1, 10);
     agent.frameworks[0].name = Some("n".repeat(20 << 20));
     harness.break_stream(agent.connection);
     let before = harness.log.len();
     harness.send_register(&mut agent);
     assert!(harness.is_closed(agent.connection));
     assert_eq!(harness.log.len(), before, "nothing of it is committed");
-    let note = harness.notes.iter().find(|note| note.message == "agent registration rejected").unwrap();
-    let reason = note.fields.iter().map(|(_, text)| text.chars().take(200).collect::<String>());
+    let event =
+        harness.log_events.iter().find(|event| event.message == "agent registration rejected").unwrap();
+    let reason = event.fields.iter().map(|(_, text)| text.chars().take(200).collect::<String>());
     let reason: Vec<_> = reason.collect();
     assert!(reason.iter().any(|text| text.contains("framework 'nnn")), "{reason:?}");
     harness.advance(5_000);
@@ -253,12 +254,12 @@ fn an_oversized_task_group_is_logged_without_its_task_infos() {
         });
     }
     harness.accept_with(&peer, &[&offer], vec![group], None);
-    let refused = harness.statuses(&peer);
-    assert!(refused.is_empty(), "{:?}", refused[0]);
+    let rejected = harness.statuses(&peer);
+    assert!(rejected.is_empty(), "{:?}", rejected[0]);
     let run = harness.take_launch(&mut agent);
     let tasks = run.task_group.unwrap().tasks;
-    assert!(tasks.len() == 100 && tasks.iter().all(|one| one.data.as_ref().unwrap().len() == 200 << 10));
-    assert!(longest(&harness) < 1 << 20);
+    assert!(tasks.len() == 100 && tasks.iter().all(|entry| entry.data.as_ref().unwrap().len() == 200 << 10));
+    assert!(largest_entry(&harness) < 1 << 20);
 }
 
 #[test]

@@ -7,13 +7,13 @@ use tepui_proto::v1::{self, TaskState};
 
 use crate::testing::{AgentPeer, FrameworkPeer, Harness, executor_task, framework_info, launch, uuid};
 
-fn aware(harness: &mut Harness) -> FrameworkPeer {
+fn aware_framework(harness: &mut Harness) -> FrameworkPeer {
     let capability = Capability { r#type: Some(capability::Type::PartitionAware as i32) };
     harness.framework_with(v1::FrameworkInfo { capabilities: vec![capability], ..framework_info("aware") })
 }
 
 /// A task of executor `e`.
-fn of_executor(id: &str, agent: &AgentPeer) -> v1::TaskInfo {
+fn task_on(id: &str, agent: &AgentPeer) -> v1::TaskInfo {
     let info = executor_task(id, "cpus:1;mem:64", "e", "cpus:1;mem:32");
     v1::TaskInfo { agent_id: Some(agent.id.to_proto()), ..info }
 }
@@ -22,9 +22,9 @@ fn of_executor(id: &str, agent: &AgentPeer) -> v1::TaskInfo {
 /// rest of the offer is declined.
 fn running(harness: &mut Harness) -> (AgentPeer, FrameworkPeer) {
     let mut agent = harness.agent("cpus:4;mem:1024");
-    let peer = aware(harness);
+    let peer = aware_framework(harness);
     let offer = harness.offer(&peer);
-    harness.accept_with(&peer, &[&offer], vec![launch(vec![of_executor("t", &agent)])], Some(1e9));
+    harness.accept_with(&peer, &[&offer], vec![launch(vec![task_on("t", &agent)])], Some(1e9));
     harness.take_launch(&mut agent);
     harness.report(&mut agent, "t", TaskState::TaskRunning, uuid(1));
     let status = v1::TaskStatus {
@@ -36,16 +36,16 @@ fn running(harness: &mut Harness) -> (AgentPeer, FrameworkPeer) {
         uuid: Some(uuid(2)),
         ..Default::default()
     };
-    let told = &mut agent.tasks[0];
-    told.unacknowledged = None;
-    told.latest_status = Some(status.clone());
+    let reported = &mut agent.tasks[0];
+    reported.unacknowledged = None;
+    reported.latest_status = Some(status.clone());
     harness.report_status(&agent, Some(peer.id.to_proto()), status, TaskState::TaskRunning);
     harness.advance(200);
     harness.events(&peer);
     (agent, peer)
 }
 
-fn by_master(status: &v1::TaskStatus, state: TaskState, reason: Reason) {
+fn assert_from_master(status: &v1::TaskStatus, state: TaskState, reason: Reason) {
     assert_eq!((status.state(), status.reason()), (state, reason), "{status:?}");
     assert_eq!(status.source(), Source::Master, "{status:?}");
     assert_eq!(status.executor_id.as_ref().map(v1::ExecutorId::value), Some("e"), "{status:?}");
@@ -56,34 +56,34 @@ fn by_master(status: &v1::TaskStatus, state: TaskState, reason: Reason) {
 fn a_rejected_task_names_its_own_executor() {
     let mut harness = Harness::new();
     let (agent, peer) = running(&mut harness);
-    harness.bare(&peer, v1::scheduler::call::Type::Revive);
+    harness.bare_call(&peer, v1::scheduler::call::Type::Revive);
     let offer = harness.offer(&peer);
-    let mut again = of_executor("t", &agent);
+    let mut again = task_on("t", &agent);
     again.executor.as_mut().unwrap().executor_id = Some(v1::ExecutorId { value: Some("other".to_owned()) });
     harness.accept_with(&peer, &[&offer], vec![launch(vec![again])], Some(0.0));
     let status = harness.update(&peer);
     assert_eq!((status.state(), status.reason()), (TaskState::TaskError, Reason::TaskInvalid));
     assert_eq!(status.executor_id.unwrap().value(), "other");
     // The offer has already been used.
-    harness.accept_with(&peer, &[&offer], vec![launch(vec![of_executor("u", &agent)])], Some(0.0));
-    by_master(&harness.update(&peer), TaskState::TaskDropped, Reason::InvalidOffers);
+    harness.accept_with(&peer, &[&offer], vec![launch(vec![task_on("u", &agent)])], Some(0.0));
+    assert_from_master(&harness.update(&peer), TaskState::TaskDropped, Reason::InvalidOffers);
 }
 
 #[test]
 fn a_launch_that_comes_too_late_names_its_executor() {
     let mut harness = Harness::new();
     let agent = harness.agent("cpus:4;mem:1024");
-    let peer = aware(&mut harness);
+    let peer = aware_framework(&mut harness);
     let offer = harness.offer(&peer);
     harness.hold();
-    harness.accept_with(&peer, &[&offer], vec![launch(vec![of_executor("t", &agent)])], Some(0.0));
+    harness.accept_with(&peer, &[&offer], vec![launch(vec![task_on("t", &agent)])], Some(0.0));
     harness.reconcile(&peer, &[("t", None)]);
-    by_master(&harness.update(&peer), TaskState::TaskStaging, Reason::Reconciliation);
+    assert_from_master(&harness.update(&peer), TaskState::TaskStaging, Reason::Reconciliation);
     harness.break_stream(agent.connection);
     // Commit the agent's disconnection before the launch.
     harness.queue.rotate_left(1);
     harness.commit();
-    by_master(&harness.statuses(&peer).remove(0), TaskState::TaskDropped, Reason::AgentDisconnected);
+    assert_from_master(&harness.statuses(&peer).remove(0), TaskState::TaskDropped, Reason::AgentDisconnected);
 }
 
 #[test]
@@ -92,20 +92,24 @@ fn a_kill_of_an_unreachable_task_is_reconciled_and_sent_when_its_agent_reregiste
     let (mut agent, peer) = running(&mut harness);
     harness.break_stream(agent.connection);
     harness.advance(26_000);
-    let told: Vec<_> = harness.events(&peer).into_iter().filter_map(|event| event.update).collect();
-    by_master(told[0].status.as_ref().unwrap(), TaskState::TaskUnreachable, Reason::AgentRemoved);
+    let received: Vec<_> = harness.events(&peer).into_iter().filter_map(|event| event.update).collect();
+    assert_from_master(
+        received[0].status.as_ref().unwrap(),
+        TaskState::TaskUnreachable,
+        Reason::AgentRemoved,
+    );
 
     assert_eq!(harness.kill(&peer, "t"), 202);
     let status = harness.update(&peer);
-    by_master(&status, TaskState::TaskUnreachable, Reason::Reconciliation);
+    assert_from_master(&status, TaskState::TaskUnreachable, Reason::Reconciliation);
     assert!(status.unreachable_time.is_some(), "{status:?}");
 
     harness.register(&mut agent);
-    use tepui_proto::tepui::agent_link::event::Type as Order;
-    assert_eq!(harness.order_types(&agent), [Order::KillTask]);
+    use tepui_proto::tepui::agent_link::event::Type as AgentEventType;
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::KillTask]);
     // The framework receives the task's state with its last known details.
     let status = harness.update(&peer);
-    by_master(&status, TaskState::TaskRunning, Reason::AgentReregistered);
+    assert_from_master(&status, TaskState::TaskRunning, Reason::AgentReregistered);
     assert_eq!(status.healthy, Some(true), "{status:?}");
     assert!(status.check_status.is_some() && status.container_status.is_some(), "{status:?}");
 }
@@ -116,7 +120,7 @@ fn reconciliation_includes_health_check_and_container_status() {
     let (_agent, peer) = running(&mut harness);
     harness.reconcile(&peer, &[]);
     let status = harness.update(&peer);
-    by_master(&status, TaskState::TaskRunning, Reason::Reconciliation);
+    assert_from_master(&status, TaskState::TaskRunning, Reason::Reconciliation);
     assert_eq!(status.healthy, Some(true), "{status:?}");
     assert!(status.check_status.is_some() && status.container_status.is_some(), "{status:?}");
 }
@@ -132,6 +136,6 @@ fn the_status_for_a_task_on_an_unregistered_agent_names_its_executor() {
             ..Default::default()
         },
     );
-    let told: Vec<_> = harness.events(&peer).into_iter().filter_map(|event| event.update).collect();
-    by_master(told[0].status.as_ref().unwrap(), TaskState::TaskGone, Reason::AgentRemoved);
+    let received: Vec<_> = harness.events(&peer).into_iter().filter_map(|event| event.update).collect();
+    assert_from_master(received[0].status.as_ref().unwrap(), TaskState::TaskGone, Reason::AgentRemoved);
 }

@@ -1,6 +1,6 @@
 //! Tests of role suppression and UPDATE_FRAMEWORK: what is persisted and which agents are notified.
 
-use tepui_proto::tepui::agent_link::event::Type as Order;
+use tepui_proto::tepui::agent_link::event::Type as AgentEventType;
 use tepui_proto::v1;
 use tepui_proto::v1::framework_info::{Capability, capability};
 use tepui_proto::v1::scheduler::{Call, call};
@@ -9,7 +9,7 @@ use super::running;
 use crate::master::Config;
 use crate::testing::{FrameworkPeer, Harness, framework_info};
 
-fn of_roles(name: &str, roles: &[&str]) -> v1::FrameworkInfo {
+fn in_roles(name: &str, roles: &[&str]) -> v1::FrameworkInfo {
     let kind = Some(capability::Type::MultiRole as i32);
     v1::FrameworkInfo {
         capabilities: vec![Capability { r#type: kind }],
@@ -47,7 +47,7 @@ fn recorded(harness: &Harness, peer: &FrameworkPeer) -> Vec<String> {
 #[test]
 fn suppressed_roles_survive_a_leader_change() {
     let mut harness = Harness::new();
-    let peer = harness.framework_with(of_roles("f", &["a", "b"]));
+    let peer = harness.framework_with(in_roles("f", &["a", "b"]));
     assert_eq!(suppress(&mut harness, &peer, &["b"]), 202);
     assert_eq!(recorded(&harness, &peer), ["b"]);
     let entries = harness.log.len();
@@ -59,7 +59,7 @@ fn suppressed_roles_survive_a_leader_change() {
     assert_eq!(recorded(&harness, &peer), Vec::<String>::new(), "a subscription replaces them");
     assert_eq!(suppress(&mut harness, &peer, &[]), 202);
     assert_eq!(recorded(&harness, &peer), ["a", "b"]);
-    assert_eq!(harness.bare(&peer, call::Type::Revive), 202);
+    assert_eq!(harness.bare_call(&peer, call::Type::Revive), 202);
     assert_eq!(recorded(&harness, &peer), Vec::<String>::new());
     harness.agent("cpus:1;mem:64");
     assert_eq!(harness.offers(&peer).len(), 1);
@@ -68,7 +68,7 @@ fn suppressed_roles_survive_a_leader_change() {
 #[test]
 fn suppressing_in_the_middle_of_an_update_holds() {
     let mut harness = Harness::new();
-    let peer = harness.framework_with(of_roles("f", &["a"]));
+    let peer = harness.framework_with(in_roles("f", &["a"]));
     harness.hold();
     let request = harness.next_id();
     let info = v1::FrameworkInfo { name: Some("new".to_owned()), ..peer.info.clone() };
@@ -91,26 +91,30 @@ fn suppressing_in_the_middle_of_an_update_holds() {
 #[test]
 fn agents_are_notified_only_when_the_framework_info_changes() {
     let (mut harness, agent, peer) = running();
-    let told = |harness: &mut Harness| {
-        harness.order_types(&agent).iter().filter(|order| **order == Order::UpdateFramework).count()
+    let count_updates = |harness: &mut Harness| {
+        harness
+            .agent_event_types(&agent)
+            .iter()
+            .filter(|kind| **kind == AgentEventType::UpdateFramework)
+            .count()
     };
     let before = harness.registry.frameworks.get(&peer.id).unwrap().clone();
     assert_eq!(update(&mut harness, &peer, peer.info.clone(), &[]), 200);
-    assert_eq!(told(&mut harness), 0);
+    assert_eq!(count_updates(&mut harness), 0);
     assert_eq!(harness.registry.frameworks.get(&peer.id), Some(&before), "the record is unchanged");
     assert_eq!(update(&mut harness, &peer, peer.info.clone(), &["*"]), 200);
-    assert_eq!(told(&mut harness), 0);
+    assert_eq!(count_updates(&mut harness), 0);
     assert_eq!(recorded(&harness, &peer), ["*"]);
     let renamed = v1::FrameworkInfo { name: Some("renamed".to_owned()), ..peer.info.clone() };
     assert_eq!(update(&mut harness, &peer, renamed, &[]), 200);
-    assert_eq!(told(&mut harness), 1);
+    assert_eq!(count_updates(&mut harness), 1);
 }
 
 #[test]
 fn an_update_that_unsuppresses_clears_filters_and_one_that_suppresses_rescinds_nothing() {
     let mut harness = Harness::new();
     harness.agent("cpus:1;mem:64");
-    let peer = harness.framework_with(of_roles("f", &["a"]));
+    let peer = harness.framework_with(in_roles("f", &["a"]));
     let offer = harness.offer(&peer);
     assert_eq!(update(&mut harness, &peer, peer.info.clone(), &["a"]), 200);
     assert_eq!(harness.events(&peer), [], "no rescind");
@@ -125,7 +129,7 @@ fn an_update_during_or_after_framework_removal_is_rejected() {
     let mut harness = Harness::new();
     let peer = harness.framework("f");
     harness.hold();
-    assert_eq!(harness.bare(&peer, call::Type::Teardown), 202);
+    assert_eq!(harness.bare_call(&peer, call::Type::Teardown), 202);
     harness.commit();
     assert_eq!(update(&mut harness, &peer, peer.info.clone(), &[]), 400, "unknown by now");
     let peer = harness.framework("g");

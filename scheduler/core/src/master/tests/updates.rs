@@ -1,6 +1,6 @@
 //! Tests of status updates: immediate forwarding, batched commits and acknowledgements.
 
-use tepui_proto::tepui::agent_link::event::Type as Order;
+use tepui_proto::tepui::agent_link::event::Type as AgentEventType;
 use tepui_proto::tepui::agent_link::{Call, call};
 use tepui_proto::v1::scheduler::event;
 use tepui_proto::v1::{self, TaskState};
@@ -9,7 +9,7 @@ use super::{launched, running};
 use crate::registry::{Operation, decode_envelope};
 use crate::testing::{Harness, uuid};
 
-fn observes(harness: &Harness) -> usize {
+fn count_observes(harness: &Harness) -> usize {
     let entries = harness.log.iter().map(|bytes| decode_envelope(bytes.clone()).unwrap());
     entries.filter(|entry| matches!(entry.operation, Some(Operation::Observe(_)))).count()
 }
@@ -19,17 +19,17 @@ fn updates_are_forwarded_at_once_and_committed_together() {
     let mut harness = Harness::new();
     let (mut agent, peer) = launched(&mut harness);
     harness.take_launch(&mut agent);
-    let before = observes(&harness);
+    let before = count_observes(&harness);
     harness.report(&mut agent, "t", TaskState::TaskStarting, uuid(1));
     harness.report(&mut agent, "t", TaskState::TaskRunning, uuid(2));
-    let told = harness.updates(&peer);
+    let received = harness.updates(&peer);
     let expected = [("t".to_owned(), TaskState::TaskStarting), ("t".to_owned(), TaskState::TaskRunning)];
-    assert_eq!(told, expected);
-    assert_eq!(observes(&harness), before, "nothing committed yet");
+    assert_eq!(received, expected);
+    assert_eq!(count_observes(&harness), before, "nothing committed yet");
     assert_eq!(harness.registry.tasks.values().next().unwrap().state(), TaskState::TaskStaging);
     harness.advance(100);
-    assert_eq!(observes(&harness), before + 1, "one entry for both");
-    let record = harness.registry.tasks.values().next().unwrap().read();
+    assert_eq!(count_observes(&harness), before + 1, "one entry for both");
+    let record = harness.registry.tasks.values().next().unwrap().decode();
     assert_eq!(record.state(), TaskState::TaskRunning);
     assert_eq!(record.task.as_ref().unwrap().statuses.len(), 2);
     assert_eq!(record.info, None, "the agent has it, so the log need not keep it");
@@ -58,10 +58,10 @@ fn an_acknowledged_terminal_update_is_not_forwarded_again() {
     harness.acknowledge(&peer, &status);
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));
     assert_eq!(harness.updates(&peer), []);
-    assert_eq!(harness.orders(&agent), [], "the terminal update is not committed");
+    assert_eq!(harness.agent_events(&agent), [], "the terminal update is not committed");
     harness.commit();
     harness.advance(200);
-    assert_eq!(harness.order_types(&agent), [Order::Acknowledge]);
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::Acknowledge]);
     // This retry was queued for longer.
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));
     assert_eq!(harness.updates(&peer), []);
@@ -88,10 +88,10 @@ fn a_terminal_update_is_acknowledged_to_the_agent_only_after_its_commit() {
     let status = harness.update(&peer);
     assert_eq!(harness.acknowledge(&peer, &status), 202);
     harness.advance(500);
-    assert_eq!(harness.orders(&agent), [], "the agent must keep the task");
+    assert_eq!(harness.agent_events(&agent), [], "the agent must keep the task");
     harness.commit();
     harness.advance(200);
-    assert_eq!(harness.order_types(&agent), [Order::Acknowledge]);
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::Acknowledge]);
     assert!(harness.registry.tasks.is_empty());
     let history = harness.registry.history.get(&peer.id).unwrap();
     assert_eq!(history.last().unwrap().state(), TaskState::TaskFinished);
@@ -103,9 +103,9 @@ fn a_committed_terminal_update_is_acknowledged_at_once() {
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));
     let status = harness.update(&peer);
     harness.advance(200);
-    harness.orders(&agent);
+    harness.agent_events(&agent);
     harness.acknowledge(&peer, &status);
-    assert_eq!(harness.order_types(&agent), [Order::Acknowledge]);
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::Acknowledge]);
     assert_eq!(harness.registry.tasks.len(), 1, "active until the acknowledgement is committed");
     harness.advance(200);
     assert!(harness.registry.tasks.is_empty());
@@ -119,7 +119,7 @@ fn other_updates_are_acknowledged_at_once() {
     harness.report(&mut agent, "t", TaskState::TaskRunning, uuid(1));
     let status = harness.update(&peer);
     harness.acknowledge(&peer, &status);
-    assert_eq!(harness.order_types(&agent), [Order::Acknowledge]);
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::Acknowledge]);
 }
 
 /// As in Mesos, the agent decides which of its updates is still unacknowledged.
@@ -132,9 +132,9 @@ fn an_acknowledgement_of_an_earlier_update_reaches_the_agent() {
     let last = harness.update(&peer);
     for status in [&earlier, &last] {
         harness.acknowledge(&peer, status);
-        let orders = harness.orders(&agent);
-        assert_eq!(orders.len(), 1);
-        assert_eq!(orders[0].acknowledge.as_ref().unwrap().uuid, status.uuid);
+        let events = harness.agent_events(&agent);
+        assert_eq!(events.len(), 1);
+        assert_eq!(events[0].acknowledge.as_ref().unwrap().uuid, status.uuid);
     }
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(3));
     harness.events(&peer);
@@ -157,11 +157,11 @@ fn an_acknowledgement_before_any_update_is_dropped() {
     };
     assert_eq!(harness.acknowledge(&peer, &status), 202);
     harness.advance(500);
-    assert_eq!(harness.orders(&agent), []);
+    assert_eq!(harness.agent_events(&agent), []);
     // An acknowledgement for an unknown task is forwarded, and the agent decides.
     let unknown = v1::TaskId { value: Some("u".to_owned()) };
     harness.acknowledge(&peer, &v1::TaskStatus { task_id: Some(unknown), ..status });
-    assert_eq!(harness.order_types(&agent), [Order::Acknowledge]);
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::Acknowledge]);
 }
 
 #[test]
@@ -192,16 +192,16 @@ fn the_agent_keeps_a_terminal_update_that_only_an_earlier_leader_forwarded() {
     harness.elect();
     let peer = harness.resubscribe(&peer);
     harness.register(&mut agent);
-    harness.orders(&agent);
+    harness.agent_events(&agent);
     assert_eq!(harness.acknowledge(&peer, &status), 202);
     harness.advance(500);
-    assert_eq!(harness.order_types(&agent), [], "the agent must keep the task");
+    assert_eq!(harness.agent_event_types(&agent), [], "the agent must keep the task");
     // The agent retries the update, which the new leader then commits.
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));
     let status = harness.update(&peer);
     harness.acknowledge(&peer, &status);
     harness.advance(500);
-    assert_eq!(harness.order_types(&agent), [Order::Acknowledge]);
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::Acknowledge]);
     let history = harness.registry.history.get(&peer.id).unwrap();
     assert_eq!(history.last().unwrap().state(), TaskState::TaskFinished);
 }
@@ -220,7 +220,7 @@ fn a_newer_state_than_the_update_frees_the_resources() {
     assert_eq!(harness.updates(&peer), [("t".to_owned(), TaskState::TaskKilling)]);
     harness.advance(200);
     assert!(harness.registry.charges.is_empty());
-    let record = harness.registry.tasks.values().next().unwrap().read();
+    let record = harness.registry.tasks.values().next().unwrap().decode();
     assert_eq!(record.state(), TaskState::TaskKilled);
     assert_eq!(record.task.as_ref().unwrap().status_update_state(), TaskState::TaskKilling);
     harness.report(&mut agent, "t", TaskState::TaskKilled, uuid(3));
@@ -307,10 +307,10 @@ fn a_lost_batch_is_reported_again() {
         harness.hold();
         harness.advance(150);
     }
-    assert_eq!(harness.orders(&agent), []);
+    assert_eq!(harness.agent_events(&agent), []);
     harness.commit();
     assert!(harness.registry.tasks.is_empty());
-    assert_eq!(harness.order_types(&agent), [Order::Acknowledge]);
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::Acknowledge]);
 }
 
 #[test]
@@ -357,7 +357,7 @@ fn messages_executor_exits_and_shutdowns_are_forwarded() {
             ..Default::default()
         },
     );
-    assert_eq!(harness.order(&agent).message.unwrap().data.unwrap(), "down");
+    assert_eq!(harness.agent_event(&agent).message.unwrap().data.unwrap(), "down");
     harness.call(
         &peer,
         Scheduler {
@@ -366,7 +366,7 @@ fn messages_executor_exits_and_shutdowns_are_forwarded() {
             ..Default::default()
         },
     );
-    assert_eq!(harness.order_types(&agent), [Order::ShutdownExecutor]);
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::ShutdownExecutor]);
 }
 
 /// Calls batched in one request are processed in order.

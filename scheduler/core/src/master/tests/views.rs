@@ -9,7 +9,7 @@ use crate::testing::{Harness, uuid};
 #[test]
 fn state_shows_agents_frameworks_and_tasks() {
     let (mut harness, mut agent, peer) = running();
-    harness.bare(&peer, tepui_proto::v1::scheduler::call::Type::Revive);
+    harness.bare_call(&peer, tepui_proto::v1::scheduler::call::Type::Revive);
     harness.offer(&peer);
     let local = harness.master.local_view();
     let state = view::state(&harness.registry, Some(&local));
@@ -47,7 +47,7 @@ fn a_standby_shows_the_same_without_offers() {
 fn completed_frameworks_and_unreachable_tasks_have_their_lists() {
     let (mut harness, agent, peer) = running();
     let other = harness.framework("other");
-    harness.bare(&other, tepui_proto::v1::scheduler::call::Type::Teardown);
+    harness.bare_call(&other, tepui_proto::v1::scheduler::call::Type::Teardown);
     harness.break_stream(agent.connection);
     harness.advance(26_000);
     harness.events(&peer);

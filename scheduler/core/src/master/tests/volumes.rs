@@ -7,14 +7,14 @@ use tepui_proto::v1::scheduler::event;
 use tepui_proto::v1::task_status::Reason;
 use tepui_proto::v1::{self, Resource, TaskState};
 
-use super::operations::{story, told};
+use super::operations::{setup, statuses};
 use crate::master::{Input, OperatorCall, Reply};
 use crate::testing::{
-    AgentPeer, Harness, create, destroy, executor_task, launch, launch_group, named, reserve, reserved,
-    resources, shared, task, uuid, volume,
+    AgentPeer, Harness, create, destroy, executor_task, launch, launch_group, reserve, reserved, resources,
+    shared, task, uuid, volume, with_id,
 };
 
-fn with(agent: &AgentPeer, id: &str, resources: Vec<Resource>) -> v1::TaskInfo {
+fn task_on(agent: &AgentPeer, id: &str, resources: Vec<Resource>) -> v1::TaskInfo {
     v1::TaskInfo { agent_id: Some(agent.id.to_proto()), resources, ..task(id, "cpus:1") }
 }
 
@@ -31,7 +31,7 @@ fn operate(harness: &mut Harness, agent: &AgentPeer, operation: Operation) -> u1
 
 #[test]
 fn an_operator_cannot_destroy_a_volume_of_a_running_or_pending_task() {
-    let (mut harness, mut agent, peer) = story();
+    let (mut harness, mut agent, peer) = setup();
     let offer = harness.offer(&peer);
     let data = volume(100, "web", "v");
     let make = vec![reserve(reserved("disk:100", &["web"])), create(vec![data.clone()])];
@@ -42,7 +42,7 @@ fn an_operator_cannot_destroy_a_volume_of_a_running_or_pending_task() {
     let needs = [resources("cpus:1;mem:64"), vec![data.clone()]].concat();
     // The launch is not committed yet.
     harness.hold();
-    harness.accept_with(&peer, &[&offer], vec![launch(vec![with(&agent, "t", needs)])], Some(0.0));
+    harness.accept_with(&peer, &[&offer], vec![launch(vec![task_on(&agent, "t", needs)])], Some(0.0));
     assert_eq!(operate(&mut harness, &agent, destroy(vec![data.clone()])), 409);
     harness.commit();
     harness.take_launch(&mut agent);
@@ -60,7 +60,7 @@ fn an_operator_cannot_destroy_a_volume_of_a_running_or_pending_task() {
 
 #[test]
 fn destroying_a_shared_volume_fails_while_in_use_and_otherwise_rescinds_its_offers() {
-    let (mut harness, mut agent, peer) = story();
+    let (mut harness, mut agent, peer) = setup();
     let offer = harness.offer(&peer);
     let data = shared(volume(100, "web", "s"));
     let make = vec![reserve(reserved("disk:100", &["web"])), create(vec![data.clone()])];
@@ -69,16 +69,16 @@ fn destroying_a_shared_volume_fails_while_in_use_and_otherwise_rescinds_its_offe
     harness.advance(2_000);
     let offer = harness.offers(&peer).pop().unwrap();
     let needs = [resources("cpus:1;mem:64"), vec![data.clone()]].concat();
-    harness.accept_with(&peer, &[&offer], vec![launch(vec![with(&agent, "t", needs)])], Some(0.0));
+    harness.accept_with(&peer, &[&offer], vec![launch(vec![task_on(&agent, "t", needs)])], Some(0.0));
     harness.take_launch(&mut agent);
     assert_eq!(operate(&mut harness, &agent, destroy(vec![data.clone()])), 409);
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(1));
     harness.advance(7_000);
-    let shows = |event: &v1::scheduler::Event| {
+    let has_shared = |event: &v1::scheduler::Event| {
         let offers = event.offers.iter().flat_map(|offers| &offers.offers);
-        offers.flat_map(|offer| &offer.resources).any(|one| one.shared.is_some())
+        offers.flat_map(|offer| &offer.resources).any(|resource| resource.shared.is_some())
     };
-    assert!(harness.events(&peer).iter().any(shows), "it is offered again");
+    assert!(harness.events(&peer).iter().any(has_shared), "it is offered again");
     assert_eq!(operate(&mut harness, &agent, destroy(vec![data])), 202);
     let types: Vec<_> = harness.events(&peer).iter().map(|event| event.r#type()).collect();
     assert!(types.contains(&event::Type::Rescind), "{types:?}");
@@ -86,7 +86,7 @@ fn destroying_a_shared_volume_fails_while_in_use_and_otherwise_rescinds_its_offe
 
 #[test]
 fn an_offer_made_during_a_pending_destroy_is_rescinded_on_commit() {
-    let (mut harness, mut agent, peer) = story();
+    let (mut harness, mut agent, peer) = setup();
     let offer = harness.offer(&peer);
     let data = shared(volume(100, "web", "s"));
     let make = vec![reserve(reserved("disk:100", &["web"])), create(vec![data.clone()])];
@@ -94,7 +94,7 @@ fn an_offer_made_during_a_pending_destroy_is_rescinded_on_commit() {
     harness.take_resources(&mut agent);
     harness.advance(2_000);
     let offer = harness.offers(&peer).pop().unwrap();
-    let other = launch(vec![with(&agent, "t", resources("cpus:1;mem:64"))]);
+    let other = launch(vec![task_on(&agent, "t", resources("cpus:1;mem:64"))]);
     harness.accept_with(&peer, &[&offer], vec![other], Some(0.0));
     harness.take_launch(&mut agent);
     harness.advance(2_000);
@@ -104,12 +104,12 @@ fn an_offer_made_during_a_pending_destroy_is_rescinded_on_commit() {
     harness.accept_with(&peer, &[&offer], vec![destroy(vec![data])], Some(60.0));
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(1));
     harness.advance(7_000);
-    let shows = |event: &v1::scheduler::Event| {
+    let has_shared = |event: &v1::scheduler::Event| {
         let offers = event.offers.iter().flat_map(|offers| &offers.offers);
-        offers.flat_map(|offer| &offer.resources).any(|one| one.shared.is_some())
+        offers.flat_map(|offer| &offer.resources).any(|resource| resource.shared.is_some())
     };
-    let told = harness.events(&peer);
-    assert!(told.iter().any(shows), "{told:?}");
+    let received = harness.events(&peer);
+    assert!(received.iter().any(has_shared), "{received:?}");
     harness.commit();
     let types: Vec<_> = harness.events(&peer).iter().map(|event| event.r#type()).collect();
     assert!(types.contains(&event::Type::Rescind), "{types:?}");
@@ -117,7 +117,7 @@ fn an_offer_made_during_a_pending_destroy_is_rescinded_on_commit() {
 
 #[test]
 fn an_executor_cannot_use_shared_resources() {
-    let (mut harness, agent, peer) = story();
+    let (mut harness, agent, peer) = setup();
     let offer = harness.offer(&peer);
     let data = shared(volume(100, "web", "s"));
     let mut info = executor_task("t", "cpus:1;mem:64", "e", "cpus:0.1;mem:32");
@@ -132,7 +132,7 @@ fn an_executor_cannot_use_shared_resources() {
 
 #[test]
 fn a_task_group_with_an_operation_id_or_overlapping_ports_is_rejected() {
-    let (mut harness, _, peer) = story();
+    let (mut harness, _, peer) = setup();
     let agent = harness.agent("cpus:4;mem:1024;disk:64;ports:[1-9]");
     let mut offers = harness.offers(&peer);
     offers.retain(|offer| offer.agent_id == Some(agent.id.to_proto()));
@@ -142,29 +142,29 @@ fn a_task_group_with_an_operation_id_or_overlapping_ports_is_rejected() {
     };
     let group = |first: &str, second: &str| launch_group(vec![member("x", first), member("y", second)]);
     let operations =
-        vec![named("o", group("ports:[1-2]", "ports:[3-4]")), group("ports:[1-2]", "ports:[2-3]")];
+        vec![with_id("o", group("ports:[1-2]", "ports:[3-4]")), group("ports:[1-2]", "ports:[2-3]")];
     harness.accept_with(&peer, &[&offers[0]], operations, Some(0.0));
-    let told: Vec<_> = harness.statuses(&peer);
-    assert_eq!(told.len(), 4, "{told:?}");
-    for (status, words) in told.iter().zip(["'id'", "'id'", "overlap", "overlap"]) {
+    let received: Vec<_> = harness.statuses(&peer);
+    assert_eq!(received.len(), 4, "{received:?}");
+    for (status, expected) in received.iter().zip(["'id'", "'id'", "overlap", "overlap"]) {
         assert_eq!((status.state(), status.reason()), (TaskState::TaskError, Reason::TaskGroupInvalid));
-        assert!(status.message().contains(words), "{status:?}");
+        assert!(status.message().contains(expected), "{status:?}");
     }
     assert!(harness.registry.tasks.is_empty());
 }
 
 #[test]
 fn operation_status_retries_back_off_up_to_ten_minutes() {
-    let (mut harness, _, peer) = story();
+    let (mut harness, _, peer) = setup();
     let offer = harness.offer(&peer);
-    let operations = vec![named("one", reserve(reserved("cpus:1", &["web"])))];
+    let operations = vec![with_id("one", reserve(reserved("cpus:1", &["web"])))];
     harness.accept_with(&peer, &[&offer], operations, Some(1e6));
-    let first = told(&mut harness, &peer).remove(0);
+    let first = statuses(&mut harness, &peer).remove(0);
     for pause_s in [10_u64, 20, 40, 80, 160, 320, 600, 600, 600] {
         harness.advance((pause_s - 1) * 1_000);
-        assert_eq!(told(&mut harness, &peer), [], "before {pause_s} s");
+        assert_eq!(statuses(&mut harness, &peer), [], "before {pause_s} s");
         harness.advance(1_100);
-        assert_eq!(told(&mut harness, &peer), std::slice::from_ref(&first), "after {pause_s} s");
+        assert_eq!(statuses(&mut harness, &peer), std::slice::from_ref(&first), "after {pause_s} s");
     }
 }
 
@@ -177,18 +177,25 @@ fn tasks_are_shown_with_stacks_however_their_reservations_were_written() {
     info.role = Some("web".to_owned());
     let peer = harness.framework_with(info);
     let offer = harness.offer(&peer);
-    let ours = offer.resources.iter().find(|one| one.role() == "web").unwrap();
+    let ours = offer.resources.iter().find(|resource| resource.role() == "web").unwrap();
     assert!(ours.reservations.is_empty() && ours.allocation_info.is_none(), "{ours:?}");
     let mut fixed = ours.clone();
     fixed.scalar = Some(v1::value::Scalar { value: Some(1.0) });
     let needs = [resources("mem:64"), vec![fixed.clone()]].concat();
-    harness.accept_with(&peer, &[&offer], vec![launch(vec![with(&agent, "t", needs)])], Some(0.0));
+    harness.accept_with(&peer, &[&offer], vec![launch(vec![task_on(&agent, "t", needs)])], Some(0.0));
     let sent = harness.take_launch(&mut agent).task.unwrap();
-    let sent = sent.resources.iter().find(|one| one.name() == "cpus").unwrap().clone();
+    let sent = sent.resources.iter().find(|resource| resource.name() == "cpus").unwrap().clone();
     assert_eq!((sent.role(), sent.reservations.len()), ("web", 0));
-    let record = harness.registry.tasks.values().next().unwrap().read();
-    let shown =
-        record.task.as_ref().unwrap().resources.iter().find(|one| one.name() == "cpus").unwrap().clone();
+    let record = harness.registry.tasks.values().next().unwrap().decode();
+    let shown = record
+        .task
+        .as_ref()
+        .unwrap()
+        .resources
+        .iter()
+        .find(|resource| resource.name() == "cpus")
+        .unwrap()
+        .clone();
     assert_eq!((shown.role.clone(), shown.reservations[0].role()), (None, "web"));
     assert_eq!(shown.allocation_info.as_ref().unwrap().role(), "web");
     let held = harness.registry.charges[&agent.id].total.clone();

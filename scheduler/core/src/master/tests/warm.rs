@@ -10,10 +10,10 @@ use crate::registry::{AdmitAgent, Envelope, Operation, Registry, TakeLead};
 use crate::testing::{AgentPeer, Harness, agent_info, framework_info, launch, task};
 
 /// More agents than fit in one slice.
-const MANY: usize = 500;
+const AGENT_COUNT: usize = 500;
 
 fn many_agents() -> Registry {
-    agents(MANY)
+    agents(AGENT_COUNT)
 }
 
 /// Returns a registry with agents that a previous leader admitted.
@@ -44,13 +44,13 @@ fn elected(registry: Registry) -> Harness {
 #[test]
 fn nothing_is_offered_until_every_agent_is_loaded() {
     let mut harness = elected(many_agents());
-    assert!(harness.master.serving() && harness.master.behind());
+    assert!(harness.master.is_serving() && harness.master.is_behind());
     let framework = harness.framework("early");
     let mut agent = harness.agent("cpus:4;mem:4096");
-    assert!(harness.master.behind(), "new calls are served before loading completes");
+    assert!(harness.master.is_behind(), "new calls are served before loading completes");
     assert!(harness.events(&framework).is_empty());
     let mut slices = 0;
-    while harness.master.behind() {
+    while harness.master.is_behind() {
         harness.advance(1);
         slices += 1;
         assert!(slices < 100, "loading does not finish");
@@ -67,7 +67,7 @@ fn nothing_is_offered_until_every_agent_is_loaded() {
 #[test]
 fn an_agent_that_missed_its_admission_is_recognized_during_loading() {
     let mut harness = elected(many_agents());
-    assert!(harness.master.behind());
+    assert!(harness.master.is_behind());
     let other = harness.agent("cpus:4;mem:4096");
     let mut agent = AgentPeer { id: AgentId::from(""), boot_id: "boot-377".to_owned(), ..other };
     harness.register(&mut agent);
@@ -80,8 +80,8 @@ fn a_quota_is_validated_only_after_the_whole_cluster_is_loaded() {
     let scalar = |value: f64| v1::value::Scalar { value: Some(value) };
     let config = quota::QuotaConfig {
         role: Some("dev".to_owned()),
-        guarantees: [("cpus".to_owned(), scalar(4.0 * MANY as f64))].into(),
-        limits: [("cpus".to_owned(), scalar(4.0 * MANY as f64))].into(),
+        guarantees: [("cpus".to_owned(), scalar(4.0 * AGENT_COUNT as f64))].into(),
+        limits: [("cpus".to_owned(), scalar(4.0 * AGENT_COUNT as f64))].into(),
     };
     let request = harness.next_id();
     let call = OperatorCall::UpdateQuota { force: false, configs: vec![config] };
@@ -100,14 +100,14 @@ fn a_new_leaders_work_per_turn_does_not_grow_with_the_number_of_agents() {
     let mut now = Now { cluster_ms: registry.cluster_ms, wall_ms: 1 };
     let identity = MasterIdentity { master_id: "m".to_owned(), node_id: 9, ..Default::default() };
     let mut next = vec![Input::Elected { registry: registry.clone(), identity, seed: [3; 32] }];
-    let done = |master: &Master| (master.holdings.known_agents(), master.timers.agents_awaited().count());
-    let (mut most, mut turns) = ((0, 0), 0);
+    let done = |master: &Master| (master.usage.agent_count(), master.timers.agents_awaited().count());
+    let (mut max, mut turns) = ((0, 0), 0);
     while done(&master) != (AGENTS, AGENTS) {
         let before = done(&master);
         let (mut effects, mut outcomes) = (Vec::new(), Vec::new());
         master.handle(now, next.pop().unwrap_or(Input::Tick), &mut effects);
         let after = done(&master);
-        most = (most.0.max(after.0 - before.0), most.1.max(after.1 - before.1));
+        max = (max.0.max(after.0 - before.0), max.1.max(after.1 - before.1));
         for effect in &effects {
             if let Effect::Propose { proposal, envelope } = effect {
                 outcomes.push((*proposal, registry.apply(envelope).0));
@@ -120,18 +120,18 @@ fn a_new_leaders_work_per_turn_does_not_grow_with_the_number_of_agents() {
         turns += 1;
         assert!(turns < AGENTS, "{:?} after {turns} turns", done(&master));
     }
-    assert!(most.0 <= 200 && most.1 <= 1_000, "{most:?} agents loaded and deadlines armed in one turn");
+    assert!(max.0 <= 200 && max.1 <= 1_000, "{max:?} agents loaded and deadlines armed in one turn");
 }
 
 #[test]
 fn deadlines_of_all_agents_are_armed() {
     let mut harness = elected(many_agents());
     harness.advance(1_000);
-    assert_eq!(harness.master.timers.agents_awaited().count(), MANY);
-    assert!(!harness.master.arms_deadlines());
+    assert_eq!(harness.master.timers.agents_awaited().count(), AGENT_COUNT);
+    assert!(!harness.master.is_arming_deadlines());
     harness.advance(harness.config.agent_grace_ms);
     let left = harness.registry.reachable_agents();
-    assert!((MANY / 2..MANY).contains(&left), "agents are removed gradually, {left} are left");
+    assert!((AGENT_COUNT / 2..AGENT_COUNT).contains(&left), "agents are removed gradually, {left} are left");
 }
 
 /// Rechecking all waiting agents after each removal would starve other work in a large cluster.
@@ -140,7 +140,7 @@ fn agents_waiting_to_be_marked_unreachable_are_rechecked_rarely() {
     let mut harness = elected(many_agents());
     harness.advance(harness.config.agent_grace_ms + 1_000);
     let awaited = harness.master.timers.agents_awaited().count();
-    assert!(awaited > MANY / 2, "{awaited} are awaited");
+    assert!(awaited > AGENT_COUNT / 2, "{awaited} are awaited");
     let soon = harness.master.timers.due_by(harness.now.cluster_ms + 200);
     assert!(soon <= awaited / 20, "{soon} of {awaited} are due within 200 ms");
 }
@@ -191,14 +191,14 @@ fn a_standby_that_followed_decides_like_one_that_was_just_started() {
     for (number, framework) in frameworks.iter().enumerate() {
         for offer in harness.offers(framework) {
             let id = format!("t{number}-{}", offer.agent_id.clone().unwrap_or_default().value());
-            let one = v1::TaskInfo { agent_id: offer.agent_id.clone(), ..task(&id, "cpus:1;mem:64") };
-            harness.accept_with(framework, &[&offer], vec![launch(vec![one])], Some(0.0));
+            let info = v1::TaskInfo { agent_id: offer.agent_id.clone(), ..task(&id, "cpus:1;mem:64") };
+            harness.accept_with(framework, &[&offer], vec![launch(vec![info])], Some(0.0));
         }
     }
     harness.break_stream(agents[5].connection);
     harness.advance(200);
     let standby = std::mem::replace(&mut harness.standby, Master::new(harness.config.clone()));
-    assert!(!standby.behind());
+    assert!(!standby.is_behind());
     let mut inputs = Vec::new();
     for agent in &mut agents[..4] {
         let register = call::Register {

@@ -9,14 +9,14 @@ use crate::master::Reply;
 use crate::testing::{FrameworkPeer, Harness, uuid};
 
 fn warning(harness: &mut Harness, peer: &FrameworkPeer, call: Call) -> Option<String> {
-    match harness.ask(peer, call) {
+    match harness.send_call(peer, call) {
         Some(Reply::Accepted) => None,
-        Some(Reply::Warned(text)) => Some(text),
+        Some(Reply::AcceptedWithWarning(text)) => Some(text),
         other => panic!("not a 202: {other:?}"),
     }
 }
 
-fn of(kind: call::Type) -> Call {
+fn call_of(kind: call::Type) -> Call {
     Call { r#type: Some(kind as i32), ..Call::default() }
 }
 
@@ -42,79 +42,79 @@ fn roles(names: &[&str]) -> Vec<String> {
 
 #[test]
 fn every_ignored_call_gets_a_warning_with_field_and_reason() {
-    let (mut harness, at, peer) = running();
-    let here = at.id.as_str().to_owned();
+    let (mut harness, host, peer) = running();
+    let own_id = host.id.as_str().to_owned();
     let revive = |names: &[&str]| Call {
         revive: Some(call::Revive { roles: roles(names) }),
-        ..of(call::Type::Revive)
+        ..call_of(call::Type::Revive)
     };
     let suppress = |names: &[&str]| Call {
         suppress: Some(call::Suppress { roles: roles(names) }),
-        ..of(call::Type::Suppress)
+        ..call_of(call::Type::Suppress)
     };
-    let kill = |id: &str, at: Option<v1::AgentId>| Call {
-        kill: Some(call::Kill { task_id: task(id), agent_id: at, ..Default::default() }),
-        ..of(call::Type::Kill)
+    let kill = |id: &str, host: Option<v1::AgentId>| Call {
+        kill: Some(call::Kill { task_id: task(id), agent_id: host, ..Default::default() }),
+        ..call_of(call::Type::Kill)
     };
-    let acknowledge = |id: &str, at: &str, number: u8| Call {
+    let acknowledge = |id: &str, host: &str, number: u8| Call {
         acknowledge: Some(call::Acknowledge {
-            agent_id: agent(at),
+            agent_id: agent(host),
             task_id: task(id),
             uuid: Some(uuid(number)),
         }),
-        ..of(call::Type::Acknowledge)
+        ..call_of(call::Type::Acknowledge)
     };
-    let message = |at: &str, to: &str| Call {
+    let message = |host: &str, to: &str| Call {
         message: Some(call::Message {
-            agent_id: agent(at),
+            agent_id: agent(host),
             executor_id: executor(to),
             data: Some("x".into()),
         }),
-        ..of(call::Type::Message)
+        ..call_of(call::Type::Message)
     };
-    let shutdown = |at: &str, to: &str| Call {
-        shutdown: Some(call::Shutdown { agent_id: agent(at), executor_id: executor(to) }),
-        ..of(call::Type::Shutdown)
+    let shutdown = |host: &str, to: &str| Call {
+        shutdown: Some(call::Shutdown { agent_id: agent(host), executor_id: executor(to) }),
+        ..call_of(call::Type::Shutdown)
     };
     let decline = |ids: Vec<v1::OfferId>| Call {
         decline: Some(call::Decline { offer_ids: ids, ..Default::default() }),
-        ..of(call::Type::Decline)
+        ..call_of(call::Type::Decline)
     };
     let accept = |ids: Vec<v1::OfferId>| Call {
         accept: Some(call::Accept { offer_ids: ids, ..Default::default() }),
-        ..of(call::Type::Accept)
+        ..call_of(call::Type::Accept)
     };
-    let request = Call { request: Some(call::Request::default()), ..of(call::Type::Request) };
+    let request = Call { request: Some(call::Request::default()), ..call_of(call::Type::Request) };
     let table: [(Call, &[&str]); 20] = [
         (revive(&[]), &[]),
         (revive(&["*"]), &[]),
         (revive(&["*", "other"]), &["revive", "'other'", "not subscribed"]),
         (suppress(&["other"]), &["suppress", "'other'", "not subscribed"]),
         (suppress(&[]), &[]),
-        (kill("t", agent("elsewhere")), &["kill.agent_id", "'elsewhere'", &here]),
+        (kill("t", agent("elsewhere")), &["kill.agent_id", "'elsewhere'", &own_id]),
         (kill("nobody", None), &[]),
         (acknowledge("t", "elsewhere", 1), &["acknowledge", "agent_id", "'elsewhere'", "not registered"]),
         // The agent decides which of its updates is still unacknowledged.
-        (acknowledge("t", &here, 9), &[]),
-        (acknowledge("t", &here, 1), &[]),
+        (acknowledge("t", &own_id, 9), &[]),
+        (acknowledge("t", &own_id, 1), &[]),
         (message("elsewhere", "t"), &["message.agent_id", "'elsewhere'"]),
-        (message(&here, "nobody"), &["message.executor_id", "'nobody'"]),
-        (message(&here, "t"), &[]),
+        (message(&own_id, "nobody"), &["message.executor_id", "'nobody'"]),
+        (message(&own_id, "t"), &[]),
         (shutdown("elsewhere", "t"), &["shutdown.agent_id", "'elsewhere'"]),
-        (shutdown(&here, "nobody"), &["shutdown.executor_id", "'nobody'"]),
+        (shutdown(&own_id, "nobody"), &["shutdown.executor_id", "'nobody'"]),
         (decline(offer("old")), &["decline.offer_ids", "'old'"]),
         (decline(Vec::new()), &[]),
         (accept(offer("old")), &["accept.offer_ids", "old", "no longer valid"]),
         (accept(Vec::new()), &["accept.offer_ids", "no offers"]),
         (request, &["request", "ignored"]),
     ];
-    for (call, words) in table {
+    for (call, fragments) in table {
         let name = call.r#type().as_str_name();
         let text = warning(&mut harness, &peer, call);
-        assert_eq!(text.is_some(), !words.is_empty(), "{name}: {text:?}");
-        for word in words {
+        assert_eq!(text.is_some(), !fragments.is_empty(), "{name}: {text:?}");
+        for fragment in fragments {
             let text = text.as_deref().unwrap();
-            assert!(text.contains(word), "{name}: {text:?} does not contain {word:?}");
+            assert!(text.contains(fragment), "{name}: {text:?} does not contain {fragment:?}");
         }
     }
 }
@@ -124,17 +124,17 @@ fn an_undersized_executor_is_launched_with_a_warning() {
     for (needs, small) in [("cpus:0.01;mem:32", false), ("cpus:0.009;mem:32", true), ("cpus:1;mem:31", true)]
     {
         let mut harness = Harness::new();
-        let at = harness.agent("cpus:4;mem:1024");
+        let host = harness.agent("cpus:4;mem:1024");
         let peer = harness.framework("f");
         let offer = harness.offer(&peer);
         let info = crate::testing::executor_task("t", "cpus:1;mem:64", "e", needs);
-        let info = v1::TaskInfo { agent_id: Some(at.id.to_proto()), ..info };
+        let info = v1::TaskInfo { agent_id: Some(host.id.to_proto()), ..info };
         let accept = call::Accept {
             offer_ids: offer.id.into_iter().collect(),
             operations: vec![crate::testing::launch(vec![info])],
             ..Default::default()
         };
-        let text = warning(&mut harness, &peer, Call { accept: Some(accept), ..of(call::Type::Accept) });
+        let text = warning(&mut harness, &peer, Call { accept: Some(accept), ..call_of(call::Type::Accept) });
         assert_eq!(text.is_some(), small, "{needs}: {text:?}");
         assert!(text.is_none_or(|text| text.contains("executor.resources") && text.contains("'e'")));
         assert_eq!(harness.registry.tasks.len(), 1, "{needs}");
@@ -146,7 +146,7 @@ fn an_out_of_range_refuse_seconds_gets_a_warning() {
     let mut harness = Harness::new();
     harness.agent("cpus:1;mem:64");
     let peer = harness.framework("f");
-    for (seconds, word) in [
+    for (seconds, fragment) in [
         (None, None),
         (Some(0.0), None),
         (Some(-1.0), Some("is -1: the default")),
@@ -157,14 +157,15 @@ fn an_out_of_range_refuse_seconds_gets_a_warning() {
             offer_ids: offer.id.into_iter().collect(),
             filters: Some(v1::Filters { refuse_seconds: seconds }),
         };
-        let call = Call { decline: Some(decline), ..of(call::Type::Decline) };
+        let call = Call { decline: Some(decline), ..call_of(call::Type::Decline) };
         let text = warning(&mut harness, &peer, call);
-        assert_eq!(text.is_some(), word.is_some(), "{seconds:?}: {text:?}");
+        assert_eq!(text.is_some(), fragment.is_some(), "{seconds:?}: {text:?}");
         let text = text.unwrap_or_default();
         assert!(
-            text.contains(word.unwrap_or_default()) && (word.is_none() || text.contains("refuse_seconds"))
+            text.contains(fragment.unwrap_or_default())
+                && (fragment.is_none() || text.contains("refuse_seconds"))
         );
-        harness.bare(&peer, call::Type::Revive);
+        harness.bare_call(&peer, call::Type::Revive);
     }
 }
 
@@ -176,12 +177,12 @@ fn a_task_whose_state_is_not_known_yet_gets_a_warning() {
     harness.elect();
     let peer = harness.resubscribe(&peer);
     let tasks = vec![call::reconcile::Task { task_id: task("stranger"), agent_id: None }];
-    let reconcile = Call { reconcile: Some(call::Reconcile { tasks }), ..of(call::Type::Reconcile) };
+    let reconcile = Call { reconcile: Some(call::Reconcile { tasks }), ..call_of(call::Type::Reconcile) };
     let text = warning(&mut harness, &peer, reconcile).unwrap();
     assert!(text.contains("reconcile.tasks") && text.contains("'stranger'"), "{text}");
     let kill = Call {
         kill: Some(call::Kill { task_id: task("nobody"), ..Default::default() }),
-        ..of(call::Type::Kill)
+        ..call_of(call::Type::Kill)
     };
     let text = warning(&mut harness, &peer, kill).unwrap();
     assert!(text.contains("kill.task_id") && text.contains("'nobody'"), "{text}");
@@ -198,11 +199,11 @@ fn the_response_precedes_the_effects_of_the_call() {
         call: Call {
             framework_id: Some(peer.id.to_proto()),
             reconcile: Some(call::Reconcile::default()),
-            ..of(call::Type::Reconcile)
+            ..call_of(call::Type::Reconcile)
         },
         principal: None,
     };
     harness.master.handle(harness.now, input, &mut effects);
-    use crate::master::Effect::{Reply as Answer, ToFramework};
-    assert!(matches!(effects[..], [Answer { .. }, ToFramework { .. }, ..]), "{effects:?}");
+    use crate::master::Effect::{Reply as ReplyEffect, ToFramework};
+    assert!(matches!(effects[..], [ReplyEffect { .. }, ToFramework { .. }, ..]), "{effects:?}");
 }

@@ -6,31 +6,31 @@ use std::sync::Arc;
 use tepui_proto::tepui::agent_link::AgentTask;
 use tepui_proto::v1::{self, TaskState, task_status::Reason};
 
-use super::Step;
+use super::ApplyContext;
 use super::conversions::AgentResources;
-use super::fleet::Ending;
+use super::fleet::TerminalStatus;
 use super::observe::write_status;
 use crate::ids::{self, AgentId, DRIVERS_FRAMEWORK, FrameworkId, TaskId, TaskKey};
 use crate::registry::operation::{
     AdmitAgent, DisconnectAgent, MarkUnreachable, RemoveAgent, ReregisterAgent, ReregisterMore,
 };
-use crate::registry::outcome::{Change, Outcome, Refusal, Reregistered};
+use crate::registry::outcome::{Change, Outcome, RejectReason, Reregistered};
 use crate::registry::records::{AgentRecord, TaskRecord, without_data};
-use crate::status::{Verdict, task_view, time_info};
+use crate::status::{MasterStatus, task_view, time_info};
 
-impl Step<'_> {
-    pub(super) fn admit_agent(&mut self, admit: &AdmitAgent) -> Result<Outcome, Refusal> {
-        let id: AgentId = ids::of(admit.info.as_ref().and_then(|info| info.id.as_ref()));
+impl ApplyContext<'_> {
+    pub(super) fn admit_agent(&mut self, admit: &AdmitAgent) -> Result<Outcome, RejectReason> {
+        let id: AgentId = ids::from_wire(admit.info.as_ref().and_then(|info| info.id.as_ref()));
         if id.as_str().is_empty() {
-            return Err(Refusal::Malformed);
+            return Err(RejectReason::Malformed);
         }
         if self.tables.agents.contains_key(&id) {
-            return Err(Refusal::AgentExists);
+            return Err(RejectReason::AgentExists);
         }
         if self.tables.is_gone(&id) {
-            return Err(Refusal::AgentRemoved);
+            return Err(RejectReason::AgentRemoved);
         }
-        self.refuse_down(admit.info.as_ref(), &admit.ip)?;
+        self.reject_if_down(admit.info.as_ref(), &admit.ip)?;
         self.put_agent(
             id,
             AgentRecord {
@@ -46,90 +46,92 @@ impl Step<'_> {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn reregister_agent(&mut self, word: &ReregisterAgent) -> Result<Outcome, Refusal> {
-        let id: AgentId = ids::of(word.info.as_ref().and_then(|info| info.id.as_ref()));
+    pub(super) fn reregister_agent(&mut self, report: &ReregisterAgent) -> Result<Outcome, RejectReason> {
+        let id: AgentId = ids::from_wire(report.info.as_ref().and_then(|info| info.id.as_ref()));
         if id.as_str().is_empty() {
-            return Err(Refusal::Malformed);
+            return Err(RejectReason::Malformed);
         }
         if self.tables.is_gone(&id) && !mutant!("gone-agent-taken-back") {
-            return Err(Refusal::AgentRemoved);
+            return Err(RejectReason::AgentRemoved);
         }
         if !mutant!("machine-down-and-agent-taken") {
-            self.refuse_down(word.info.as_ref(), &word.ip)?;
+            self.reject_if_down(report.info.as_ref(), &report.ip)?;
         }
         let before = self.tables.agents.get(&id).cloned();
         let known = before.is_some();
         let old = before.clone().unwrap_or_default();
         let wall_ms = self.tables.wall_ms;
         let resources = AgentResources {
-            version: word.resources_version,
-            resources: &word.resources,
-            orphaned: &word.orphaned_volumes,
+            version: report.resources_version,
+            resources: &report.resources,
+            orphaned: &report.orphaned_volumes,
         };
         let mut record = AgentRecord {
-            info: word.info.clone().map(Into::into),
-            version: word.version.clone(),
-            boot_id: word.boot_id.clone(),
-            ip: word.ip.clone(),
+            info: report.info.clone().map(Into::into),
+            version: report.version.clone(),
+            boot_id: report.boot_id.clone(),
+            ip: report.ip.clone(),
             connected_epoch: self.tables.epoch,
             disconnected_ms: None,
             unreachable_ms: None,
             unreachable_wall_ms: 0,
             // Never reuse a launch sequence number, even for an agent that the registry had forgotten.
-            launch_seq: old.launch_seq.max(word.accepted_launch_seq),
-            accepted_launch_seq: old.accepted_launch_seq.max(word.accepted_launch_seq),
+            launch_seq: old.launch_seq.max(report.accepted_launch_seq),
+            accepted_launch_seq: old.accepted_launch_seq.max(report.accepted_launch_seq),
             registered_wall_ms: if known { old.registered_wall_ms } else { wall_ms },
             reregistered_wall_ms: wall_ms,
             drain: old.drain.clone(),
             deactivated: old.deactivated,
             ..Default::default()
         };
-        self.settle_resources(before.as_deref(), &mut record, &resources);
+        self.reconcile_resources(before.as_deref(), &mut record, &resources);
         self.put_agent(id.clone(), record);
-        for framework in &word.frameworks {
-            self.adopt_framework(framework, word.framework_grace_ms);
+        for framework in &report.frameworks {
+            self.adopt_framework(framework, report.framework_grace_ms);
         }
-        self.take_executors(&id, word);
-        Ok(Outcome::Reregistered(self.compare_tasks(&id, word)))
+        self.reconcile_executors(&id, report);
+        Ok(Outcome::Reregistered(self.reconcile_tasks(&id, report)))
     }
 
     /// Applies a continuation of a large re-registration. It is valid only after its `ReregisterAgent`, so it is
     /// rejected if the agent is not connected.
-    pub(super) fn reregister_more(&mut self, more: &ReregisterMore) -> Result<Outcome, Refusal> {
+    pub(super) fn reregister_more(&mut self, more: &ReregisterMore) -> Result<Outcome, RejectReason> {
         let id = AgentId::from(more.agent_id.as_str());
         let agent = self.agent(&id)?;
-        if !self.tables.agent_connected(&agent) {
-            return Err(Refusal::AgentNotConnected);
+        if !self.tables.is_agent_connected(&agent) {
+            return Err(RejectReason::AgentNotConnected);
         }
         for framework in &more.frameworks {
             self.adopt_framework(framework, more.framework_grace_ms);
         }
         self.put_executors(&id, &more.executors);
         let mut result = Reregistered::default();
-        self.take_words(&id, &more.tasks, &mut result);
+        self.apply_task_reports(&id, &more.tasks, &mut result);
         Ok(Outcome::Reregistered(result))
     }
 
     /// Applies the agent's report of each task that it lists, and finds the known tasks that it does not list.
-    fn compare_tasks(&mut self, id: &AgentId, word: &ReregisterAgent) -> Reregistered {
+    fn reconcile_tasks(&mut self, id: &AgentId, report: &ReregisterAgent) -> Reregistered {
         let mut result = Reregistered::default();
-        let mut named: BTreeSet<TaskKey> = word.tasks.iter().filter_map(key_of).collect();
-        for of in &word.named_tasks {
-            named.extend(of.names.iter().map(|name| TaskKey::new(of.framework_id.as_str(), name.as_str())));
+        let mut named: BTreeSet<TaskKey> = report.tasks.iter().filter_map(key_of).collect();
+        for group in &report.named_tasks {
+            named.extend(
+                group.names.iter().map(|name| TaskKey::new(group.framework_id.as_str(), name.as_str())),
+            );
         }
-        self.take_words(id, &word.tasks, &mut result);
+        self.apply_task_reports(id, &report.tasks, &mut result);
         let held = self.tables.tasks_on(id);
         for key in held.iter().filter(|key| !named.contains(*key)) {
             let Some(record) = self.tables.task(key) else { continue };
-            let told_of_its_end = record.task.as_ref().is_some_and(|task| {
+            let end_forwarded = record.task.as_ref().is_some_and(|task| {
                 task.status_update_state.is_some() && task.status_update_state().is_terminal()
             });
-            if told_of_its_end && record.unreachable_wall_ms.is_none() {
+            if end_forwarded && record.unreachable_wall_ms.is_none() {
                 // The framework received the terminal update, and an agent forgets a task only after the
                 // acknowledgement.
                 self.finish(key, &record);
             } else {
-                if record.info.is_some() && record.launch_seq <= word.accepted_launch_seq {
+                if record.info.is_some() && record.launch_seq <= report.accepted_launch_seq {
                     self.put_task(key, Some(TaskRecord { info: None, ..record }));
                 }
                 result.missing.push(key.clone());
@@ -138,21 +140,23 @@ impl Step<'_> {
         result
     }
 
-    fn take_words(&mut self, id: &AgentId, tasks: &[AgentTask], result: &mut Reregistered) {
-        for told in tasks {
-            let Some(key) = key_of(told) else { continue };
+    fn apply_task_reports(&mut self, id: &AgentId, tasks: &[AgentTask], result: &mut Reregistered) {
+        for reported in tasks {
+            let Some(key) = key_of(reported) else { continue };
             match self.tables.tasks.get(&key).cloned() {
                 Some(record) if record.agent_id() == *id => {
                     if record.unreachable_wall_ms.is_some() {
                         result.returned.push(key.clone());
                     }
-                    self.take_word(&key, record.read(), told);
+                    self.apply_task_report(&key, record.decode(), reported);
                 }
                 Some(_) => result.foreign.push(key),
                 None => {
-                    self.adopt_task(id, key.clone(), told);
+                    self.adopt_task(id, key.clone(), reported);
                     let owner = self.tables.frameworks.get(&key.framework);
-                    if self.tables.tasks.contains_key(&key) && owner.is_some_and(|one| !one.recovered) {
+                    if self.tables.tasks.contains_key(&key)
+                        && owner.is_some_and(|framework| !framework.recovered)
+                    {
                         // The task was lost or unreachable for so long that the registry had dropped it.
                         result.returned.push(key);
                     }
@@ -161,13 +165,13 @@ impl Step<'_> {
         }
     }
 
-    fn take_word(&mut self, key: &TaskKey, record: TaskRecord, told: &AgentTask) {
-        let (was_away, agent) = (record.unreachable_wall_ms.is_some(), record.agent_id());
+    fn apply_task_report(&mut self, key: &TaskKey, record: TaskRecord, reported: &AgentTask) {
+        let (was_unreachable, agent) = (record.unreachable_wall_ms.is_some(), record.agent_id());
         let mut new = record;
         // The agent reported the task, so the launch was delivered.
         new.info = None;
         new.unreachable_wall_ms = None;
-        let state = told.state.and_then(|state| TaskState::try_from(state).ok());
+        let state = reported.state.and_then(|state| TaskState::try_from(state).ok());
         let drained = self.tables.agents.get(&agent).cloned();
         let state = state.map(|state| match &drained {
             Some(agent) => self.tables.drained_state(agent, &key.framework, state),
@@ -175,18 +179,18 @@ impl Step<'_> {
         });
         if let Some(task) = &mut new.task {
             task.state = Some(state.unwrap_or_else(|| task.state()) as i32);
-            if was_away {
+            if was_unreachable {
                 // The framework was sent UNREACHABLE or LOST. Restore the state of the agent's latest update.
-                task.status_update_state = told.latest_status.as_ref().and_then(|status| status.state);
+                task.status_update_state = reported.latest_status.as_ref().and_then(|status| status.state);
             }
         }
         // If nothing is unacknowledged, the framework has seen the latest status, even if a previous leader failed
         // before committing it. This never applies to a terminal status, because the agent forgets the task when that
         // is acknowledged.
-        let settled = told.latest_status.as_ref().filter(|status| {
-            told.unacknowledged.is_none() && status.uuid.is_some() && !status.state().is_terminal()
+        let acknowledged = reported.latest_status.as_ref().filter(|status| {
+            reported.unacknowledged.is_none() && status.uuid.is_some() && !status.state().is_terminal()
         });
-        if let Some(status) = settled
+        if let Some(status) = acknowledged
             && new.task.as_ref().is_some_and(|task| task.status_update_uuid != status.uuid)
         {
             let state = new.state();
@@ -195,9 +199,9 @@ impl Step<'_> {
         self.put_task(key, Some(new));
     }
 
-    fn adopt_task(&mut self, id: &AgentId, key: TaskKey, told: &AgentTask) {
-        let Some(info) = &told.task else { return };
-        let state = told.state.and_then(|state| TaskState::try_from(state).ok());
+    fn adopt_task(&mut self, id: &AgentId, key: TaskKey, reported: &AgentTask) {
+        let Some(info) = &reported.task else { return };
+        let state = reported.state.and_then(|state| TaskState::try_from(state).ok());
         let orphan = !self.tables.frameworks.contains_key(&key.framework);
         if orphan && state.is_some_and(TaskState::is_terminal) {
             return;
@@ -205,7 +209,7 @@ impl Step<'_> {
         let mut task = task_view(info, &key.framework.to_proto());
         task.agent_id = Some(id.to_proto());
         task.state = Some(state.unwrap_or(TaskState::TaskStaging) as i32);
-        let mut last_status = told.latest_status.clone();
+        let mut last_status = reported.latest_status.clone();
         if let Some(status) = &mut last_status {
             status.data = None;
             task.status_update_state = status.state;
@@ -213,7 +217,7 @@ impl Step<'_> {
         }
         let record = TaskRecord {
             task: Some(task),
-            launch_seq: told.launch_seq.unwrap_or_default(),
+            launch_seq: reported.launch_seq.unwrap_or_default(),
             executor: info.executor.as_ref().map(without_data).map(Box::new),
             last_status,
             ..Default::default()
@@ -221,7 +225,7 @@ impl Step<'_> {
         self.put_task(&key, Some(record));
     }
 
-    pub(super) fn disconnect_agent(&mut self, disconnect: &DisconnectAgent) -> Result<Outcome, Refusal> {
+    pub(super) fn disconnect_agent(&mut self, disconnect: &DisconnectAgent) -> Result<Outcome, RejectReason> {
         let id = AgentId::from(disconnect.agent_id.as_str());
         let mut record = AgentRecord::clone(&*self.agent(&id)?);
         record.connected_epoch = 0;
@@ -229,10 +233,10 @@ impl Step<'_> {
             record.disconnected_ms = Some(self.tables.cluster_ms);
         }
         self.put_agent(id.clone(), record);
-        Ok(Outcome::Lost(self.end_unchecked_tasks_on(&id)))
+        Ok(Outcome::Lost(self.end_uncheckpointed_tasks_on(&id)))
     }
 
-    pub(super) fn mark_unreachable(&mut self, mark: &MarkUnreachable) -> Result<Outcome, Refusal> {
+    pub(super) fn mark_unreachable(&mut self, mark: &MarkUnreachable) -> Result<Outcome, RejectReason> {
         let id = AgentId::from(mark.agent_id.as_str());
         let mut record = AgentRecord::clone(&*self.agent(&id)?);
         if record.unreachable_ms.is_some() {
@@ -246,25 +250,25 @@ impl Step<'_> {
         record.unreachable_ms = Some(cluster_ms);
         record.unreachable_wall_ms = wall_ms;
         self.put_agent(id.clone(), record);
-        self.forget_executors(&id);
+        self.remove_executors(&id);
         for key in self.tables.tasks_on(&id) {
             let Some(old) = self.tables.task(&key) else { continue };
-            let Some(aware) = self.partition_aware(&key.framework) else {
+            let Some(aware) = self.is_partition_aware(&key.framework) else {
                 self.put_task(&key, None);
                 continue;
             };
             // Also report a terminal task whose terminal update was not forwarded yet, because that update may never
             // arrive.
-            let told = old.task.as_ref().is_some_and(|task| {
+            let end_forwarded = old.task.as_ref().is_some_and(|task| {
                 task.status_update_state.is_some() && task.status_update_state().is_terminal()
             });
-            if (old.state().is_terminal() && told) || old.unreachable_wall_ms.is_some() {
+            if (old.state().is_terminal() && end_forwarded) || old.unreachable_wall_ms.is_some() {
                 continue;
             }
             let mut new = old;
-            self.conclude(
+            self.write_master_status(
                 &mut new,
-                Verdict {
+                MasterStatus {
                     state: TaskState::TaskUnreachable.for_framework(aware),
                     reason: Reason::AgentRemoved,
                     message: "agent is unreachable",
@@ -279,34 +283,34 @@ impl Step<'_> {
             self.put_task(&key, Some(new));
             frameworks.insert(key.framework);
         }
-        self.bound_unreachable(frameworks);
+        self.trim_unreachable(frameworks);
         Ok(Outcome::Lost(lost))
     }
 
-    pub(super) fn remove_agent(&mut self, remove: &RemoveAgent) -> Result<Outcome, Refusal> {
+    pub(super) fn remove_agent(&mut self, remove: &RemoveAgent) -> Result<Outcome, RejectReason> {
         let id = AgentId::from(remove.agent_id.as_str());
         self.agent(&id)?;
         let lost = self.end_tasks_on(
             &id,
-            Ending {
+            TerminalStatus {
                 states: (TaskState::TaskGone, TaskState::TaskLost),
                 reason: Reason::AgentRemoved,
                 message: "agent is gone",
             },
         );
         self.drop_agent(&id);
-        self.remember_gone(&id);
+        self.record_gone(&id);
         Ok(Outcome::Lost(lost))
     }
 
     /// Rejects an agent whose machine is down for maintenance.
-    pub(super) fn refuse_down(&self, info: Option<&v1::AgentInfo>, ip: &str) -> Result<(), Refusal> {
+    pub(super) fn reject_if_down(&self, info: Option<&v1::AgentInfo>, ip: &str) -> Result<(), RejectReason> {
         let machine = self.tables.machine_at(info.map_or("", |info| info.hostname()), ip);
-        if machine.is_some_and(|machine| machine.down) { Err(Refusal::MachineDown) } else { Ok(()) }
+        if machine.is_some_and(|machine| machine.down) { Err(RejectReason::MachineDown) } else { Ok(()) }
     }
 
-    pub(super) fn agent(&self, id: &AgentId) -> Result<Arc<AgentRecord>, Refusal> {
-        self.tables.agents.get(id).cloned().ok_or(Refusal::UnknownAgent)
+    pub(super) fn agent(&self, id: &AgentId) -> Result<Arc<AgentRecord>, RejectReason> {
+        self.tables.agents.get(id).cloned().ok_or(RejectReason::UnknownAgent)
     }
 
     pub(super) fn put_agent(&mut self, id: AgentId, record: AgentRecord) {
@@ -315,14 +319,15 @@ impl Step<'_> {
     }
 
     /// Returns whether the framework is partition-aware, or `None` if it no longer exists.
-    pub(super) fn partition_aware(&self, id: &FrameworkId) -> Option<bool> {
+    pub(super) fn is_partition_aware(&self, id: &FrameworkId) -> Option<bool> {
         let record = self.tables.frameworks.get(id)?;
-        Some(id.as_str() == DRIVERS_FRAMEWORK || record.partition_aware())
+        Some(id.as_str() == DRIVERS_FRAMEWORK || record.is_partition_aware())
     }
 }
 
-fn key_of(told: &AgentTask) -> Option<TaskKey> {
-    let framework: FrameworkId = ids::of(told.framework_id.as_ref());
-    let task: TaskId = ids::of(told.task.as_ref().and_then(|task: &v1::TaskInfo| task.task_id.as_ref()));
+fn key_of(reported: &AgentTask) -> Option<TaskKey> {
+    let framework: FrameworkId = ids::from_wire(reported.framework_id.as_ref());
+    let task: TaskId =
+        ids::from_wire(reported.task.as_ref().and_then(|task: &v1::TaskInfo| task.task_id.as_ref()));
     (!framework.as_str().is_empty() && !task.as_str().is_empty()).then_some(TaskKey { framework, task })
 }

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use tepui_proto::tepui::operator::{Attempt, DriverState};
 use tepui_proto::v1;
 
-use super::Step;
+use super::ApplyContext;
 use crate::ids::{AgentId, DRIVER_FRAMEWORK_PREFIX, DRIVERS_FRAMEWORK, FrameworkId};
-use crate::registry::outcome::{Change, Outcome, Refusal};
+use crate::registry::outcome::{Change, Outcome, RejectReason};
 use crate::registry::records::{DriverKill, DriverRecord, FrameworkRecord};
 use crate::registry::supervision::{KillDriver, LaunchDriver, ObserveDriver, ReplaceDriver, SubmitDriver};
 
@@ -20,24 +20,24 @@ pub const MAX_ATTEMPTS: usize = 50;
 /// Maximum number of counted failures kept per driver, regardless of its restart budget.
 const MAX_FAILURES: usize = 1000;
 
-impl Step<'_> {
-    pub(super) fn submit_driver(&mut self, submit: &SubmitDriver) -> Result<Outcome, Refusal> {
-        let spec = submit.spec.as_ref().ok_or(Refusal::Malformed)?;
+impl ApplyContext<'_> {
+    pub(super) fn submit_driver(&mut self, submit: &SubmitDriver) -> Result<Outcome, RejectReason> {
+        let spec = submit.spec.as_ref().ok_or(RejectReason::Malformed)?;
         let name = spec.name();
         if name.is_empty() {
-            return Err(Refusal::Malformed);
+            return Err(RejectReason::Malformed);
         }
         let old = self.tables.drivers.get(name).cloned();
         if let Some(old) = &old {
             // A terminated driver of the same name is run again, regardless of its spec.
-            if !old.ended() {
+            if !old.has_ended() {
                 if old.spec.as_ref() == Some(spec) {
                     return Ok(Outcome::Submitted { generation: old.generation, created: false });
                 }
-                return Err(Refusal::DriverExists);
+                return Err(RejectReason::DriverExists);
             }
         } else if self.tables.drivers.len() >= MAX_DRIVERS {
-            self.forget_an_ended_driver()?;
+            self.evict_terminated_driver()?;
         }
         self.ensure_drivers_framework();
         let old = old.as_deref().cloned().unwrap_or_default();
@@ -59,7 +59,7 @@ impl Step<'_> {
         Ok(Outcome::Submitted { generation: old.generation, created: true })
     }
 
-    pub(super) fn kill_driver(&mut self, kill: &KillDriver) -> Result<Outcome, Refusal> {
+    pub(super) fn kill_driver(&mut self, kill: &KillDriver) -> Result<Outcome, RejectReason> {
         let mut driver = self.live_driver(&kill.name)?;
         if matches!(driver.state(), DriverState::DriverQueued | DriverState::DriverBackoff) {
             driver.set_state(DriverState::DriverKilled);
@@ -72,14 +72,14 @@ impl Step<'_> {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn replace_driver(&mut self, replace: &ReplaceDriver) -> Result<Outcome, Refusal> {
+    pub(super) fn replace_driver(&mut self, replace: &ReplaceDriver) -> Result<Outcome, RejectReason> {
         let mut driver = self.live_driver(&replace.name)?;
         if driver.kill.is_some() {
-            return Err(Refusal::DriverEnded);
+            return Err(RejectReason::DriverEnded);
         }
         if let Some(spec) = &replace.spec {
             if spec.name() != replace.name {
-                return Err(Refusal::Malformed);
+                return Err(RejectReason::Malformed);
             }
             driver.spec = Some(spec.clone());
         }
@@ -100,26 +100,27 @@ impl Step<'_> {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn launch_driver(&mut self, launch: &LaunchDriver) -> Result<Outcome, Refusal> {
+    pub(super) fn launch_driver(&mut self, launch: &LaunchDriver) -> Result<Outcome, RejectReason> {
         let mut driver = self.live_driver(&launch.name)?;
         if driver.kill.is_some() {
-            return Err(Refusal::DriverEnded);
+            return Err(RejectReason::DriverEnded);
         }
         if launch.generation != self.tables.next_generation(&driver) {
-            return Err(Refusal::WrongGeneration);
+            return Err(RejectReason::WrongGeneration);
         }
-        if self.tables.completed(&FrameworkId::from(launch.framework_id.as_str())).is_some() {
+        if self.tables.completed_framework(&FrameworkId::from(launch.framework_id.as_str())).is_some() {
             // A removed framework ID can never subscribe again; the supervisor must choose a new one.
-            return Err(Refusal::CompletedFramework);
+            return Err(RejectReason::CompletedFramework);
         }
-        let item = launch.item.as_ref().ok_or(Refusal::Malformed)?;
-        let task_id = item.task.as_ref().and_then(|task| task.task_id.clone()).ok_or(Refusal::Malformed)?;
+        let item = launch.item.as_ref().ok_or(RejectReason::Malformed)?;
+        let task_id =
+            item.task.as_ref().and_then(|task| task.task_id.clone()).ok_or(RejectReason::Malformed)?;
         let agent = AgentId::from(launch.agent_id.as_str());
         let launch_seq = self.launch_one(&FrameworkId::from(DRIVERS_FRAMEWORK), &agent, item)?;
-        if let Some(given_up) = driver.attempts.last_mut().filter(|attempt| attempt.state.is_none()) {
-            given_up.state = Some(v1::TaskState::TaskUnreachable as i32);
-            given_up.message = Some(driver.message.clone()).filter(|text| !text.is_empty());
-            given_up.ended_at_ms = Some(self.tables.wall_ms);
+        if let Some(abandoned) = driver.attempts.last_mut().filter(|attempt| attempt.state.is_none()) {
+            abandoned.state = Some(v1::TaskState::TaskUnreachable as i32);
+            abandoned.message = Some(driver.message.clone()).filter(|text| !text.is_empty());
+            abandoned.ended_at_ms = Some(self.tables.wall_ms);
         }
         driver.set_state(DriverState::DriverStaging);
         driver.generation = launch.generation;
@@ -147,26 +148,26 @@ impl Step<'_> {
         Ok(Outcome::Launched(vec![Ok(launch_seq)]))
     }
 
-    pub(super) fn observe_driver(&mut self, observe: &ObserveDriver) -> Result<Outcome, Refusal> {
+    pub(super) fn observe_driver(&mut self, observe: &ObserveDriver) -> Result<Outcome, RejectReason> {
         let mut driver = self.live_driver(&observe.name)?;
         if observe.generation != driver.generation {
-            return Err(Refusal::WrongGeneration);
+            return Err(RejectReason::WrongGeneration);
         }
-        let mut state = DriverState::try_from(observe.state).map_err(|_| Refusal::Malformed)?;
+        let mut state = DriverState::try_from(observe.state).map_err(|_| RejectReason::Malformed)?;
         // The supervisor made this decision before it saw the replacement request, which asks for another run
         // regardless of how this one ends.
-        let overtaken = driver.replace.is_some()
+        let superseded = driver.replace.is_some()
             && driver.kill.is_none()
             && matches!(
                 state,
                 DriverState::DriverFinished | DriverState::DriverFailed | DriverState::DriverBackoff
             );
-        if overtaken {
+        if superseded {
             state = DriverState::DriverQueued;
         }
         driver.set_state(state);
         driver.message.clone_from(&observe.message);
-        driver.backoff_ms = if overtaken { 0 } else { observe.backoff_ms };
+        driver.backoff_ms = if superseded { 0 } else { observe.backoff_ms };
         driver.next_launch_ms = if state == DriverState::DriverBackoff { observe.next_launch_ms } else { 0 };
         // A replacement can raise the generation before its launch. The attempt that ends is then identified by its
         // task ID.
@@ -182,20 +183,20 @@ impl Step<'_> {
             attempt.message = Some(observe.message.clone()).filter(|text| !text.is_empty());
             attempt.ended_at_ms = Some(self.tables.wall_ms);
         }
-        if observe.counted && !overtaken {
+        if observe.counted && !superseded {
             driver.failed_at_ms.push(self.tables.cluster_ms);
             let allowed = driver.spec.as_ref().and_then(|spec| spec.supervise.as_ref()?.max_restarts);
             let kept = (allowed.unwrap_or(10) as usize).saturating_add(1).min(MAX_FAILURES);
-            let surplus = driver.failed_at_ms.len().saturating_sub(kept);
-            driver.failed_at_ms.drain(..surplus);
+            let excess = driver.failed_at_ms.len().saturating_sub(kept);
+            driver.failed_at_ms.drain(..excess);
         }
         self.put_driver(driver);
         Ok(Outcome::Done)
     }
 
-    fn live_driver(&self, name: &str) -> Result<DriverRecord, Refusal> {
-        let driver = self.tables.drivers.get(name).ok_or(Refusal::UnknownDriver)?;
-        if driver.ended() { Err(Refusal::DriverEnded) } else { Ok(DriverRecord::clone(driver)) }
+    fn live_driver(&self, name: &str) -> Result<DriverRecord, RejectReason> {
+        let driver = self.tables.drivers.get(name).ok_or(RejectReason::UnknownDriver)?;
+        if driver.has_ended() { Err(RejectReason::DriverEnded) } else { Ok(DriverRecord::clone(driver)) }
     }
 
     fn put_driver(&mut self, driver: DriverRecord) {
@@ -205,9 +206,9 @@ impl Step<'_> {
     }
 
     /// Evicts the terminated driver that was submitted first, along with its registers.
-    fn forget_an_ended_driver(&mut self) -> Result<(), Refusal> {
-        let ended = self.tables.drivers.values().filter(|driver| driver.ended());
-        let oldest = ended.min_by_key(|driver| driver.submitted_wall_ms).ok_or(Refusal::TooMany)?;
+    fn evict_terminated_driver(&mut self) -> Result<(), RejectReason> {
+        let ended = self.tables.drivers.values().filter(|driver| driver.has_ended());
+        let oldest = ended.min_by_key(|driver| driver.submitted_wall_ms).ok_or(RejectReason::TooMany)?;
         let name: Arc<str> = Arc::from(oldest.name());
         for key in self.tables.registers_of(&name) {
             self.changes.push(Change::Register { scope: key.scope.to_string(), key: key.key.to_string() });

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use tepui_proto::tepui::agent_link::AgentExecutor;
 use tepui_proto::v1::{self, task_status::Reason};
 
-use super::Step;
+use super::ApplyContext;
 use crate::abridged::abridged;
 use crate::ids::{self, AgentId, ExecutorId, ExecutorKey, FrameworkId};
 use crate::registry::levels::SHARED_HOLDINGS_LEVEL;
@@ -21,9 +21,9 @@ use crate::registry::records::{ExecutorRecord, without_data};
 use crate::registry::tables::Registry;
 use crate::registry::task_row::TaskRow;
 
-impl Step<'_> {
+impl ApplyContext<'_> {
     /// Adds the executor of a launched task, unless it is already known.
-    pub(super) fn note_executor(&mut self, row: &TaskRow, info: Option<&v1::ExecutorInfo>) {
+    pub(super) fn add_executor(&mut self, row: &TaskRow, info: Option<&v1::ExecutorInfo>) {
         let Some(key) = row.executor_key() else { return };
         if self.tables.executors.contains_key(&key) {
             return;
@@ -59,7 +59,7 @@ impl Step<'_> {
         let Some(key) = row.executor_key() else { return };
         let Some(executor) = self.tables.executors.get(&key) else { return };
         let accepted = self.tables.agents.get(&key.agent).map_or(u64::MAX, |agent| agent.accepted_launch_seq);
-        if !executor.confirmed && executor.launch_seq > accepted && !self.tables.executor_is_used(&key) {
+        if !executor.confirmed && executor.launch_seq > accepted && !self.tables.is_executor_used(&key) {
             self.tables.put_executor(&key, None);
         }
     }
@@ -70,52 +70,52 @@ impl Step<'_> {
             framework: FrameworkId::from(observed.framework_id.as_str()),
             executor: ExecutorId::from(observed.executor_id.as_str()),
         };
-        self.executor_gone(&key, observed.accepted_launch_seq);
+        self.remove_exited_executor(&key, observed.accepted_launch_seq);
     }
 
     /// Removes an exited executor. If a launch later than `accepted` uses it, keeps it as unconfirmed, because that
     /// launch will start it again.
-    fn executor_gone(&mut self, key: &ExecutorKey, accepted: u64) {
+    fn remove_exited_executor(&mut self, key: &ExecutorKey, accepted: u64) {
         let Some(executor) = self.tables.executors.get(key) else { return };
         let tasks = self.tables.tasks_between(&key.framework, &key.agent);
         let next = tasks.filter(|task| task.launch_seq > accepted && task.uses(key));
         match next.map(|task| task.launch_seq).min() {
             None => self.tables.put_executor(key, None),
             Some(launch_seq) => {
-                let again =
+                let restarted =
                     ExecutorRecord { launch_seq, confirmed: false, ..ExecutorRecord::clone(executor) };
-                self.tables.put_executor(key, Some(Arc::new(again)));
+                self.tables.put_executor(key, Some(Arc::new(restarted)));
             }
         }
     }
 
     /// Reconciles the executors of a re-registering agent. The agent's report is authoritative.
-    pub(super) fn take_executors(&mut self, id: &AgentId, word: &ReregisterAgent) {
+    pub(super) fn reconcile_executors(&mut self, id: &AgentId, report: &ReregisterAgent) {
         let mut named: BTreeSet<ExecutorKey> =
-            word.executors.iter().filter_map(|told| key_of(id, told)).collect();
-        for of in &word.named_executors {
-            named.extend(of.names.iter().map(|name| ExecutorKey {
+            report.executors.iter().filter_map(|reported| key_of(id, reported)).collect();
+        for group in &report.named_executors {
+            named.extend(group.names.iter().map(|name| ExecutorKey {
                 agent: id.clone(),
-                framework: FrameworkId::from(of.framework_id.as_str()),
+                framework: FrameworkId::from(group.framework_id.as_str()),
                 executor: ExecutorId::from(name.as_str()),
             }));
         }
         let known: Vec<ExecutorKey> = self.tables.executors_on(id).map(|(key, _)| key.clone()).collect();
         for key in known.iter().filter(|key| !named.contains(*key)) {
-            self.executor_gone(key, word.accepted_launch_seq);
+            self.remove_exited_executor(key, report.accepted_launch_seq);
         }
-        self.put_executors(id, &word.executors);
+        self.put_executors(id, &report.executors);
     }
 
     /// Stores each executor that the agent reports, as confirmed.
     pub(super) fn put_executors(&mut self, id: &AgentId, executors: &[AgentExecutor]) {
-        for told in executors {
-            let Some(key) = key_of(id, told) else { continue };
+        for reported in executors {
+            let Some(key) = key_of(id, reported) else { continue };
             let old = self.tables.executors.get(&key);
             let executor = ExecutorRecord {
                 agent_id: key.agent.as_str().to_owned(),
                 framework_id: key.framework.as_str().to_owned(),
-                info: told.executor.as_ref().map(without_data),
+                info: reported.executor.as_ref().map(without_data),
                 launch_seq: old.map_or(0, |old| old.launch_seq),
                 confirmed: true,
             };
@@ -124,7 +124,7 @@ impl Step<'_> {
     }
 
     /// Removes all executors of an agent that is unreachable or gone.
-    pub(super) fn forget_executors(&mut self, id: &AgentId) {
+    pub(super) fn remove_executors(&mut self, id: &AgentId) {
         let known: Vec<ExecutorKey> = self.tables.executors_on(id).map(|(key, _)| key.clone()).collect();
         for key in known {
             self.tables.put_executor(&key, None);
@@ -149,17 +149,18 @@ impl Registry {
                 }
                 return;
             }
-            self.edit_charges(&key.agent, |charges| charges.release_executor(&old));
+            self.update_charges(&key.agent, |charges| charges.release_executor(&old));
         }
         if let Some(new) = new {
-            self.edit_charges(&key.agent, |charges| charges.charge_executor(&new));
+            self.update_charges(&key.agent, |charges| charges.charge_executor(&new));
         }
     }
 }
 
-fn key_of(agent: &AgentId, told: &AgentExecutor) -> Option<ExecutorKey> {
-    let framework: FrameworkId = ids::of(told.framework_id.as_ref());
-    let executor: ExecutorId = ids::of(told.executor.as_ref().and_then(|info| info.executor_id.as_ref()));
+fn key_of(agent: &AgentId, reported: &AgentExecutor) -> Option<ExecutorKey> {
+    let framework: FrameworkId = ids::from_wire(reported.framework_id.as_ref());
+    let executor: ExecutorId =
+        ids::from_wire(reported.executor.as_ref().and_then(|info| info.executor_id.as_ref()));
     let named = !framework.as_str().is_empty() && !executor.as_str().is_empty();
     named.then(|| ExecutorKey { agent: agent.clone(), framework, executor })
 }

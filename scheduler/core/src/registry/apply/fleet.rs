@@ -11,24 +11,24 @@ use std::collections::BTreeSet;
 
 use tepui_proto::v1::{TaskState, TaskStatus, task_status::Reason};
 
-use super::{MAX_GONE_AGENTS, MAX_UNREACHABLE_TASKS, Step};
+use super::{ApplyContext, MAX_GONE_AGENTS, MAX_UNREACHABLE_TASKS};
 use crate::ids::{AgentId, DRIVERS_FRAMEWORK, ExecutorKey, FrameworkId};
 use crate::registry::fleet::{ActivateAgent, DrainAgent, DrainRecord, DrainedAgent, MarkGone, PruneAgents};
-use crate::registry::outcome::{Change, Outcome, Refusal};
+use crate::registry::outcome::{Change, Outcome, RejectReason};
 use crate::registry::records::{AgentRecord, TaskRecord};
-use crate::status::Verdict;
+use crate::status::MasterStatus;
 
 /// The terminal status for the tasks of a lost agent.
 #[derive(Clone, Copy)]
-pub(super) struct Ending {
+pub(super) struct TerminalStatus {
     /// The state for partition-aware frameworks, and the state for all others.
     pub(super) states: (TaskState, TaskState),
     pub(super) reason: Reason,
     pub(super) message: &'static str,
 }
 
-impl Step<'_> {
-    pub(super) fn drain_agent(&mut self, drain: &DrainAgent) -> Result<Outcome, Refusal> {
+impl ApplyContext<'_> {
+    pub(super) fn drain_agent(&mut self, drain: &DrainAgent) -> Result<Outcome, RejectReason> {
         let id = AgentId::from(drain.agent_id.as_str());
         let mut record = AgentRecord::clone(&*self.agent(&id)?);
         record.deactivated = true;
@@ -42,27 +42,27 @@ impl Step<'_> {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn drained_agent(&mut self, drained: &DrainedAgent) -> Result<Outcome, Refusal> {
+    pub(super) fn mark_drained(&mut self, drained: &DrainedAgent) -> Result<Outcome, RejectReason> {
         let id = AgentId::from(drained.agent_id.as_str());
         let mut record = AgentRecord::clone(&*self.agent(&id)?);
-        let Some(drain) = record.drain.as_mut() else { return Err(Refusal::NotDraining) };
+        let Some(drain) = record.drain.as_mut() else { return Err(RejectReason::NotDraining) };
         if self.tables.tasks_by_agent.contains_key(&id) {
-            return Err(Refusal::NotEmpty);
+            return Err(RejectReason::NotEmpty);
         }
         drain.drained = true;
         self.put_agent(id, record);
         Ok(Outcome::Done)
     }
 
-    pub(super) fn activate_agent(&mut self, activate: &ActivateAgent) -> Result<Outcome, Refusal> {
+    pub(super) fn activate_agent(&mut self, activate: &ActivateAgent) -> Result<Outcome, RejectReason> {
         let id = AgentId::from(activate.agent_id.as_str());
         let mut record = AgentRecord::clone(&*self.agent(&id)?);
         if activate.active {
             if !record.deactivated {
-                return Err(Refusal::NotDeactivated);
+                return Err(RejectReason::NotDeactivated);
             }
             if record.drain.as_ref().is_some_and(|drain| !drain.drained) {
-                return Err(Refusal::StillDraining);
+                return Err(RejectReason::StillDraining);
             }
             record.drain = None;
         }
@@ -71,7 +71,7 @@ impl Step<'_> {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn mark_gone(&mut self, mark: &MarkGone) -> Result<Outcome, Refusal> {
+    pub(super) fn mark_gone(&mut self, mark: &MarkGone) -> Result<Outcome, RejectReason> {
         let id = AgentId::from(mark.agent_id.as_str());
         if self.tables.is_gone(&id) {
             return Ok(Outcome::Lost(Vec::new()));
@@ -79,14 +79,14 @@ impl Step<'_> {
         self.agent(&id)?;
         let lost = self.end_tasks_on(
             &id,
-            Ending {
+            TerminalStatus {
                 states: (TaskState::TaskGoneByOperator, TaskState::TaskLost),
                 reason: Reason::AgentRemovedByOperator,
                 message: "agent was marked gone by an operator",
             },
         );
         self.drop_agent(&id);
-        self.remember_gone(&id);
+        self.record_gone(&id);
         Ok(Outcome::Lost(lost))
     }
 
@@ -116,16 +116,20 @@ impl Step<'_> {
 
     /// Terminates every task of an agent and moves it to history. Returns the status updates for the frameworks; tasks
     /// that were already terminal get none.
-    pub(super) fn end_tasks_on(&mut self, id: &AgentId, ending: Ending) -> Vec<(FrameworkId, TaskStatus)> {
+    pub(super) fn end_tasks_on(
+        &mut self,
+        id: &AgentId,
+        terminal: TerminalStatus,
+    ) -> Vec<(FrameworkId, TaskStatus)> {
         let mut lost = Vec::new();
         for key in self.tables.tasks_on(id) {
             let Some(mut new) = self.tables.task(&key) else { continue };
-            let Some(aware) = self.partition_aware(&key.framework) else {
+            let Some(aware) = self.is_partition_aware(&key.framework) else {
                 self.put_task(&key, None);
                 continue;
             };
             if !new.state().is_terminal() {
-                self.end(&mut new, aware, ending);
+                self.end_task(&mut new, aware, terminal);
                 lost.extend(new.last_status.clone().map(|status| (key.framework.clone(), status)));
             }
             self.finish(&key, &new);
@@ -136,21 +140,21 @@ impl Step<'_> {
     /// Marks the tasks of non-checkpointing frameworks as LOST after their agent disconnects. This includes
     /// partition-aware frameworks, because these tasks do not outlive the agent process. Returns the status updates for
     /// the frameworks.
-    pub(super) fn end_unchecked_tasks_on(&mut self, id: &AgentId) -> Vec<(FrameworkId, TaskStatus)> {
+    pub(super) fn end_uncheckpointed_tasks_on(&mut self, id: &AgentId) -> Vec<(FrameworkId, TaskStatus)> {
         let mut lost = Vec::new();
         for key in self.tables.tasks_on(id) {
-            let kept = self.outlives_a_connection(&key.framework);
+            let kept = self.survives_disconnect(&key.framework);
             let Some(mut new) = self.tables.task(&key).filter(|_| !kept) else { continue };
-            let told = new.task.as_ref().is_some_and(|task| {
+            let end_forwarded = new.task.as_ref().is_some_and(|task| {
                 task.status_update_state.is_some() && task.status_update_state().is_terminal()
             });
-            if !told {
-                let ending = Ending {
+            if !end_forwarded {
+                let terminal = TerminalStatus {
                     states: (TaskState::TaskLost, TaskState::TaskLost),
                     reason: Reason::AgentDisconnected,
                     message: "agent disconnected, and the framework does not checkpoint",
                 };
-                self.end(&mut new, false, ending);
+                self.end_task(&mut new, false, terminal);
                 lost.extend(new.last_status.clone().map(|status| (key.framework.clone(), status)));
             }
             self.finish(&key, &new);
@@ -158,7 +162,7 @@ impl Step<'_> {
         // Remove their executors too, including idle ones. The agent reports any that still run when it re-registers.
         let executors: Vec<ExecutorKey> = self.tables.executors_on(id).map(|(key, _)| key.clone()).collect();
         for key in executors {
-            if !self.outlives_a_connection(&key.framework) {
+            if !self.survives_disconnect(&key.framework) {
                 self.tables.put_executor(&key, None);
             }
         }
@@ -167,26 +171,29 @@ impl Step<'_> {
 
     /// Returns whether a framework's tasks and executors survive an agent disconnection. Assumes that they do if the
     /// framework is unknown.
-    fn outlives_a_connection(&self, framework: &FrameworkId) -> bool {
+    fn survives_disconnect(&self, framework: &FrameworkId) -> bool {
         self.tables.frameworks.get(framework).is_none_or(|framework| {
             framework.internal || framework.info.as_ref().is_some_and(|info| info.checkpoint())
         })
     }
 
-    fn end(&self, record: &mut TaskRecord, aware: bool, ending: Ending) {
-        let state = if aware { ending.states.0 } else { ending.states.1 };
-        let (reason, message) = (ending.reason, ending.message);
-        self.conclude(record, Verdict { state, reason, message, wall_ms: self.tables.wall_ms });
+    fn end_task(&self, record: &mut TaskRecord, aware: bool, terminal: TerminalStatus) {
+        let state = if aware { terminal.states.0 } else { terminal.states.1 };
+        let (reason, message) = (terminal.reason, terminal.message);
+        self.write_master_status(
+            record,
+            MasterStatus { state, reason, message, wall_ms: self.tables.wall_ms },
+        );
     }
 
     pub(super) fn drop_agent(&mut self, id: &AgentId) {
-        self.forget_operations_on(id);
-        self.forget_executors(id);
+        self.remove_operations_on(id);
+        self.remove_executors(id);
         self.tables.put_agent(id, None);
         self.changes.push(Change::Agent(id.clone()));
     }
 
-    pub(super) fn remember_gone(&mut self, id: &AgentId) {
+    pub(super) fn record_gone(&mut self, id: &AgentId) {
         self.tables.gone_agents.insert(id.clone(), self.tables.cluster_ms);
         if self.tables.gone_agents.len() > MAX_GONE_AGENTS {
             let oldest = self.tables.gone_agents.iter().min_by_key(|(_, at_ms)| **at_ms);
@@ -196,11 +203,11 @@ impl Step<'_> {
     }
 
     /// Drops the oldest unreachable tasks of these frameworks that exceed `MAX_UNREACHABLE_TASKS`.
-    pub(super) fn bound_unreachable(&mut self, frameworks: BTreeSet<FrameworkId>) {
+    pub(super) fn trim_unreachable(&mut self, frameworks: BTreeSet<FrameworkId>) {
         for framework in frameworks.into_iter().filter(|id| id.as_str() != DRIVERS_FRAMEWORK) {
             let count = self.tables.unreachable_of(&framework).count();
-            let surplus = count.saturating_sub(MAX_UNREACHABLE_TASKS);
-            let oldest: Vec<_> = self.tables.unreachable_of(&framework).take(surplus).cloned().collect();
+            let excess = count.saturating_sub(MAX_UNREACHABLE_TASKS);
+            let oldest: Vec<_> = self.tables.unreachable_of(&framework).take(excess).cloned().collect();
             for key in oldest {
                 let record = self.tables.task(&key);
                 match record.filter(|record| record.state().is_terminal()) {

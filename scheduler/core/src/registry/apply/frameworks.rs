@@ -5,23 +5,23 @@ use std::sync::Arc;
 
 use tepui_proto::v1::{self, TaskState, task_status::Reason};
 
-use super::{MAX_COMPLETED_FRAMEWORKS, Step};
+use super::{ApplyContext, MAX_COMPLETED_FRAMEWORKS};
 use crate::ids::{self, DRIVERS_FRAMEWORK, FrameworkId, TaskKey};
 use crate::registry::operation::{
     AdmitFramework, DisconnectFramework, RemoveFramework, SuppressRoles, UpdateFramework,
 };
-use crate::registry::outcome::{Change, Outcome, Refusal};
+use crate::registry::outcome::{Change, Outcome, RejectReason};
 use crate::registry::records::{FrameworkRecord, TaskRecord};
-use crate::status::{Verdict, master_status};
+use crate::status::{MasterStatus, master_status};
 
-impl Step<'_> {
-    pub(super) fn admit_framework(&mut self, admit: &AdmitFramework) -> Result<Outcome, Refusal> {
-        let (id, info) = identified(admit.info.as_ref())?;
+impl ApplyContext<'_> {
+    pub(super) fn admit_framework(&mut self, admit: &AdmitFramework) -> Result<Outcome, RejectReason> {
+        let (id, info) = split_id(admit.info.as_ref())?;
         if self.tables.frameworks.contains_key(&id) {
-            return Err(Refusal::FrameworkExists);
+            return Err(RejectReason::FrameworkExists);
         }
-        if self.tables.completed(&id).is_some() {
-            return Err(Refusal::CompletedFramework);
+        if self.tables.completed_framework(&id).is_some() {
+            return Err(RejectReason::CompletedFramework);
         }
         self.put_framework(
             id,
@@ -38,11 +38,11 @@ impl Step<'_> {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn update_framework(&mut self, update: &UpdateFramework) -> Result<Outcome, Refusal> {
-        let (id, mut info) = identified(update.info.as_ref())?;
+    pub(super) fn update_framework(&mut self, update: &UpdateFramework) -> Result<Outcome, RejectReason> {
+        let (id, mut info) = split_id(update.info.as_ref())?;
         let old = self.framework(&id)?;
         if old.internal {
-            return Err(Refusal::UnknownFramework);
+            return Err(RejectReason::UnknownFramework);
         }
         let mut record = FrameworkRecord::clone(&old);
         if let Some(kept) = &record.info
@@ -51,7 +51,7 @@ impl Step<'_> {
             info.user = kept.user.clone();
             info.checkpoint = kept.checkpoint;
         }
-        let anew = record.info.as_ref() != Some(&info);
+        let info_changed = record.info.as_ref() != Some(&info);
         record.info = Some(info);
         record.suppressed_roles = update.suppressed_roles.clone();
         record.offer_constraints = update.offer_constraints.clone();
@@ -65,10 +65,10 @@ impl Step<'_> {
         if record != *old {
             self.put_framework(id, record);
         }
-        Ok(Outcome::FrameworkUpdated { anew })
+        Ok(Outcome::FrameworkUpdated { info_changed })
     }
 
-    pub(super) fn suppress_roles(&mut self, suppress: &SuppressRoles) -> Result<Outcome, Refusal> {
+    pub(super) fn suppress_roles(&mut self, suppress: &SuppressRoles) -> Result<Outcome, RejectReason> {
         let id = FrameworkId::from(suppress.framework_id.as_str());
         let old = self.framework(&id)?;
         let mut record = FrameworkRecord::clone(&old);
@@ -91,11 +91,11 @@ impl Step<'_> {
     pub(super) fn disconnect_framework(
         &mut self,
         disconnect: &DisconnectFramework,
-    ) -> Result<Outcome, Refusal> {
+    ) -> Result<Outcome, RejectReason> {
         let id = FrameworkId::from(disconnect.framework_id.as_str());
         let mut record = FrameworkRecord::clone(&*self.framework(&id)?);
         if record.internal {
-            return Err(Refusal::UnknownFramework);
+            return Err(RejectReason::UnknownFramework);
         }
         record.connected_epoch = 0;
         record.disconnected_ms = Some(self.tables.cluster_ms);
@@ -104,16 +104,16 @@ impl Step<'_> {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn remove_framework(&mut self, remove: &RemoveFramework) -> Result<Outcome, Refusal> {
+    pub(super) fn remove_framework(&mut self, remove: &RemoveFramework) -> Result<Outcome, RejectReason> {
         let id = FrameworkId::from(remove.framework_id.as_str());
         let mut record = FrameworkRecord::clone(&*self.framework(&id)?);
         if record.internal {
-            return Err(Refusal::UnknownFramework);
+            return Err(RejectReason::UnknownFramework);
         }
         for key in self.tables.tasks_of(&id) {
-            self.orphan(&key);
+            self.orphan_task(&key);
         }
-        self.forget_operations_of(&id);
+        self.remove_operations_of(&id);
         self.tables.frameworks.remove(&id);
         record.connected_epoch = 0;
         record.unregistered_wall_ms = self.tables.wall_ms;
@@ -130,11 +130,11 @@ impl Step<'_> {
 
     /// Adds a framework that is known only from an agent's report.
     pub(super) fn adopt_framework(&mut self, info: &v1::FrameworkInfo, grace_ms: u64) {
-        let Ok((id, info)) = identified(Some(info)) else { return };
+        let Ok((id, info)) = split_id(Some(info)) else { return };
         if id.as_str() == DRIVERS_FRAMEWORK {
             return;
         }
-        if self.tables.frameworks.contains_key(&id) || self.tables.completed(&id).is_some() {
+        if self.tables.frameworks.contains_key(&id) || self.tables.completed_framework(&id).is_some() {
             return;
         }
         let now = self.tables.cluster_ms;
@@ -152,8 +152,8 @@ impl Step<'_> {
         );
     }
 
-    pub(super) fn framework(&self, id: &FrameworkId) -> Result<Arc<FrameworkRecord>, Refusal> {
-        self.tables.frameworks.get(id).cloned().ok_or(Refusal::UnknownFramework)
+    pub(super) fn framework(&self, id: &FrameworkId) -> Result<Arc<FrameworkRecord>, RejectReason> {
+        self.tables.frameworks.get(id).cloned().ok_or(RejectReason::UnknownFramework)
     }
 
     pub(super) fn put_framework(&mut self, id: FrameworkId, record: FrameworkRecord) {
@@ -166,14 +166,14 @@ impl Step<'_> {
 
     /// Moves a task of a removed framework to history, as KILLED unless it had already terminated. A task that may
     /// still be running stays charged.
-    fn orphan(&mut self, key: &TaskKey) {
+    fn orphan_task(&mut self, key: &TaskKey) {
         let Some(old) = self.tables.task(key) else { return };
         let running = !old.state().is_terminal() && old.unreachable_wall_ms.is_none();
         let mut ended = old.clone();
         if !old.state().is_terminal() || old.unreachable_wall_ms.is_some() {
-            self.conclude(
+            self.write_master_status(
                 &mut ended,
-                Verdict {
+                MasterStatus {
                     state: TaskState::TaskKilled,
                     reason: Reason::FrameworkRemoved,
                     message: "framework removed",
@@ -182,7 +182,7 @@ impl Step<'_> {
             );
         }
         let ended = self.tables.pack(key, &ended);
-        self.remember(Arc::new(ended));
+        self.append_history(Arc::new(ended));
         if running {
             self.put_task(key, Some(TaskRecord { info: None, ..old }));
         } else {
@@ -191,15 +191,15 @@ impl Step<'_> {
     }
 
     /// Writes a master-generated status into a task record.
-    pub(super) fn conclude(&self, record: &mut TaskRecord, verdict: Verdict<'_>) {
+    pub(super) fn write_master_status(&self, record: &mut TaskRecord, details: MasterStatus<'_>) {
         let task = record.task.as_ref();
         let mut status = master_status(
             task.and_then(|task| task.task_id.clone()),
             task.and_then(|task| task.agent_id.clone()),
-            verdict,
+            details,
         );
         status.executor_id = task.and_then(|task| task.executor_id.clone());
-        super::observe::write_status(record, &status, verdict.state);
+        super::observe::write_status(record, &status, details.state);
     }
 }
 
@@ -209,8 +209,8 @@ pub fn failover_timeout_ms(info: &v1::FrameworkInfo) -> u64 {
     (info.failover_timeout.unwrap_or_default().max(0.0) * 1000.0) as u64
 }
 
-fn identified(info: Option<&v1::FrameworkInfo>) -> Result<(FrameworkId, v1::FrameworkInfo), Refusal> {
-    let info = info.ok_or(Refusal::Malformed)?;
-    let id: FrameworkId = ids::of(info.id.as_ref());
-    if id.as_str().is_empty() { Err(Refusal::Malformed) } else { Ok((id, info.clone())) }
+fn split_id(info: Option<&v1::FrameworkInfo>) -> Result<(FrameworkId, v1::FrameworkInfo), RejectReason> {
+    let info = info.ok_or(RejectReason::Malformed)?;
+    let id: FrameworkId = ids::from_wire(info.id.as_ref());
+    if id.as_str().is_empty() { Err(RejectReason::Malformed) } else { Ok((id, info.clone())) }
 }

@@ -1,24 +1,24 @@
-//! Applies `Refound`, which bootstraps a new cluster from existing state, and `RaiseLevel`, which raises the feature
+//! Applies `Bootstrap`, which bootstraps a new cluster from existing state, and `RaiseLevel`, which raises the feature
 //! level.
 
 use std::sync::Arc;
 
-use super::Step;
-use crate::registry::levels::{REFOUND_LEVEL, SHARED_HOLDINGS_LEVEL};
+use super::ApplyContext;
+use crate::registry::levels::{BOOTSTRAP_LEVEL, SHARED_HOLDINGS_LEVEL};
 use crate::registry::lineage::{
-    EPOCH_MARGIN, FormerCluster, GENERATION_MARGIN, MAX_FORMER_CLUSTERS, RaiseLevel, Refound,
+    Bootstrap, EPOCH_MARGIN, FormerCluster, GENERATION_MARGIN, MAX_FORMER_CLUSTERS, RaiseLevel,
 };
-use crate::registry::outcome::{Change, Outcome, Refusal};
+use crate::registry::outcome::{Change, Outcome, RejectReason};
 
-impl Step<'_> {
+impl ApplyContext<'_> {
     /// Turns this state into that of a new cluster: replaces the cluster ID, and raises the epoch and the floor of
     /// driver generations. The tables are kept, and agents and frameworks are expected to reconnect as after any leader
     /// change.
-    pub(super) fn refound(&mut self, refound: &Refound) -> Result<Outcome, Refusal> {
+    pub(super) fn bootstrap(&mut self, bootstrap: &Bootstrap) -> Result<Outcome, RejectReason> {
         let tables = &mut *self.tables;
-        let known = tables.former_clusters.iter().any(|former| former.cluster_id == refound.cluster_id);
-        if refound.cluster_id.is_empty() || *tables.cluster_id == *refound.cluster_id || known {
-            return Err(Refusal::Malformed);
+        let known = tables.former_clusters.iter().any(|former| former.cluster_id == bootstrap.cluster_id);
+        if bootstrap.cluster_id.is_empty() || *tables.cluster_id == *bootstrap.cluster_id || known {
+            return Err(RejectReason::Malformed);
         }
         if !tables.cluster_id.is_empty() {
             tables.former_clusters.push_back(Arc::new(FormerCluster {
@@ -30,21 +30,21 @@ impl Step<'_> {
                 tables.former_clusters.pop_front();
             }
         }
-        tables.cluster_id = Arc::from(refound.cluster_id.as_str());
+        tables.cluster_id = Arc::from(bootstrap.cluster_id.as_str());
         tables.epoch = tables.epoch.saturating_add(EPOCH_MARGIN);
         tables.leader = None;
         let generations = tables.drivers.values().map(|driver| driver.generation);
         let newest = generations.chain([tables.generation_floor]).max().unwrap_or_default();
         tables.generation_floor = newest.saturating_add(GENERATION_MARGIN);
         // Older builds do not understand some of this state.
-        tables.feature_level = tables.feature_level.max(REFOUND_LEVEL);
+        tables.feature_level = tables.feature_level.max(BOOTSTRAP_LEVEL);
         self.changes.extend([Change::Cluster, Change::Leadership]);
         Ok(Outcome::Done)
     }
 
     /// Raises the feature level. It never decreases, because data written at a level can be read only by builds that
     /// support it.
-    pub(super) fn raise_level(&mut self, raise: &RaiseLevel) -> Result<Outcome, Refusal> {
+    pub(super) fn raise_level(&mut self, raise: &RaiseLevel) -> Result<Outcome, RejectReason> {
         let before = self.tables.feature_level;
         if raise.level > before {
             self.tables.feature_level = raise.level;

@@ -10,41 +10,41 @@ use std::sync::Arc;
 
 use tepui_proto::v1::{self, TaskState, task_status::Reason};
 
-use super::Step;
-use super::fleet::Ending;
+use super::ApplyContext;
+use super::fleet::TerminalStatus;
 use crate::ids::AgentId;
 use crate::registry::fleet::{
     MaintenanceRecord, StartMaintenance, StopMaintenance, UpdateSchedule, machine_key,
 };
-use crate::registry::outcome::{Change, Outcome, Refusal};
+use crate::registry::outcome::{Change, Outcome, RejectReason};
 use crate::validation;
 
-impl Step<'_> {
-    pub(super) fn update_schedule(&mut self, update: &UpdateSchedule) -> Result<Outcome, Refusal> {
-        let schedule = update.schedule.as_ref().ok_or(Refusal::Malformed)?;
-        validation::schedule(schedule).map_err(|_| Refusal::Malformed)?;
+impl ApplyContext<'_> {
+    pub(super) fn update_schedule(&mut self, update: &UpdateSchedule) -> Result<Outcome, RejectReason> {
+        let schedule = update.schedule.as_ref().ok_or(RejectReason::Malformed)?;
+        validation::validate_schedule(schedule).map_err(|_| RejectReason::Malformed)?;
         let named = schedule.windows.iter().flat_map(|window| &window.machine_ids);
         let named: std::collections::BTreeSet<_> = named.map(machine_key).collect();
         if self.tables.maintenance.down.iter().any(|id| !named.contains(&machine_key(id))) {
-            return Err(Refusal::MachineDown);
+            return Err(RejectReason::MachineDown);
         }
         let down = self.tables.maintenance.down.clone();
         self.put_maintenance(MaintenanceRecord { schedule: Some(schedule.clone()), down });
         Ok(Outcome::Done)
     }
 
-    pub(super) fn start_maintenance(&mut self, start: &StartMaintenance) -> Result<Outcome, Refusal> {
+    pub(super) fn start_maintenance(&mut self, start: &StartMaintenance) -> Result<Outcome, RejectReason> {
         self.check_machines(&start.machines, false)?;
         let mut record = MaintenanceRecord::clone(&self.tables.maintenance);
         record.down.extend(start.machines.iter().cloned());
         self.put_maintenance(record);
-        let on_them = self.tables.agents.iter().filter(|(_, agent)| self.is_down(agent));
-        let agents: Vec<AgentId> = on_them.map(|(id, _)| id.clone()).collect();
+        let affected = self.tables.agents.iter().filter(|(_, agent)| self.is_down(agent));
+        let agents: Vec<AgentId> = affected.map(|(id, _)| id.clone()).collect();
         let mut lost = Vec::new();
         for id in &agents {
             lost.extend(self.end_tasks_on(
                 id,
-                Ending {
+                TerminalStatus {
                     states: (TaskState::TaskLost, TaskState::TaskLost),
                     reason: Reason::AgentRemoved,
                     message: "the agent's machine was taken down for maintenance",
@@ -55,7 +55,7 @@ impl Step<'_> {
         Ok(Outcome::MachinesDown { agents, lost })
     }
 
-    pub(super) fn stop_maintenance(&mut self, stop: &StopMaintenance) -> Result<Outcome, Refusal> {
+    pub(super) fn stop_maintenance(&mut self, stop: &StopMaintenance) -> Result<Outcome, RejectReason> {
         self.check_machines(&stop.machines, true)?;
         let up: std::collections::BTreeSet<_> = stop.machines.iter().map(machine_key).collect();
         let mut record = MaintenanceRecord::clone(&self.tables.maintenance);
@@ -76,11 +76,11 @@ impl Step<'_> {
     }
 
     /// Checks that every machine is in the schedule and that its mode matches `down`.
-    fn check_machines(&self, ids: &[v1::MachineId], down: bool) -> Result<(), Refusal> {
-        validation::machines(ids).map_err(|_| Refusal::Malformed)?;
+    fn check_machines(&self, ids: &[v1::MachineId], down: bool) -> Result<(), RejectReason> {
+        validation::validate_machines(ids).map_err(|_| RejectReason::Malformed)?;
         let fits =
             |id| self.tables.machines.get(&machine_key(id)).is_some_and(|machine| machine.down == down);
-        if ids.iter().all(fits) { Ok(()) } else { Err(Refusal::WrongMachineMode) }
+        if ids.iter().all(fits) { Ok(()) } else { Err(RejectReason::WrongMachineMode) }
     }
 
     fn put_maintenance(&mut self, record: MaintenanceRecord) {

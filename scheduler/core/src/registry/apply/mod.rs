@@ -24,7 +24,7 @@ pub(super) mod tasks;
 use std::sync::Arc;
 
 use super::operation::{Envelope, Operation, TakeLead};
-use super::outcome::{Change, Outcome, Refusal};
+use super::outcome::{Change, Outcome, RejectReason};
 use super::records::LeaderRecord;
 use super::tables::Registry;
 
@@ -40,7 +40,7 @@ pub const MAX_UNREACHABLE_TASKS: usize = 1000;
 pub const MAX_STATUSES: usize = 16;
 
 /// Context for applying one envelope: the tables and the changes made so far.
-struct Step<'a> {
+struct ApplyContext<'a> {
     tables: &'a mut Registry,
     changes: Vec<Change>,
 }
@@ -52,7 +52,7 @@ impl Registry {
     /// framework counts as disconnected, although only [`Change::Leadership`] is reported.
     pub fn apply(&mut self, envelope: &Envelope) -> (Outcome, Vec<Change>) {
         let Some(operation) = &envelope.operation else {
-            return (Outcome::Refused(Refusal::Malformed), Vec::new());
+            return (Outcome::Rejected(RejectReason::Malformed), Vec::new());
         };
         let stale = envelope.epoch != self.epoch && !mutant!("apply-without-epoch");
         if !matches!(operation, Operation::TakeLead(_)) && stale {
@@ -62,17 +62,17 @@ impl Registry {
             self.cluster_ms = self.cluster_ms.max(envelope.cluster_ms);
         }
         self.wall_ms = envelope.wall_ms;
-        let mut step = Step { tables: self, changes: Vec::new() };
-        let outcome = step.run(operation).unwrap_or_else(Outcome::Refused);
-        let mut changes = step.changes;
+        let mut context = ApplyContext { tables: self, changes: Vec::new() };
+        let outcome = context.run(operation).unwrap_or_else(Outcome::Rejected);
+        let mut changes = context.changes;
         changes.sort();
         changes.dedup();
         (outcome, changes)
     }
 }
 
-impl Step<'_> {
-    fn run(&mut self, operation: &Operation) -> Result<Outcome, Refusal> {
+impl ApplyContext<'_> {
+    fn run(&mut self, operation: &Operation) -> Result<Outcome, RejectReason> {
         match operation {
             Operation::TakeLead(take) => Ok(self.take_lead(take)),
             Operation::Tick(_) => Ok(Outcome::Done),
@@ -83,7 +83,7 @@ impl Step<'_> {
             Operation::AdmitAgent(admit) => self.admit_agent(admit),
             Operation::ReregisterAgent(reregister) => self.reregister_agent(reregister),
             Operation::ReregisterMore(more) => self.reregister_more(more),
-            Operation::AttachAgents(attach) => Ok(self.attach_agents(attach)),
+            Operation::FastReregisterAgents(batch) => Ok(self.fast_reregister_agents(batch)),
             Operation::DisconnectAgent(disconnect) => self.disconnect_agent(disconnect),
             Operation::MarkUnreachable(mark) => self.mark_unreachable(mark),
             Operation::RemoveAgent(remove) => self.remove_agent(remove),
@@ -98,7 +98,7 @@ impl Step<'_> {
             Operation::StateCas(cas) => self.state_cas(cas),
             Operation::SuppressRoles(suppress) => self.suppress_roles(suppress),
             Operation::DrainAgent(drain) => self.drain_agent(drain),
-            Operation::DrainedAgent(drained) => self.drained_agent(drained),
+            Operation::DrainedAgent(drained) => self.mark_drained(drained),
             Operation::ActivateAgent(activate) => self.activate_agent(activate),
             Operation::MarkGone(mark) => self.mark_gone(mark),
             Operation::UpdateSchedule(update) => self.update_schedule(update),
@@ -108,11 +108,11 @@ impl Step<'_> {
             Operation::SetWeights(set) => self.set_weights(set),
             Operation::SetQuotas(set) => self.set_quotas(set),
             Operation::Operate(operate) => self.operate(operate),
-            Operation::Refound(refound) => self.refound(refound),
+            Operation::Bootstrap(bootstrap) => self.bootstrap(bootstrap),
             Operation::RaiseLevel(raise) => self.raise_level(raise),
-            Operation::Checkpoint(_) => {
+            Operation::ConsistencyCheck(_) => {
                 // Each replica evaluates the reported hashes itself; they are not part of the state.
-                self.tables.checkpoint += 1;
+                self.tables.consistency_checks += 1;
                 Ok(Outcome::Done)
             }
         }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use tepui_proto::v1::{self, TaskState, task_status::Source};
 
-use super::{MAX_STATUSES, Step};
+use super::{ApplyContext, MAX_STATUSES};
 use crate::ids::{self, AgentId, TaskId, TaskKey};
 use crate::registry::operation::{
     Observation, Observe, ObservedAccept, ObservedAcknowledgement, ObservedStatus,
@@ -17,16 +17,16 @@ use crate::registry::operation::{
 use crate::registry::outcome::Outcome;
 use crate::registry::records::TaskRecord;
 
-impl Step<'_> {
+impl ApplyContext<'_> {
     pub(super) fn observe(&mut self, observe: &Observe) -> Outcome {
         for event in &observe.events {
             match &event.observation {
                 Some(Observation::Status(status)) => self.observe_status(status),
                 Some(Observation::Acknowledged(acknowledged)) => self.observe_acknowledgement(acknowledged),
                 Some(Observation::Accepted(accepted)) => self.observe_accept(accepted),
-                Some(Observation::Resources(word)) => self.observe_resources(word),
-                Some(Observation::OperationAcknowledged(word)) => {
-                    self.observe_operation_acknowledgement(word);
+                Some(Observation::Resources(report)) => self.observe_resources(report),
+                Some(Observation::OperationAcknowledged(report)) => {
+                    self.observe_operation_acknowledgement(report);
                 }
                 Some(Observation::ExecutorExited(exited)) => self.observe_executor_exit(exited),
                 None => {}
@@ -37,7 +37,7 @@ impl Step<'_> {
 
     fn observe_status(&mut self, observed: &ObservedStatus) {
         let Some(status) = &observed.status else { return };
-        let task: TaskId = ids::of(status.task_id.as_ref());
+        let task: TaskId = ids::from_wire(status.task_id.as_ref());
         let key = TaskKey::new(observed.framework_id.as_str(), task);
         let Some(old) = self.tables.tasks.get(&key).cloned() else { return };
         let latest = observed.latest_state.and_then(|state| TaskState::try_from(state).ok());
@@ -68,7 +68,7 @@ impl Step<'_> {
     fn observe_acknowledgement(&mut self, observed: &ObservedAcknowledgement) {
         let key = TaskKey::new(observed.framework_id.as_str(), observed.task_id.as_str());
         let Some(row) = self.tables.tasks.get(&key).cloned() else { return };
-        if row.told.is_some_and(TaskState::is_terminal) && row.sent_last(&observed.uuid) {
+        if row.forwarded_state.is_some_and(TaskState::is_terminal) && row.has_status_uuid(&observed.uuid) {
             self.finish_row(&key, row);
         }
     }
@@ -81,13 +81,13 @@ impl Step<'_> {
         }
         Arc::make_mut(agent).accepted_launch_seq = observed.launch_seq;
         let first = (id.clone(), 0, TaskKey::new("", ""));
-        let waiting = self.tables.untaken.range(first..);
-        let taken: Vec<TaskKey> = waiting
+        let waiting = self.tables.undelivered.range(first..);
+        let delivered: Vec<TaskKey> = waiting
             .take_while(|(agent, number, _)| *agent == id && *number <= observed.launch_seq)
             .map(|(_, _, key)| key.clone())
             .collect();
-        for key in taken {
-            let Some(row) = self.tables.tasks.get(&key).map(|row| row.taken()) else { continue };
+        for key in delivered {
+            let Some(row) = self.tables.tasks.get(&key).map(|row| row.delivered()) else { continue };
             // Not externally visible, so no change is reported.
             self.tables.put_row(&key, Some(Arc::new(row)));
         }
@@ -167,12 +167,12 @@ mod tests {
     proptest! {
         #[test]
         fn updating_a_row_matches_updating_its_record(
-            told in prop::collection::vec((status(), any::<bool>(), 0..8), 1..40),
+            updates in prop::collection::vec((status(), any::<bool>(), 0..8), 1..40),
             group_seq in prop_oneof![Just(0_u64), Just(300)],
         ) {
             let mut row = TaskRow::from(TaskRecord { group_seq, ..launched() });
-            for (status, taken, between) in told {
-                let mut record = row.read();
+            for (status, delivered, between) in updates {
+                let mut record = row.decode();
                 match between {
                     // The task became unreachable, which `last_status` shows but the status list does not.
                     0 => {
@@ -190,14 +190,14 @@ mod tests {
                     _ => {}
                 }
                 let before = TaskRow::from(record.clone());
-                prop_assert_eq!(before.taken(), TaskRow::from(TaskRecord { info: None, ..record.clone() }));
+                prop_assert_eq!(before.delivered(), TaskRow::from(TaskRecord { info: None, ..record.clone() }));
                 let ended = TaskRecord { info: None, executor: None, ..record.clone() };
-                prop_assert_eq!(before.ended(), TaskRow::from(ended));
+                prop_assert_eq!(before.for_history(), TaskRow::from(ended));
 
                 let state = status.state();
-                row = before.with_status(&status, state, taken);
+                row = before.with_status(&status, state, delivered);
                 record.unreachable_wall_ms = None;
-                if taken {
+                if delivered {
                     record.info = None;
                 }
                 write_status(&mut record, &status, state);

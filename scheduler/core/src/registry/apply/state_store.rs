@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
-use super::Step;
+use super::ApplyContext;
 use crate::digest::sha256;
-use crate::registry::outcome::{CasResult, Change, Outcome, Refusal};
+use crate::registry::outcome::{CasResult, Change, Outcome, RejectReason};
 use crate::registry::records::RegisterRecord;
 use crate::registry::supervision::StateCas;
 use crate::registry::tables::RegisterKey;
@@ -19,21 +19,21 @@ pub const MAX_REGISTERS: usize = 64;
 /// Maximum length of a register key, in bytes.
 pub const MAX_KEY_BYTES: usize = 255;
 
-impl Step<'_> {
-    pub(super) fn state_cas(&mut self, cas: &StateCas) -> Result<Outcome, Refusal> {
-        let driver = self.tables.drivers.get(cas.scope.as_str()).ok_or(Refusal::UnknownDriver)?.clone();
+impl ApplyContext<'_> {
+    pub(super) fn state_cas(&mut self, cas: &StateCas) -> Result<Outcome, RejectReason> {
+        let driver = self.tables.drivers.get(cas.scope.as_str()).ok_or(RejectReason::UnknownDriver)?.clone();
         if cas.key.is_empty() || cas.key.len() > MAX_KEY_BYTES || cas.value.len() > MAX_REGISTER_BYTES {
-            return Err(Refusal::Malformed);
+            return Err(RejectReason::Malformed);
         }
         let key = RegisterKey { scope: Arc::from(cas.scope.as_str()), key: Arc::from(cas.key.as_str()) };
         let old = self.tables.registers.get(&key).cloned();
         let version = old.as_ref().map_or(0, |register| register.version);
-        let answer = |result, version| Outcome::Cas { result, version, generation: driver.generation };
+        let outcome = |result, version| Outcome::Cas { result, version, generation: driver.generation };
         let fenced = cas.generation != driver.generation
             || cas.generation == 0
             || cas.token_sha256 != driver.token_sha256;
         if fenced && !mutant!("write-without-generation") {
-            return Ok(answer(CasResult::Fenced, version));
+            return Ok(outcome(CasResult::Fenced, version));
         }
         let hash = sha256(&cas.value);
         if let Some(old) = &old
@@ -42,13 +42,13 @@ impl Step<'_> {
             && old.value_sha256 == hash
         {
             // Idempotent retry of the last write, whose response was lost.
-            return Ok(answer(CasResult::Ok, version));
+            return Ok(outcome(CasResult::Ok, version));
         }
         if version != cas.expected_version && !mutant!("write-without-version") {
-            return Ok(answer(CasResult::Conflict, version));
+            return Ok(outcome(CasResult::Conflict, version));
         }
         if old.is_none() && self.tables.registers_of(&cas.scope).len() >= MAX_REGISTERS {
-            return Err(Refusal::TooMany);
+            return Err(RejectReason::TooMany);
         }
         self.tables.registers.insert(
             key,
@@ -63,6 +63,6 @@ impl Step<'_> {
             }),
         );
         self.changes.push(Change::Register { scope: cas.scope.clone(), key: cas.key.clone() });
-        Ok(answer(CasResult::Ok, version + 1))
+        Ok(outcome(CasResult::Ok, version + 1))
     }
 }

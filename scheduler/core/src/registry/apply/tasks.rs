@@ -9,22 +9,23 @@ use imbl::OrdSet;
 use tepui_proto::resources::Resources;
 use tepui_proto::v1::{self, TaskState};
 
-use super::{MAX_HISTORY, Step};
+use super::{ApplyContext, MAX_HISTORY};
 use crate::ids::{self, AgentId, FrameworkId, TaskId, TaskKey};
 use crate::registry::amounts;
 use crate::registry::charges::{AgentCharges, Client, role_of};
 use crate::registry::operation::{Launch, LaunchItem, MarkKill};
-use crate::registry::outcome::{Change, Outcome, Refusal};
+use crate::registry::outcome::{Change, Outcome, RejectReason};
 use crate::registry::records::{KillMarker, TaskRecord};
 use crate::registry::tables::Registry;
 use crate::registry::task_row::TaskRow;
 
-impl Step<'_> {
-    pub(super) fn launch(&mut self, launch: &Launch) -> Result<Outcome, Refusal> {
+impl ApplyContext<'_> {
+    pub(super) fn launch(&mut self, launch: &Launch) -> Result<Outcome, RejectReason> {
         let framework = FrameworkId::from(launch.framework_id.as_str());
         let agent = AgentId::from(launch.agent_id.as_str());
         let mut results = Vec::new();
-        let of_same_group = |one: &LaunchItem, next: &LaunchItem| one.group != 0 && one.group == next.group;
+        let of_same_group =
+            |item: &LaunchItem, next: &LaunchItem| item.group != 0 && item.group == next.group;
         for group in launch.tasks.chunk_by(of_same_group) {
             match group {
                 [item] if item.group == 0 => results.push(self.launch_one(&framework, &agent, item)),
@@ -40,22 +41,22 @@ impl Step<'_> {
         framework: &FrameworkId,
         agent: &AgentId,
         group: &[LaunchItem],
-    ) -> Vec<Result<u64, Refusal>> {
+    ) -> Vec<Result<u64, RejectReason>> {
         let (before, changes) = (self.tables.clone(), self.changes.len());
         let mut launched = Vec::new();
         for item in group {
             match self.launch_one(framework, agent, item) {
                 Ok(launch_seq) => launched.push((item, launch_seq)),
-                Err(refusal) => {
+                Err(reason) => {
                     *self.tables = before;
                     self.changes.truncate(changes);
-                    return vec![Err(refusal); group.len()];
+                    return vec![Err(reason); group.len()];
                 }
             }
         }
         let first = launched.first().map_or(0, |(_, launch_seq)| *launch_seq);
         for (item, _) in &launched {
-            let task: TaskId = ids::of(item.task.as_ref().and_then(|task| task.task_id.as_ref()));
+            let task: TaskId = ids::from_wire(item.task.as_ref().and_then(|task| task.task_id.as_ref()));
             let key = TaskKey { framework: framework.clone(), task };
             if let Some(record) = self.tables.task(&key) {
                 self.put_task(&key, Some(TaskRecord { group_seq: first, ..record }));
@@ -70,8 +71,8 @@ impl Step<'_> {
         framework: &FrameworkId,
         agent_id: &AgentId,
         item: &LaunchItem,
-    ) -> Result<u64, Refusal> {
-        let Checked { key, agent_id, task, launch_seq, needs } =
+    ) -> Result<u64, RejectReason> {
+        let CheckedLaunch { key, agent_id, task, launch_seq, needs } =
             self.check_launch(framework, agent_id, item)?;
         let client = (key.framework.clone(), role_of(&task.resources));
         let row = Arc::new(TaskRow::launched(key, agent_id, launch_seq, &task, item));
@@ -79,7 +80,7 @@ impl Step<'_> {
             // Not reported as an agent change, because this field is not externally visible.
             Arc::make_mut(agent).launch_seq = launch_seq;
         }
-        self.note_executor(&row, item.executor.as_ref());
+        self.add_executor(&row, item.executor.as_ref());
         self.changes.push(Change::Task(row.key()));
         self.tables.add_task(row, &client, &needs);
         Ok(launch_seq)
@@ -90,49 +91,50 @@ impl Step<'_> {
         framework: &FrameworkId,
         agent_id: &AgentId,
         item: &'a LaunchItem,
-    ) -> Result<Checked<'a>, Refusal> {
+    ) -> Result<CheckedLaunch<'a>, RejectReason> {
         let Some((framework, _)) = self.tables.frameworks.get_key_value(framework) else {
-            return Err(match self.tables.completed(framework) {
-                Some(_) => Refusal::CompletedFramework,
-                None => Refusal::UnknownFramework,
+            return Err(match self.tables.completed_framework(framework) {
+                Some(_) => RejectReason::CompletedFramework,
+                None => RejectReason::UnknownFramework,
             });
         };
         let known = self.tables.agents.get_key_value(agent_id);
-        let (agent_id, agent) = known.ok_or(Refusal::UnknownAgent)?;
-        if !self.tables.agent_connected(agent) {
-            return Err(Refusal::AgentNotConnected);
+        let (agent_id, agent) = known.ok_or(RejectReason::UnknownAgent)?;
+        if !self.tables.is_agent_connected(agent) {
+            return Err(RejectReason::AgentNotConnected);
         }
-        if agent.draining() {
-            return Err(Refusal::AgentDraining);
+        if agent.is_draining() {
+            return Err(RejectReason::AgentDraining);
         }
-        let task = item.task.as_ref().ok_or(Refusal::Malformed)?;
+        let task = item.task.as_ref().ok_or(RejectReason::Malformed)?;
         let named = task.task_id.as_ref().is_some_and(|id| !id.value().is_empty());
         let ours = task.framework_id.as_ref().is_some_and(|id| id.value() == framework.as_str());
         let here = task.agent_id.as_ref().is_some_and(|id| id.value() == agent_id.as_str());
-        let needs = Resources::from_proto(&task.resources).map_err(|_| Refusal::Malformed)?.unallocated();
+        let needs =
+            Resources::from_proto(&task.resources).map_err(|_| RejectReason::Malformed)?.unallocated();
         if !named || !ours || !here {
-            return Err(Refusal::Malformed);
+            return Err(RejectReason::Malformed);
         }
-        let key = TaskKey { framework: framework.clone(), task: ids::of(task.task_id.as_ref()) };
+        let key = TaskKey { framework: framework.clone(), task: ids::from_wire(task.task_id.as_ref()) };
         if self.tables.tasks.contains_key(&key) {
-            return Err(Refusal::TaskExists);
+            return Err(RejectReason::TaskExists);
         }
         let total = amounts::unallocated(agent.total());
         let executor = item.executor.as_ref();
-        let room = match self.tables.charges.get(agent_id) {
-            Some(charges) => charges.leaves_room_for(&needs, framework, executor, &total),
-            None => AgentCharges::default().leaves_room_for(&needs, framework, executor, &total),
+        let fits = match self.tables.charges.get(agent_id) {
+            Some(charges) => charges.has_room_for(&needs, framework, executor, &total),
+            None => AgentCharges::default().has_room_for(&needs, framework, executor, &total),
         };
-        if !room {
-            return Err(Refusal::InsufficientResources);
+        if !fits {
+            return Err(RejectReason::InsufficientResources);
         }
         let (agent_id, launch_seq) = (agent_id.clone(), agent.launch_seq + 1);
-        Ok(Checked { key, agent_id, task: staging(task), launch_seq, needs })
+        Ok(CheckedLaunch { key, agent_id, task: as_staging(task), launch_seq, needs })
     }
 
-    pub(super) fn mark_kill(&mut self, mark: &MarkKill) -> Result<Outcome, Refusal> {
+    pub(super) fn mark_kill(&mut self, mark: &MarkKill) -> Result<Outcome, RejectReason> {
         let key = TaskKey::new(mark.framework_id.as_str(), mark.task_id.as_str());
-        let mut new = self.tables.task(&key).ok_or(Refusal::UnknownTask)?;
+        let mut new = self.tables.task(&key).ok_or(RejectReason::UnknownTask)?;
         if !mutant!("kill-not-remembered") {
             new.kill = Some(KillMarker { kill_policy: mark.kill_policy });
         }
@@ -149,15 +151,15 @@ impl Step<'_> {
     /// Like `finish`, for an already encoded row.
     pub(super) fn finish_row(&mut self, key: &TaskKey, row: Arc<TaskRow>) {
         if !self.tables.is_orphan(key) {
-            self.remember(row);
+            self.append_history(row);
         }
         self.put_row(key, None);
     }
 
     /// Appends a task to its framework's history, evicting the oldest entries beyond the limit.
-    pub(super) fn remember(&mut self, row: Arc<TaskRow>) {
-        let shorter = row.undelivered || row.executor.is_some();
-        let row = if shorter { Arc::new(row.ended()) } else { row };
+    pub(super) fn append_history(&mut self, row: Arc<TaskRow>) {
+        let needs_trim = row.undelivered || row.executor.is_some();
+        let row = if needs_trim { Arc::new(row.for_history()) } else { row };
         let history = self.tables.history.entry(row.key.framework.clone()).or_default();
         history.push_back(row);
         while history.len() > MAX_HISTORY {
@@ -181,7 +183,7 @@ impl Step<'_> {
 }
 
 /// A validated launch. Its IDs share their allocations with the table keys.
-struct Checked<'a> {
+struct CheckedLaunch<'a> {
     key: TaskKey,
     agent_id: AgentId,
     task: Cow<'a, v1::Task>,
@@ -191,7 +193,7 @@ struct Checked<'a> {
 }
 
 /// Returns the task in its initial STAGING state. Borrows it in the usual case that it is in that state already.
-fn staging(task: &v1::Task) -> Cow<'_, v1::Task> {
+fn as_staging(task: &v1::Task) -> Cow<'_, v1::Task> {
     let forwarded = task.status_update_state.is_some() || task.status_update_uuid.is_some();
     if task.state == Some(TaskState::TaskStaging as i32) && task.statuses.is_empty() && !forwarded {
         return Cow::Borrowed(task);
@@ -223,20 +225,28 @@ impl Registry {
             None => self.tasks.remove(key),
         };
         self.move_charge(old.as_deref(), new.as_deref());
-        self.move_places(old.as_deref(), new.as_ref());
+        self.update_indexes(old.as_deref(), new.as_ref());
         old
     }
 
     /// Adds a new task whose resources and client the caller has already computed.
     fn add_task(&mut self, row: Arc<TaskRow>, client: &Client, needs: &Resources) {
-        self.edit_charges(&row.agent, |charges| charges.add(client, needs));
-        self.move_places(None, Some(&row));
+        self.update_charges(&row.agent, |charges| charges.add(client, needs));
+        self.update_indexes(None, Some(&row));
         self.tasks.insert(row.key(), row);
     }
 
-    fn move_places(&mut self, old: Option<&TaskRow>, new: Option<&Arc<TaskRow>>) {
-        move_place(&mut self.untaken, old.and_then(untaken), new.and_then(|row| untaken(row)));
-        move_place(&mut self.unreachable, old.and_then(missed), new.and_then(|row| missed(row)));
+    fn update_indexes(&mut self, old: Option<&TaskRow>, new: Option<&Arc<TaskRow>>) {
+        update_index(
+            &mut self.undelivered,
+            old.and_then(undelivered_key),
+            new.and_then(|row| undelivered_key(row)),
+        );
+        update_index(
+            &mut self.unreachable,
+            old.and_then(unreachable_key),
+            new.and_then(|row| unreachable_key(row)),
+        );
         if let Some(row) = old.filter(|old| new.is_none_or(|new| new.agent != old.agent))
             && let Some(rows) = self.tasks_by_agent.get_mut(&row.agent)
         {
@@ -291,16 +301,16 @@ impl Registry {
             self.release_charge(old);
         }
         if let Some(new) = new {
-            self.edit_charges(&new.agent, |charges| charges.charge(new));
+            self.update_charges(&new.agent, |charges| charges.charge(new));
         }
     }
 
     fn release_charge(&mut self, old: &TaskRow) {
         if self.charges.get(&old.agent).is_some_and(|charges| charges.overlaps()) {
             let left = self.count_charges(&old.agent, |key| *key == old.key);
-            self.edit_charges(&old.agent, |charges| *charges = left);
+            self.update_charges(&old.agent, |charges| *charges = left);
         } else {
-            self.edit_charges(&old.agent, |charges| charges.release(old));
+            self.update_charges(&old.agent, |charges| charges.release(old));
         }
     }
 
@@ -319,7 +329,7 @@ impl Registry {
     /// Recomputes and stores an agent's charges.
     pub(super) fn recount_charges(&mut self, agent: &AgentId) {
         let charges = self.count_charges(agent, |_| false);
-        self.edit_charges(agent, |old| *old = charges);
+        self.update_charges(agent, |old| *old = charges);
     }
 
     /// Recomputes the charges of every agent with overlapping resources.
@@ -345,13 +355,13 @@ impl Registry {
         charges.without(rows.filter(|row| row.agent == *agent))
     }
 
-    pub(in crate::registry) fn edit_charges(
+    pub(in crate::registry) fn update_charges(
         &mut self,
         agent: &AgentId,
-        edit: impl FnOnce(&mut AgentCharges),
+        update: impl FnOnce(&mut AgentCharges),
     ) {
         let charges = Arc::make_mut(self.charges.entry(agent.clone()).or_default());
-        edit(charges);
+        update(charges);
         if charges.is_empty() {
             self.charges.remove(agent);
         }
@@ -359,16 +369,16 @@ impl Registry {
 }
 
 /// Returns a task's key in the index of undelivered launches, if it belongs there.
-pub(in crate::registry) fn untaken(row: &TaskRow) -> Option<(AgentId, u64, TaskKey)> {
+pub(in crate::registry) fn undelivered_key(row: &TaskRow) -> Option<(AgentId, u64, TaskKey)> {
     row.undelivered.then(|| (row.agent_id(), row.launch_seq, row.key()))
 }
 
 /// Returns a task's key in the index of unreachable tasks, if it belongs there.
-pub(in crate::registry) fn missed(row: &TaskRow) -> Option<(FrameworkId, u64, TaskKey)> {
+pub(in crate::registry) fn unreachable_key(row: &TaskRow) -> Option<(FrameworkId, u64, TaskKey)> {
     Some((row.key.framework.clone(), row.unreachable_wall_ms?, row.key()))
 }
 
-fn move_place<Place: Ord + Clone>(index: &mut OrdSet<Place>, old: Option<Place>, new: Option<Place>) {
+fn update_index<K: Ord + Clone>(index: &mut OrdSet<K>, old: Option<K>, new: Option<K>) {
     if old == new {
         return;
     }

@@ -1,9 +1,9 @@
 //! Registry tests for agent admission, re-registration, unreachability and removal.
 
 use super::*;
-use crate::registry::{Refusal, Reregistered};
+use crate::registry::{RejectReason, Reregistered};
 
-fn word(agent: &str, text: &str, accepted: u64, tasks: Vec<AgentTask>) -> ReregisterAgent {
+fn registration(agent: &str, text: &str, accepted: u64, tasks: Vec<AgentTask>) -> ReregisterAgent {
     let mut info = agent_info(agent, text);
     info.id = Some(v1::AgentId { value: Some(agent.to_owned()) });
     ReregisterAgent {
@@ -15,7 +15,7 @@ fn word(agent: &str, text: &str, accepted: u64, tasks: Vec<AgentTask>) -> Reregi
     }
 }
 
-fn told(framework: &str, agent: &str, task: &str, state: TaskState) -> AgentTask {
+fn agent_task(framework: &str, agent: &str, task: &str, state: TaskState) -> AgentTask {
     AgentTask {
         framework_id: Some(v1::FrameworkId { value: Some(framework.to_owned()) }),
         task: Some(info(agent, task, "cpus:1")),
@@ -25,134 +25,134 @@ fn told(framework: &str, agent: &str, task: &str, state: TaskState) -> AgentTask
     }
 }
 
-fn reregister(story: &mut Story, word: ReregisterAgent) -> Reregistered {
-    match story.apply(Operation::ReregisterAgent(word)) {
+fn reregister(fixture: &mut Fixture, request: ReregisterAgent) -> Reregistered {
+    match fixture.apply(Operation::ReregisterAgent(request)) {
         Outcome::Reregistered(difference) => difference,
         other => panic!("{other:?}"),
     }
 }
 
-fn unreachable(story: &mut Story, agent: &str) -> Outcome {
-    story.apply(Operation::MarkUnreachable(MarkUnreachable { agent_id: agent.to_owned() }))
+fn mark_unreachable(fixture: &mut Fixture, agent: &str) -> Outcome {
+    fixture.apply(Operation::MarkUnreachable(MarkUnreachable { agent_id: agent.to_owned() }))
 }
 
-fn running() -> Story {
-    let mut story = Story::new();
-    story.agent("a", "cpus:4");
-    story.framework("f");
-    story.launch("f", "a", &[("t", "cpus:1"), ("u", "cpus:1")]);
-    story.status("f", "t", TaskState::TaskRunning, b"1");
-    story
+fn running() -> Fixture {
+    let mut fixture = Fixture::new();
+    fixture.agent("a", "cpus:4");
+    fixture.framework("f");
+    fixture.launch("f", "a", &[("t", "cpus:1"), ("u", "cpus:1")]);
+    fixture.status("f", "t", TaskState::TaskRunning, b"1");
+    fixture
 }
 
 #[test]
 fn an_agent_is_admitted_only_once() {
-    let mut story = Story::new();
-    story.agent("a", "cpus:1");
-    let record = story.registry.agents.get("a").unwrap().clone();
-    assert!(story.registry.agent_connected(&record));
+    let mut fixture = Fixture::new();
+    fixture.agent("a", "cpus:1");
+    let record = fixture.registry.agents.get("a").unwrap().clone();
+    assert!(fixture.registry.is_agent_connected(&record));
     let admit = AdmitAgent { info: record.info.as_deref().cloned(), ..Default::default() };
-    let again = story.apply(Operation::AdmitAgent(admit));
-    assert_eq!(again, Outcome::Refused(Refusal::AgentExists));
-    let nameless = story.apply(Operation::AdmitAgent(AdmitAgent::default()));
-    assert_eq!(nameless, Outcome::Refused(Refusal::Malformed));
+    let again = fixture.apply(Operation::AdmitAgent(admit));
+    assert_eq!(again, Outcome::Rejected(RejectReason::AgentExists));
+    let without_id = fixture.apply(Operation::AdmitAgent(AdmitAgent::default()));
+    assert_eq!(without_id, Outcome::Rejected(RejectReason::Malformed));
 }
 
 #[test]
 fn reported_tasks_take_the_agents_state_and_unreported_ones_are_missing() {
-    let mut story = running();
-    let tasks = vec![told("f", "a", "t", TaskState::TaskFailed)];
-    let difference = reregister(&mut story, word("a", "cpus:4", 1, tasks));
+    let mut fixture = running();
+    let tasks = vec![agent_task("f", "a", "t", TaskState::TaskFailed)];
+    let difference = reregister(&mut fixture, registration("a", "cpus:4", 1, tasks));
     assert_eq!(difference.missing, [TaskKey::new("f", "u")]);
     assert_eq!((difference.returned.len(), difference.foreign.len()), (0, 0));
-    assert_eq!(story.state("f", "t"), TaskState::TaskFailed);
-    assert_eq!(story.charged("a"), "cpus:1");
-    let waiting = story.registry.tasks.get(&TaskKey::new("f", "u")).unwrap();
+    assert_eq!(fixture.state("f", "t"), TaskState::TaskFailed);
+    assert_eq!(fixture.charged("a"), "cpus:1");
+    let waiting = fixture.registry.tasks.get(&TaskKey::new("f", "u")).unwrap();
     assert!(waiting.undelivered, "launched after the last accepted launch: still to be delivered");
-    let difference = reregister(&mut story, word("a", "cpus:4", 2, vec![]));
+    let difference = reregister(&mut fixture, registration("a", "cpus:4", 2, vec![]));
     assert_eq!(difference.missing.len(), 2, "a terminal state that was not forwarded is not settled");
-    let forgotten = story.registry.tasks.get(&TaskKey::new("f", "u")).unwrap();
+    let forgotten = fixture.registry.tasks.get(&TaskKey::new("f", "u")).unwrap();
     assert!(!forgotten.undelivered, "the agent had it");
 }
 
 #[test]
 fn unreachable_tasks_come_back() {
-    let mut story = running();
-    let Outcome::Lost(lost) = unreachable(&mut story, "a") else { panic!() };
+    let mut fixture = running();
+    let Outcome::Lost(lost) = mark_unreachable(&mut fixture, "a") else { panic!() };
     assert_eq!(lost.len(), 2);
-    assert_eq!(story.state("f", "t"), TaskState::TaskLost, "not partition aware");
-    assert_eq!(story.charged("a"), "");
-    assert_eq!(unreachable(&mut story, "a"), Outcome::Lost(Vec::new()), "idempotent");
-    let tasks = vec![told("f", "a", "t", TaskState::TaskRunning)];
-    let difference = reregister(&mut story, word("a", "cpus:4", 2, tasks));
+    assert_eq!(fixture.state("f", "t"), TaskState::TaskLost, "not partition aware");
+    assert_eq!(fixture.charged("a"), "");
+    assert_eq!(mark_unreachable(&mut fixture, "a"), Outcome::Lost(Vec::new()), "idempotent");
+    let tasks = vec![agent_task("f", "a", "t", TaskState::TaskRunning)];
+    let difference = reregister(&mut fixture, registration("a", "cpus:4", 2, tasks));
     assert_eq!(difference.returned, [TaskKey::new("f", "t")]);
     assert_eq!(difference.missing, [TaskKey::new("f", "u")]);
-    assert_eq!(story.state("f", "t"), TaskState::TaskRunning);
-    assert_eq!(story.charged("a"), "cpus:1");
-    let agent = story.registry.agents.get("a").unwrap();
+    assert_eq!(fixture.state("f", "t"), TaskState::TaskRunning);
+    assert_eq!(fixture.charged("a"), "cpus:1");
+    let agent = fixture.registry.agents.get("a").unwrap();
     assert_eq!((agent.unreachable_ms, agent.disconnected_ms), (None, None));
 }
 
 #[test]
 fn a_launch_on_a_disconnected_agent_is_rejected() {
-    let mut story = running();
-    let left = DisconnectAgent { agent_id: "a".to_owned() };
-    assert_eq!(story.apply(Operation::DisconnectAgent(left)), Outcome::Lost(Vec::new()));
-    let outcome = story.launch("f", "a", &[("v", "cpus:1")]);
-    assert_eq!(outcome, Outcome::Launched(vec![Err(Refusal::AgentNotConnected)]));
-    assert_eq!(story.charged("a"), "cpus:2", "its tasks keep running");
+    let mut fixture = running();
+    let disconnect = DisconnectAgent { agent_id: "a".to_owned() };
+    assert_eq!(fixture.apply(Operation::DisconnectAgent(disconnect)), Outcome::Lost(Vec::new()));
+    let outcome = fixture.launch("f", "a", &[("v", "cpus:1")]);
+    assert_eq!(outcome, Outcome::Launched(vec![Err(RejectReason::AgentNotConnected)]));
+    assert_eq!(fixture.charged("a"), "cpus:2", "its tasks keep running");
 }
 
 #[test]
 fn removing_an_agent_terminates_its_tasks() {
-    let mut story = running();
-    story.status("f", "u", TaskState::TaskFinished, b"2");
+    let mut fixture = running();
+    fixture.status("f", "u", TaskState::TaskFinished, b"2");
     let remove = RemoveAgent { agent_id: "a".to_owned(), reason: "left".to_owned() };
-    let Outcome::Lost(lost) = story.apply(Operation::RemoveAgent(remove)) else { panic!() };
+    let Outcome::Lost(lost) = fixture.apply(Operation::RemoveAgent(remove)) else { panic!() };
     assert_eq!(lost.len(), 1, "the other task had already terminated");
     assert_eq!(lost[0].1.state(), TaskState::TaskLost);
-    let mut history = story.history("f");
+    let mut history = fixture.history("f");
     history.sort();
     let expected = [("t".to_owned(), TaskState::TaskLost), ("u".to_owned(), TaskState::TaskFinished)];
     assert_eq!(history, expected);
-    assert!(story.registry.is_gone(&"a".into()));
-    let word = Operation::ReregisterAgent(word("a", "cpus:4", 0, vec![]));
-    assert_eq!(story.apply(word), Outcome::Refused(Refusal::AgentRemoved));
+    assert!(fixture.registry.is_gone(&"a".into()));
+    let request = Operation::ReregisterAgent(registration("a", "cpus:4", 0, vec![]));
+    assert_eq!(fixture.apply(request), Outcome::Rejected(RejectReason::AgentRemoved));
 }
 
 #[test]
 fn an_unknown_agent_is_admitted_with_its_tasks_and_launch_sequence() {
-    let mut story = Story::new();
-    let mut word = word("a", "cpus:4", 7, vec![told("f", "a", "t", TaskState::TaskRunning)]);
-    word.frameworks = vec![framework("f")];
-    let difference = reregister(&mut story, word);
+    let mut fixture = Fixture::new();
+    let mut request = registration("a", "cpus:4", 7, vec![agent_task("f", "a", "t", TaskState::TaskRunning)]);
+    request.frameworks = vec![framework("f")];
+    let difference = reregister(&mut fixture, request);
     assert_eq!(difference, Reregistered::default());
-    assert_eq!(story.state("f", "t"), TaskState::TaskRunning);
-    assert_eq!(story.charged("a"), "cpus:1");
-    let adopted = story.registry.frameworks.get("f").unwrap();
+    assert_eq!(fixture.state("f", "t"), TaskState::TaskRunning);
+    assert_eq!(fixture.charged("a"), "cpus:1");
+    let adopted = fixture.registry.frameworks.get("f").unwrap();
     assert!(adopted.recovered);
     assert_eq!(adopted.deadline_ms, Some(20 + 3_600_000));
-    let outcome = story.launch("f", "a", &[("next", "cpus:1")]);
+    let outcome = fixture.launch("f", "a", &[("next", "cpus:1")]);
     assert_eq!(outcome, Outcome::Launched(vec![Ok(8)]));
 }
 
 #[test]
 fn a_task_id_that_runs_elsewhere_is_foreign() {
-    let mut story = running();
-    story.agent("b", "cpus:4");
-    let tasks = vec![told("f", "b", "t", TaskState::TaskRunning)];
-    let difference = reregister(&mut story, word("b", "cpus:4", 1, tasks));
+    let mut fixture = running();
+    fixture.agent("b", "cpus:4");
+    let tasks = vec![agent_task("f", "b", "t", TaskState::TaskRunning)];
+    let difference = reregister(&mut fixture, registration("b", "cpus:4", 1, tasks));
     assert_eq!(difference.foreign, [TaskKey::new("f", "t")]);
-    assert_eq!(story.charged("b"), "");
+    assert_eq!(fixture.charged("b"), "");
 }
 
 #[test]
 fn the_drivers_framework_is_never_adopted_from_an_agent() {
-    let mut story = Story::new();
-    let mut word = word("a", "cpus:4", 0, vec![]);
-    word.frameworks = vec![framework(crate::ids::DRIVERS_FRAMEWORK)];
-    reregister(&mut story, word);
-    assert!(story.registry.frameworks.is_empty());
+    let mut fixture = Fixture::new();
+    let mut request = registration("a", "cpus:4", 0, vec![]);
+    request.frameworks = vec![framework(crate::ids::DRIVERS_FRAMEWORK)];
+    reregister(&mut fixture, request);
+    assert!(fixture.registry.frameworks.is_empty());
 }
 
 /// A re-registration split across several log entries has the same effect as a single entry.
@@ -169,19 +169,21 @@ fn a_split_reregistration_equals_a_single_one() {
         }),
         container_id: None,
     };
-    let tasks =
-        vec![told("f", "a", "t", TaskState::TaskRunning), told("g", "a", "new", TaskState::TaskRunning)];
+    let tasks = vec![
+        agent_task("f", "a", "t", TaskState::TaskRunning),
+        agent_task("g", "a", "new", TaskState::TaskRunning),
+    ];
     let frameworks = vec![framework("g")];
     let before = || {
-        let mut story = running();
-        unreachable(&mut story, "a");
-        story
+        let mut fixture = running();
+        mark_unreachable(&mut fixture, "a");
+        fixture
     };
     let (mut whole, mut parts) = (before(), before());
     let all = ReregisterAgent {
         frameworks: frameworks.clone(),
         executors: vec![executor.clone()],
-        ..word("a", "cpus:4", 2, tasks.clone())
+        ..registration("a", "cpus:4", 2, tasks.clone())
     };
     let at_once = reregister(&mut whole, all);
     let names = |framework: &str, name: &str| NamedTasks {
@@ -191,7 +193,7 @@ fn a_split_reregistration_equals_a_single_one() {
     let first = ReregisterAgent {
         named_tasks: vec![names("f", "t"), names("g", "new")],
         named_executors: vec![names("f", "e")],
-        ..word("a", "cpus:4", 2, Vec::new())
+        ..registration("a", "cpus:4", 2, Vec::new())
     };
     let mut in_parts = reregister(&mut parts, first);
     let more = |tasks: &[AgentTask], executors: &[AgentExecutor]| {
@@ -217,23 +219,23 @@ fn a_split_reregistration_equals_a_single_one() {
     assert_eq!(parts.registry.executors, whole.registry.executors);
     // A continuation from a disconnected agent is rejected.
     parts.apply(Operation::DisconnectAgent(DisconnectAgent { agent_id: "a".to_owned() }));
-    let refused = parts.apply(more(&tasks, &[]));
-    assert_eq!(refused, Outcome::Refused(Refusal::AgentNotConnected));
+    let rejected = parts.apply(more(&tasks, &[]));
+    assert_eq!(rejected, Outcome::Rejected(RejectReason::AgentNotConnected));
 }
 
 #[test]
 fn a_task_with_an_unforwarded_terminal_state_is_marked_unreachable() {
-    let mut story = running();
+    let mut fixture = running();
     // The task has terminated on the agent, but its terminal update is queued behind another one when the agent becomes
     // unreachable.
-    story.observe(Observation::Status(ObservedStatus {
+    fixture.observe(Observation::Status(ObservedStatus {
         framework_id: "f".to_owned(),
         status: Some(status("t", TaskState::TaskRunning, b"2")),
         latest_state: Some(TaskState::TaskFinished as i32),
     }));
-    story.status("f", "u", TaskState::TaskFinished, b"3");
-    assert_eq!(story.state("f", "t"), TaskState::TaskFinished);
-    let Outcome::Lost(lost) = unreachable(&mut story, "a") else { panic!() };
-    let told: Vec<_> = lost.iter().map(|(_, status)| status.task_id.as_ref().unwrap().value()).collect();
-    assert_eq!(told, ["t"], "the terminal update of u was forwarded");
+    fixture.status("f", "u", TaskState::TaskFinished, b"3");
+    assert_eq!(fixture.state("f", "t"), TaskState::TaskFinished);
+    let Outcome::Lost(lost) = mark_unreachable(&mut fixture, "a") else { panic!() };
+    let reported: Vec<_> = lost.iter().map(|(_, status)| status.task_id.as_ref().unwrap().value()).collect();
+    assert_eq!(reported, ["t"], "the terminal update of u was forwarded");
 }

@@ -5,54 +5,54 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::registry::{
-    Checkpoint, CodecError, RaiseLevel, Refound, StateHash, decode_envelope, encode_envelope,
+    Bootstrap, CodecError, ConsistencyCheck, RaiseLevel, StateHash, decode_envelope, encode_envelope,
 };
 use crate::testing::driver_spec;
 
-fn full() -> Registry {
-    let mut story = Story::new();
+fn full_registry() -> Registry {
+    let mut fixture = Fixture::new();
     for agent in ["a", "b", "c"] {
-        story.agent(agent, "cpus:8;disk:50;ports:[1-5]");
+        fixture.agent(agent, "cpus:8;disk:50;ports:[1-5]");
     }
     for framework in ["f", "g"] {
-        story.framework(framework);
+        fixture.framework(framework);
     }
-    story.launch("f", "a", &[("t", "cpus:1"), ("u", "cpus:1;ports:[1-2]")]);
-    story.launch("g", "b", &[("t", "cpus:2")]);
-    story.apply(Operation::Launch(Launch {
+    fixture.launch("f", "a", &[("t", "cpus:1"), ("u", "cpus:1;ports:[1-2]")]);
+    fixture.launch("g", "b", &[("t", "cpus:2")]);
+    fixture.apply(Operation::Launch(Launch {
         framework_id: "f".to_owned(),
         agent_id: "b".to_owned(),
         tasks: vec![super::executors::executor_item("f", "b", "x", "e")],
     }));
-    story.status("f", "t", TaskState::TaskFinished, b"");
-    story.status("f", "u", TaskState::TaskRunning, b"1");
+    fixture.status("f", "t", TaskState::TaskFinished, b"");
+    fixture.status("f", "u", TaskState::TaskRunning, b"1");
     let reason = String::new();
-    story.apply(Operation::RemoveFramework(RemoveFramework { framework_id: "g".to_owned(), reason }));
+    fixture.apply(Operation::RemoveFramework(RemoveFramework { framework_id: "g".to_owned(), reason }));
     let reason = String::new();
-    story.apply(Operation::RemoveAgent(RemoveAgent { agent_id: "c".to_owned(), reason }));
-    story.apply(Operation::SubmitDriver(SubmitDriver { spec: Some(driver_spec("d", "cpus:1")) }));
+    fixture.apply(Operation::RemoveAgent(RemoveAgent { agent_id: "c".to_owned(), reason }));
+    fixture.apply(Operation::SubmitDriver(SubmitDriver { spec: Some(driver_spec("d", "cpus:1")) }));
     let item = item(crate::ids::DRIVERS_FRAMEWORK, "b", "d.g1", "cpus:1");
-    story.apply(Operation::LaunchDriver(LaunchDriver {
+    fixture.apply(Operation::LaunchDriver(LaunchDriver {
         name: "d".to_owned(),
         generation: 1,
         agent_id: "b".to_owned(),
         item: Some(item),
         ..Default::default()
     }));
-    story.apply(Operation::StateCas(StateCas {
+    fixture.apply(Operation::StateCas(StateCas {
         scope: "d".to_owned(),
         key: "k".to_owned(),
         generation: 1,
         value: "v".into(),
         ..Default::default()
     }));
-    assert_eq!(story.registry.registers.len(), 1);
+    assert_eq!(fixture.registry.registers.len(), 1);
     // Reservations, a destroyed volume, an orphan, and an unacknowledged operation.
     let volume = crate::testing::volume(20, "web", "v");
     let reported = crate::registry::OperationRecord {
         framework_id: "f".to_owned(),
         agent_id: "a".to_owned(),
-        info: Some(crate::testing::named("o", crate::testing::reserve(Vec::new()))),
+        info: Some(crate::testing::with_id("o", crate::testing::reserve(Vec::new()))),
         uuid: "u".into(),
         status: Some(v1::OperationStatus { state: Some(2), ..Default::default() }),
     };
@@ -66,10 +66,10 @@ fn full() -> Registry {
         step: Some(operate_step::Step::Convert(Convert { consumed, converted, operation })),
     });
     let (framework_id, agent_id) = ("f".to_owned(), "a".to_owned());
-    story.apply(Operation::Operate(Operate { framework_id, agent_id, steps: steps.to_vec() }));
-    assert_eq!(story.registry.operations.len(), 1);
-    assert_eq!(story.registry.agents["a"].destroyed.len(), 1);
-    story.apply(Operation::DrainAgent(DrainAgent {
+    fixture.apply(Operation::Operate(Operate { framework_id, agent_id, steps: steps.to_vec() }));
+    assert_eq!(fixture.registry.operations.len(), 1);
+    assert_eq!(fixture.registry.agents["a"].destroyed.len(), 1);
+    fixture.apply(Operation::DrainAgent(DrainAgent {
         agent_id: "b".to_owned(),
         max_grace_ms: Some(1_000),
         mark_gone: true,
@@ -83,22 +83,22 @@ fn full() -> Registry {
         }),
     };
     let schedule = Some(v1::maintenance::Schedule { windows: vec![window] });
-    story.apply(Operation::UpdateSchedule(UpdateSchedule { schedule }));
-    story.apply(Operation::StartMaintenance(StartMaintenance { machines: vec![machine("x")] }));
-    story.apply(Operation::MarkUnreachable(MarkUnreachable { agent_id: "a".to_owned() }));
-    assert_eq!((story.registry.machines.len(), story.registry.unreachable.len()), (2, 1));
+    fixture.apply(Operation::UpdateSchedule(UpdateSchedule { schedule }));
+    fixture.apply(Operation::StartMaintenance(StartMaintenance { machines: vec![machine("x")] }));
+    fixture.apply(Operation::MarkUnreachable(MarkUnreachable { agent_id: "a".to_owned() }));
+    assert_eq!((fixture.registry.machines.len(), fixture.registry.unreachable.len()), (2, 1));
     let weights = vec![WeightRecord { role: "a/b".to_owned(), weight: 2.5 }];
-    story.apply(Operation::SetWeights(SetWeights { weights }));
+    fixture.apply(Operation::SetWeights(SetWeights { weights }));
     let amounts = |cpus| std::collections::BTreeMap::from([("cpus".to_owned(), cpus)]);
     let quota = QuotaRecord { role: "a".to_owned(), guarantees: amounts(1_000), limits: amounts(2_000) };
-    story.apply(Operation::SetQuotas(SetQuotas { quotas: vec![quota], capacity: None }));
-    assert_eq!((story.registry.weights.len(), story.registry.quotas.len()), (1, 1));
-    story.apply(Operation::RaiseLevel(RaiseLevel { level: 3 }));
-    story.apply(Operation::Refound(Refound { cluster_id: "next".to_owned() }));
-    assert_eq!(story.registry.former_clusters.len(), 1);
-    story.apply(Operation::Checkpoint(Checkpoint { of: 3, ..Default::default() }));
-    assert_eq!(story.registry.checkpoint, 1);
-    story.registry
+    fixture.apply(Operation::SetQuotas(SetQuotas { quotas: vec![quota], capacity: None }));
+    assert_eq!((fixture.registry.weights.len(), fixture.registry.quotas.len()), (1, 1));
+    fixture.apply(Operation::RaiseLevel(RaiseLevel { level: 3 }));
+    fixture.apply(Operation::Bootstrap(Bootstrap { cluster_id: "next".to_owned() }));
+    assert_eq!(fixture.registry.former_clusters.len(), 1);
+    fixture.apply(Operation::ConsistencyCheck(ConsistencyCheck { check_number: 3, ..Default::default() }));
+    assert_eq!(fixture.registry.consistency_checks, 1);
+    fixture.registry
 }
 
 fn snapshot(registry: &Registry) -> Vec<u8> {
@@ -113,7 +113,7 @@ fn read(bytes: &[u8]) -> Result<Registry, CodecError> {
 
 #[test]
 fn a_snapshot_round_trips_all_state() {
-    let registry = full();
+    let registry = full_registry();
     let bytes = snapshot(&registry);
     let restored = read(&bytes).unwrap();
     assert_eq!(restored, registry, "derived tables included");
@@ -124,62 +124,63 @@ fn a_snapshot_round_trips_all_state() {
 
 #[test]
 fn a_snapshot_with_a_wrong_state_hash_is_rejected() {
-    let registry = full();
+    let registry = full_registry();
     let mut bytes = snapshot(&registry);
-    let hash = StateHash::of(&registry).digest().0;
-    let place = bytes.windows(32).rposition(|window| window == hash).expect("the snapshot contains the hash");
-    bytes[place] ^= 1;
+    let hash = StateHash::compute(&registry).digest().0;
+    let offset =
+        bytes.windows(32).rposition(|window| window == hash).expect("the snapshot contains the hash");
+    bytes[offset] ^= 1;
     // Recompute the checksum, so that only the state hash is wrong.
     let end = bytes.len() - 32;
     let checksum = crate::digest::sha256(&bytes[..end]);
     bytes[end..].copy_from_slice(&checksum);
     let error = read(&bytes).unwrap_err();
-    assert!(matches!(error, CodecError::WrongState { .. }), "{error}");
+    assert!(matches!(error, CodecError::WrongStateHash { .. }), "{error}");
 }
 
 #[test]
 fn every_table_affects_the_hash() {
-    let registry = full();
-    let digest = |registry: &Registry| StateHash::of(registry).digest();
+    let registry = full_registry();
+    let digest = |registry: &Registry| StateHash::compute(registry).digest();
     type Edit = fn(&mut Registry);
     let emptied: [(&str, Edit); 18] = [
-        ("cluster id", |one| one.cluster_id = "other".into()),
-        ("epoch", |one| one.epoch += 1),
-        ("cluster time", |one| one.cluster_ms += 1),
-        ("wall clock", |one| one.wall_ms += 1),
-        ("checkpoint", |one| one.checkpoint += 1),
-        ("leader", |one| one.leader = Some(std::sync::Arc::default())),
-        ("agents", |one| one.agents.clear()),
-        ("gone agents", |one| one.gone_agents.clear()),
-        ("frameworks", |one| one.frameworks.clear()),
-        ("completed frameworks", |one| one.completed_frameworks.clear()),
-        ("tasks", |one| one.tasks.clear()),
-        ("executors", |one| one.executors.clear()),
-        ("history", |one| one.history.clear()),
-        ("drivers", |one| one.drivers.clear()),
-        ("registers", |one| one.registers.clear()),
-        ("operations", |one| one.operations.clear()),
-        ("maintenance", |one| one.maintenance = std::sync::Arc::default()),
-        ("weights and quotas", |one| {
-            one.weights.clear();
-            one.quotas.clear();
+        ("cluster id", |edited| edited.cluster_id = "other".into()),
+        ("epoch", |edited| edited.epoch += 1),
+        ("cluster time", |edited| edited.cluster_ms += 1),
+        ("wall clock", |edited| edited.wall_ms += 1),
+        ("checkpoint", |edited| edited.consistency_checks += 1),
+        ("leader", |edited| edited.leader = Some(std::sync::Arc::default())),
+        ("agents", |edited| edited.agents.clear()),
+        ("gone agents", |edited| edited.gone_agents.clear()),
+        ("frameworks", |edited| edited.frameworks.clear()),
+        ("completed frameworks", |edited| edited.completed_frameworks.clear()),
+        ("tasks", |edited| edited.tasks.clear()),
+        ("executors", |edited| edited.executors.clear()),
+        ("history", |edited| edited.history.clear()),
+        ("drivers", |edited| edited.drivers.clear()),
+        ("registers", |edited| edited.registers.clear()),
+        ("operations", |edited| edited.operations.clear()),
+        ("maintenance", |edited| edited.maintenance = std::sync::Arc::default()),
+        ("weights and quotas", |edited| {
+            edited.weights.clear();
+            edited.quotas.clear();
         }),
     ];
-    for (what, empty) in emptied {
+    for (name, empty) in emptied {
         let mut other = registry.clone();
         empty(&mut other);
-        assert_ne!(digest(&other), digest(&registry), "{what}");
-        let mut rolling = StateHash::of(&registry);
+        assert_ne!(digest(&other), digest(&registry), "{name}");
+        let mut rolling = StateHash::compute(&registry);
         rolling.advance(&other);
-        assert_eq!(rolling.digest(), digest(&other), "{what}");
+        assert_eq!(rolling.digest(), digest(&other), "{name}");
         rolling.advance(&registry);
-        assert_eq!(rolling.digest(), digest(&registry), "{what}");
+        assert_eq!(rolling.digest(), digest(&registry), "{name}");
     }
 }
 
 #[test]
 fn every_truncation_is_detected() {
-    let bytes = snapshot(&full());
+    let bytes = snapshot(&full_registry());
     for length in 0..bytes.len() {
         let error = read(&bytes[..length]).expect_err("a truncated snapshot");
         assert!(matches!(error, CodecError::Truncated { .. }), "{length}: {error}");
@@ -188,37 +189,41 @@ fn every_truncation_is_detected() {
 
 #[test]
 fn every_flipped_byte_is_detected() {
-    let bytes = snapshot(&full());
-    for place in 0..bytes.len() {
-        let mut damaged = bytes.clone();
-        damaged[place] ^= 0x41;
-        assert!(read(&damaged).is_err(), "byte {place}");
+    let bytes = snapshot(&full_registry());
+    for offset in 0..bytes.len() {
+        let mut corrupt = bytes.clone();
+        corrupt[offset] ^= 0x41;
+        assert!(read(&corrupt).is_err(), "byte {offset}");
     }
 }
 
 #[test]
 fn corruption_is_reported_with_its_offset() {
-    let bytes = snapshot(&full());
-    let say = |bytes: &[u8]| read(bytes).unwrap_err().to_string();
-    assert_eq!(say(b"not a snapshot"), "not a registry snapshot: wrong magic number");
+    let bytes = snapshot(&full_registry());
+    let error_of = |bytes: &[u8]| read(bytes).unwrap_err().to_string();
+    assert_eq!(error_of(b"not a snapshot"), "not a registry snapshot: wrong magic number");
     let mut newer = bytes.clone();
     newer[8..12].copy_from_slice(&7_u32.to_be_bytes());
-    assert_eq!(say(&newer), "unknown format 7: this build supports only format 1");
+    assert_eq!(error_of(&newer), "unknown format 7: this build supports only format 1");
     let mut unknown = bytes.clone();
     unknown[12] = 200;
-    assert_eq!(say(&unknown), "snapshot record 0 at byte 12 has unknown kind 200");
+    assert_eq!(error_of(&unknown), "snapshot record 0 at byte 12 has unknown kind 200");
     let mut longer = bytes.clone();
     longer.push(0);
     assert_eq!(
-        say(&longer),
+        error_of(&longer),
         format!("snapshot has unexpected data after its trailer at byte {}", bytes.len())
     );
     let mut hash = bytes.clone();
     *hash.last_mut().unwrap() ^= 1;
-    assert_eq!(say(&hash), format!("snapshot's checksum does not match its {} bytes", bytes.len() - 32));
+    assert_eq!(error_of(&hash), format!("snapshot's checksum does not match its {} bytes", bytes.len() - 32));
     let mut length = bytes.clone();
     length[13..17].copy_from_slice(&u32::MAX.to_be_bytes());
-    assert!(say(&length).starts_with("snapshot is truncated in a record at byte"), "{}", say(&length));
+    assert!(
+        error_of(&length).starts_with("snapshot is truncated in a record at byte"),
+        "{}",
+        error_of(&length)
+    );
 }
 
 #[test]
@@ -255,7 +260,7 @@ proptest! {
         envelope.extend_from_slice(&bytes);
         if let Ok(envelope) = decode_envelope(envelope.into()) {
             // Every decodable envelope can be applied.
-            let mut registry = full();
+            let mut registry = full_registry();
             registry.apply(&Envelope { epoch: registry.epoch, ..envelope });
             registry.check_invariants();
         }

@@ -5,8 +5,8 @@ use proptest::prelude::*;
 use tepui_proto::v1::{OperationState, OperationStatus, Resource, Uuid};
 
 use super::*;
-use crate::registry::{OperationRecord, Refusal};
-use crate::testing::{named, reserve, reserved, shared, volume};
+use crate::registry::{OperationRecord, RejectReason};
+use crate::testing::{reserve, reserved, shared, volume, with_id};
 
 pub(super) fn convert(consumed: Vec<Resource>, converted: Vec<Resource>) -> Convert {
     Convert { consumed, converted, operation: None }
@@ -31,30 +31,30 @@ fn launch_step(framework: &str, agent: &str, id: &str, resources: Vec<Resource>)
     operate_step::Step::Launch(Launch { framework_id, agent_id, tasks: vec![item] })
 }
 
-fn total(story: &Story, agent: &str) -> String {
-    crate::registry::unallocated(story.registry.agents[agent].total()).to_string()
+fn total(fixture: &Fixture, agent: &str) -> String {
+    crate::registry::unallocated(fixture.registry.agents[agent].total()).to_string()
 }
 
 /// Returns the conversion results of an outcome.
-fn results(outcome: Outcome) -> Vec<Result<(), Refusal>> {
+fn results(outcome: Outcome) -> Vec<Result<(), RejectReason>> {
     match outcome {
         Outcome::Operated { conversions, .. } => conversions,
         other => panic!("{other:?}"),
     }
 }
 
-fn start() -> Story {
-    let mut story = Story::new();
-    story.agent("a", "cpus:4;disk:100;ports:[1-5]");
-    story.framework("f");
-    story
+fn setup() -> Fixture {
+    let mut fixture = Fixture::new();
+    fixture.agent("a", "cpus:4;disk:100;ports:[1-5]");
+    fixture.framework("f");
+    fixture
 }
 
 #[test]
 fn each_step_sees_the_results_of_earlier_steps() {
-    let mut story = start();
+    let mut fixture = setup();
     let cpus = || reserved("cpus:2;ports:[1-2]", &["web"]);
-    let outcome = story.apply(operate(
+    let outcome = fixture.apply(operate(
         "f",
         "a",
         vec![
@@ -67,81 +67,81 @@ fn each_step_sees_the_results_of_earlier_steps() {
     assert_eq!(
         outcome,
         Outcome::Operated {
-            conversions: vec![Ok(()), Err(Refusal::InsufficientResources)],
-            launches: vec![Ok(1), Err(Refusal::InsufficientResources)],
+            conversions: vec![Ok(()), Err(RejectReason::InsufficientResources)],
+            launches: vec![Ok(1), Err(RejectReason::InsufficientResources)],
         }
     );
     assert_eq!(
-        total(&story, "a"),
+        total(&fixture, "a"),
         "cpus:2;cpus(web, dynamic):2;disk:100;ports:[3-5];ports(web, dynamic):[1-2]"
     );
-    assert_eq!(story.changes, [Change::Agent("a".into()), Change::Task(TaskKey::new("f", "t"))]);
-    story.registry.check_capacity();
+    assert_eq!(fixture.changes, [Change::Agent("a".into()), Change::Task(TaskKey::new("f", "t"))]);
+    fixture.registry.check_capacity();
 }
 
 #[test]
 fn a_conversion_cannot_create_resources() {
-    let mut story = start();
+    let mut fixture = setup();
     let web = |text: &str| reserved(text, &["web"]);
-    let allocated = crate::conversion::allocated(&resources("cpus:1"), "web");
+    let allocated = crate::conversion::with_allocation_role(&resources("cpus:1"), "web");
     let cases = [
-        (resources("cpus:1"), web("cpus:2"), Refusal::Malformed),
-        (resources("cpus:1"), web("mem:1"), Refusal::Malformed),
-        (resources("cpus:1"), resources("cpus(web):1"), Refusal::Malformed),
-        (resources("ports:[1-1]"), web("ports:[2-2]"), Refusal::Malformed),
-        (Vec::new(), Vec::new(), Refusal::Malformed),
-        (allocated.clone(), allocated, Refusal::Malformed),
-        (resources("cpus:5"), web("cpus:5"), Refusal::InsufficientResources),
+        (resources("cpus:1"), web("cpus:2"), RejectReason::Malformed),
+        (resources("cpus:1"), web("mem:1"), RejectReason::Malformed),
+        (resources("cpus:1"), resources("cpus(web):1"), RejectReason::Malformed),
+        (resources("ports:[1-1]"), web("ports:[2-2]"), RejectReason::Malformed),
+        (Vec::new(), Vec::new(), RejectReason::Malformed),
+        (allocated.clone(), allocated, RejectReason::Malformed),
+        (resources("cpus:5"), web("cpus:5"), RejectReason::InsufficientResources),
     ];
-    let before = total(&story, "a");
-    for (consumed, converted, refusal) in cases {
-        let outcome = story.apply(operate("f", "a", vec![step(consumed, converted)]));
-        assert_eq!(results(outcome), [Err(refusal)]);
-        assert_eq!(total(&story, "a"), before);
+    let before = total(&fixture, "a");
+    for (consumed, converted, rejection) in cases {
+        let outcome = fixture.apply(operate("f", "a", vec![step(consumed, converted)]));
+        assert_eq!(results(outcome), [Err(rejection)]);
+        assert_eq!(total(&fixture, "a"), before);
     }
     let good = || vec![step(resources("cpus:1"), web("cpus:1"))];
-    assert_eq!(results(story.apply(operate("g", "a", good()))), [Err(Refusal::UnknownFramework)]);
-    assert_eq!(results(story.apply(operate("f", "b", good()))), [Err(Refusal::UnknownAgent)]);
-    story.apply(Operation::DisconnectAgent(DisconnectAgent { agent_id: "a".to_owned() }));
-    assert_eq!(results(story.apply(operate("", "a", good()))), [Err(Refusal::AgentNotConnected)]);
-    let hollow =
+    assert_eq!(results(fixture.apply(operate("g", "a", good()))), [Err(RejectReason::UnknownFramework)]);
+    assert_eq!(results(fixture.apply(operate("f", "b", good()))), [Err(RejectReason::UnknownAgent)]);
+    fixture.apply(Operation::DisconnectAgent(DisconnectAgent { agent_id: "a".to_owned() }));
+    assert_eq!(results(fixture.apply(operate("", "a", good()))), [Err(RejectReason::AgentNotConnected)]);
+    let empty_step =
         Operation::Operate(Operate { steps: vec![OperateStep { step: None }], ..Default::default() });
-    assert_eq!(story.apply(hollow), Outcome::Refused(Refusal::Malformed));
+    assert_eq!(fixture.apply(empty_step), Outcome::Rejected(RejectReason::Malformed));
 }
 
 #[test]
 fn volume_names_are_unique_and_destroyed_volumes_are_kept_until_confirmed() {
-    let mut story = start();
-    let (one, two) = (volume(40, "web", "v"), volume(20, "web", "v"));
+    let mut fixture = setup();
+    let (first, second) = (volume(40, "web", "v"), volume(20, "web", "v"));
     let disk = |size: u32| reserved(&format!("disk:{size}"), &["web"]);
-    let made = story.apply(operate(
+    let made = fixture.apply(operate(
         "f",
         "a",
         vec![
             step(resources("disk:60"), disk(60)),
-            step(disk(40), vec![one.clone()]),
-            step(disk(20), vec![two]),
+            step(disk(40), vec![first.clone()]),
+            step(disk(20), vec![second]),
         ],
     ));
-    assert_eq!(results(made), [Ok(()), Ok(()), Err(Refusal::VolumeExists)]);
-    assert_eq!(story.registry.agents["a"].resources_version, 2);
-    let gone = story.apply(operate("f", "a", vec![step(vec![one], disk(40))]));
+    assert_eq!(results(made), [Ok(()), Ok(()), Err(RejectReason::VolumeExists)]);
+    assert_eq!(fixture.registry.agents["a"].resources_version, 2);
+    let gone = fixture.apply(operate("f", "a", vec![step(vec![first], disk(40))]));
     assert_eq!(results(gone), [Ok(())]);
-    let record = &story.registry.agents["a"];
+    let record = &fixture.registry.agents["a"];
     assert_eq!(record.destroyed.len(), 1);
     assert_eq!(record.destroyed[0].version(), 3);
-    story.observe(Observation::Resources(ObservedResources { agent_id: "a".to_owned(), version: 2 }));
-    assert_eq!(story.registry.agents["a"].destroyed.len(), 1);
-    story.observe(Observation::Resources(ObservedResources { agent_id: "a".to_owned(), version: 3 }));
-    assert_eq!(story.registry.agents["a"].destroyed.len(), 0);
+    fixture.observe(Observation::Resources(ObservedResources { agent_id: "a".to_owned(), version: 2 }));
+    assert_eq!(fixture.registry.agents["a"].destroyed.len(), 1);
+    fixture.observe(Observation::Resources(ObservedResources { agent_id: "a".to_owned(), version: 3 }));
+    assert_eq!(fixture.registry.agents["a"].destroyed.len(), 0);
 }
 
 #[test]
 fn shared_volumes_are_charged_per_task_and_not_destroyed_while_in_use() {
-    let mut story = start();
+    let mut fixture = setup();
     let data = shared(volume(40, "web", "s"));
     let with = || [resources("cpus:1"), vec![data.clone()]].concat();
-    let outcome = story.apply(operate(
+    let outcome = fixture.apply(operate(
         "f",
         "a",
         vec![
@@ -154,24 +154,24 @@ fn shared_volumes_are_charged_per_task_and_not_destroyed_while_in_use() {
     assert_eq!(
         outcome,
         Outcome::Operated {
-            conversions: vec![Ok(()), Err(Refusal::VolumeInUse)],
+            conversions: vec![Ok(()), Err(RejectReason::VolumeInUse)],
             launches: vec![Ok(1), Ok(2)],
         }
     );
-    story.registry.check_capacity();
+    fixture.registry.check_capacity();
     for task in ["t", "u"] {
-        story.status("f", task, TaskState::TaskFinished, b"");
+        fixture.status("f", task, TaskState::TaskFinished, b"");
     }
-    let outcome = story.apply(operate("f", "a", vec![step(vec![data.clone()], resources("disk:40"))]));
+    let outcome = fixture.apply(operate("f", "a", vec![step(vec![data.clone()], resources("disk:40"))]));
     assert_eq!(results(outcome), [Ok(())]);
-    assert_eq!(total(&story, "a"), "cpus:4;disk:100;ports:[1-5]");
+    assert_eq!(total(&fixture, "a"), "cpus:4;disk:100;ports:[1-5]");
 }
 
 fn record(id: &str) -> OperationRecord {
     OperationRecord {
         framework_id: "f".to_owned(),
         agent_id: "a".to_owned(),
-        info: Some(named(id, reserve(reserved("cpus:1", &["web"])))),
+        info: Some(with_id(id, reserve(reserved("cpus:1", &["web"])))),
         uuid: b"operation".as_slice().into(),
         status: Some(OperationStatus {
             state: Some(OperationState::OperationFinished as i32),
@@ -184,25 +184,25 @@ fn record(id: &str) -> OperationRecord {
 
 #[test]
 fn an_operation_status_is_kept_until_it_is_acknowledged() {
-    let mut story = start();
+    let mut fixture = setup();
     let steps = |ids: &[&str], cpus: u32| {
         let steps = ids.iter().map(|id| {
-            let one =
+            let first =
                 convert(resources(&format!("cpus:{cpus}")), reserved(&format!("cpus:{cpus}"), &["web"]));
-            operate_step::Step::Convert(Convert { operation: Some(Box::new(record(id))), ..one })
+            operate_step::Step::Convert(Convert { operation: Some(Box::new(record(id))), ..first })
         });
         operate("f", "a", steps.collect())
     };
-    let outcome = story.apply(steps(&["one", "one"], 1));
-    assert_eq!(results(outcome), [Ok(()), Err(Refusal::OperationExists)]);
-    let outcome = story.apply(steps(&["late"], 9));
-    assert_eq!(results(outcome), [Err(Refusal::InsufficientResources)]);
-    let state = |story: &Story, id: &str| {
+    let outcome = fixture.apply(steps(&["one", "one"], 1));
+    assert_eq!(results(outcome), [Ok(()), Err(RejectReason::OperationExists)]);
+    let outcome = fixture.apply(steps(&["late"], 9));
+    assert_eq!(results(outcome), [Err(RejectReason::InsufficientResources)]);
+    let state = |fixture: &Fixture, id: &str| {
         let key = crate::registry::OperationKey::new("f", id);
-        story.registry.operations.get(&key).map(|record| record.status.clone().unwrap())
+        fixture.registry.operations.get(&key).map(|record| record.status.clone().unwrap())
     };
-    assert_eq!(state(&story, "one").unwrap().state(), OperationState::OperationFinished);
-    let late = state(&story, "late").unwrap();
+    assert_eq!(state(&fixture, "one").unwrap().state(), OperationState::OperationFinished);
+    let late = state(&fixture, "late").unwrap();
     assert_eq!(late.state(), OperationState::OperationDropped);
     assert!(late.converted_resources.is_empty() && late.message().contains("not enough"));
     let acknowledge = |id: &str, uuid: &'static [u8]| {
@@ -212,27 +212,32 @@ fn an_operation_status_is_kept_until_it_is_acknowledged() {
             uuid: uuid.into(),
         })
     };
-    story.observe(acknowledge("one", b"other"));
-    assert!(state(&story, "one").is_some());
-    story.observe(acknowledge("one", b"status"));
-    assert!(state(&story, "one").is_none());
+    fixture.observe(acknowledge("one", b"other"));
+    assert!(state(&fixture, "one").is_some());
+    fixture.observe(acknowledge("one", b"status"));
+    assert!(state(&fixture, "one").is_none());
     let reason = String::new();
-    story.apply(Operation::RemoveFramework(RemoveFramework { framework_id: "f".to_owned(), reason }));
-    assert!(story.registry.operations.is_empty());
+    fixture.apply(Operation::RemoveFramework(RemoveFramework { framework_id: "f".to_owned(), reason }));
+    assert!(fixture.registry.operations.is_empty());
 }
 
 #[test]
 fn operations_are_removed_with_their_agent() {
-    let mut story = start();
-    let one = convert(resources("cpus:1"), reserved("cpus:1", &["web"]));
-    let one = operate_step::Step::Convert(Convert { operation: Some(Box::new(record("one"))), ..one });
-    story.apply(operate("f", "a", vec![one]));
-    assert_eq!(story.registry.operations.len(), 1);
-    story.apply(Operation::RemoveAgent(RemoveAgent { agent_id: "a".to_owned(), reason: String::new() }));
-    assert!(story.registry.operations.is_empty());
+    let mut fixture = setup();
+    let first = convert(resources("cpus:1"), reserved("cpus:1", &["web"]));
+    let first = operate_step::Step::Convert(Convert { operation: Some(Box::new(record("one"))), ..first });
+    fixture.apply(operate("f", "a", vec![first]));
+    assert_eq!(fixture.registry.operations.len(), 1);
+    fixture.apply(Operation::RemoveAgent(RemoveAgent { agent_id: "a".to_owned(), reason: String::new() }));
+    assert!(fixture.registry.operations.is_empty());
 }
 
-fn back(text: &str, version: u64, resources: Vec<Resource>, orphaned_volumes: Vec<Resource>) -> Operation {
+fn reregister(
+    text: &str,
+    version: u64,
+    resources: Vec<Resource>,
+    orphaned_volumes: Vec<Resource>,
+) -> Operation {
     let mut info = agent_info("a", text);
     info.id = Some(v1::AgentId { value: Some("a".to_owned()) });
     Operation::ReregisterAgent(ReregisterAgent {
@@ -247,45 +252,45 @@ fn back(text: &str, version: u64, resources: Vec<Resource>, orphaned_volumes: Ve
 #[test]
 fn the_registry_is_authoritative_for_resources_on_reregistration() {
     let text = "cpus:4;disk:100;ports:[1-5]";
-    let mut story = start();
-    let (one, two) = (volume(40, "web", "one"), volume(20, "web", "two"));
-    story.apply(operate("f", "a", vec![step(resources("disk:40"), vec![one.clone()])]));
-    let known = total(&story, "a");
-    let version = |story: &Story| story.registry.agents["a"].resources_version;
+    let mut fixture = setup();
+    let (first, second) = (volume(40, "web", "one"), volume(20, "web", "two"));
+    fixture.apply(operate("f", "a", vec![step(resources("disk:40"), vec![first.clone()])]));
+    let known = total(&fixture, "a");
+    let version = |fixture: &Fixture| fixture.registry.agents["a"].resources_version;
     // The agent has not received the volume yet.
-    story.apply(back(text, 0, Vec::new(), Vec::new()));
-    assert_eq!((total(&story, "a"), version(&story)), (known.clone(), 1));
+    fixture.apply(reregister(text, 0, Vec::new(), Vec::new()));
+    assert_eq!((total(&fixture, "a"), version(&fixture)), (known.clone(), 1));
     // The agent has received it.
-    story.apply(back(text, 1, vec![one.clone()], Vec::new()));
-    assert_eq!((total(&story, "a"), version(&story)), (known.clone(), 1));
+    fixture.apply(reregister(text, 1, vec![first.clone()], Vec::new()));
+    assert_eq!((total(&fixture, "a"), version(&fixture)), (known.clone(), 1));
     // The agent has different resources at the same or a later version. The version is raised so that it gets an
     // update, and its volume is kept as orphaned.
-    for (told, expected) in [(1, 2), (9, 10)] {
-        story.apply(back(text, told, vec![two.clone()], Vec::new()));
-        assert_eq!((total(&story, "a"), version(&story)), (known.clone(), expected));
-        assert_eq!(story.registry.agents["a"].orphaned, std::slice::from_ref(&two));
+    for (reported, expected) in [(1, 2), (9, 10)] {
+        fixture.apply(reregister(text, reported, vec![second.clone()], Vec::new()));
+        assert_eq!((total(&fixture, "a"), version(&fixture)), (known.clone(), expected));
+        assert_eq!(fixture.registry.agents["a"].orphaned, std::slice::from_ref(&second));
     }
     // Creating a volume with the same name adopts the orphan.
-    story.apply(operate("f", "a", vec![step(resources("disk:20"), vec![two.clone()])]));
-    assert!(story.registry.agents["a"].orphaned.is_empty());
+    fixture.apply(operate("f", "a", vec![step(resources("disk:20"), vec![second.clone()])]));
+    assert!(fixture.registry.agents["a"].orphaned.is_empty());
     // A volume that was destroyed while the agent was disconnected is not an orphan.
-    story.apply(operate("f", "a", vec![step(vec![two.clone()], resources("disk:20"))]));
-    story.apply(back(text, 11, vec![one.clone(), two.clone()], Vec::new()));
-    assert!(story.registry.agents["a"].orphaned.is_empty());
-    assert_eq!(story.registry.agents["a"].destroyed.len(), 1);
+    fixture.apply(operate("f", "a", vec![step(vec![second.clone()], resources("disk:20"))]));
+    fixture.apply(reregister(text, 11, vec![first.clone(), second.clone()], Vec::new()));
+    assert!(fixture.registry.agents["a"].orphaned.is_empty());
+    assert_eq!(fixture.registry.agents["a"].destroyed.len(), 1);
     // If the agent has lost its disk, the volume is kept as orphaned.
-    story.apply(back("cpus:4", 12, vec![one.clone()], Vec::new()));
-    assert_eq!(total(&story, "a"), "cpus:4");
-    assert_eq!(crate::conversion::volume_name(&story.registry.agents["a"].orphaned[0]).unwrap().1, "one");
+    fixture.apply(reregister("cpus:4", 12, vec![first.clone()], Vec::new()));
+    assert_eq!(total(&fixture, "a"), "cpus:4");
+    assert_eq!(crate::conversion::volume_name(&fixture.registry.agents["a"].orphaned[0]).unwrap().1, "one");
 }
 
 /// A random event on the agent under test.
 #[derive(Clone, Debug)]
-enum Happening {
+enum RandomEvent {
     Convert { from: usize, to: usize },
-    Launch { id: u8, of: usize },
+    Launch { id: u8, shape: usize },
     End { id: u8 },
-    Back { version: u64, held: usize },
+    Reregister { version: u64, held: usize },
 }
 
 /// Returns sample resources. Some pairs can be converted into each other and some cannot.
@@ -305,13 +310,13 @@ fn shapes() -> Vec<Vec<Resource>> {
     ]
 }
 
-fn happening() -> impl Strategy<Value = Happening> {
+fn random_event() -> impl Strategy<Value = RandomEvent> {
     let shape = 0..shapes().len();
     prop_oneof![
-        8 => (shape.clone(), shape.clone()).prop_map(|(from, to)| Happening::Convert { from, to }),
-        4 => (0..6_u8, shape.clone()).prop_map(|(id, of)| Happening::Launch { id, of }),
-        3 => (0..6_u8).prop_map(|id| Happening::End { id }),
-        1 => (0..4_u64, shape).prop_map(|(version, held)| Happening::Back { version, held }),
+        8 => (shape.clone(), shape.clone()).prop_map(|(from, to)| RandomEvent::Convert { from, to }),
+        4 => (0..6_u8, shape.clone()).prop_map(|(id, of)| RandomEvent::Launch { id, shape: of }),
+        3 => (0..6_u8).prop_map(|id| RandomEvent::End { id }),
+        1 => (0..4_u64, shape).prop_map(|(version, held)| RandomEvent::Reregister { version, held }),
     ]
 }
 
@@ -319,42 +324,42 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
     /// After any conversions and launches, the total equals the agent's own resources and no task holds resources that
-    /// do not exist. `Story` checks the other invariants after every step.
+    /// do not exist. `Fixture` checks the other invariants after every step.
     #[test]
-    fn resources_are_conserved(happenings in prop::collection::vec(happening(), 1..80)) {
+    fn resources_are_conserved(events in prop::collection::vec(random_event(), 1..80)) {
         let text = "cpus:4;disk:100;ports:[1-5]";
-        let mut story = start();
+        let mut fixture = setup();
         let mut live = std::collections::BTreeSet::new();
-        for happening in happenings {
-            match happening {
-                Happening::Convert { from, to } => {
-                    let before = total(&story, "a");
-                    let outcome = results(story.apply(operate("f", "a", vec![step(shapes()[from].clone(), shapes()[to].clone())])));
+        for event in events {
+            match event {
+                RandomEvent::Convert { from, to } => {
+                    let before = total(&fixture, "a");
+                    let outcome = results(fixture.apply(operate("f", "a", vec![step(shapes()[from].clone(), shapes()[to].clone())])));
                     if outcome[0].is_err() {
-                        prop_assert_eq!(before, total(&story, "a"));
+                        prop_assert_eq!(before, total(&fixture, "a"));
                     }
                 }
-                Happening::Launch { id, of } => {
+                RandomEvent::Launch { id, shape } => {
                     let id = id.to_string();
-                    let outcome = story.apply(operate("f", "a", vec![launch_step("f", "a", &id, shapes()[of].clone())]));
+                    let outcome = fixture.apply(operate("f", "a", vec![launch_step("f", "a", &id, shapes()[shape].clone())]));
                     if matches!(outcome, Outcome::Operated { launches, .. } if launches[0].is_ok()) {
                         live.insert(id);
                     }
                 }
-                Happening::End { id } => {
-                    story.status("f", &id.to_string(), TaskState::TaskFinished, b"");
+                RandomEvent::End { id } => {
+                    fixture.status("f", &id.to_string(), TaskState::TaskFinished, b"");
                     live.remove(&id.to_string());
                 }
-                Happening::Back { version, held } => {
+                RandomEvent::Reregister { version, held } => {
                     // A real agent reports its tasks. This one reports none, so terminate those in the registry first.
                     for id in std::mem::take(&mut live) {
-                        story.status("f", &id, TaskState::TaskFinished, b"");
+                        fixture.status("f", &id, TaskState::TaskFinished, b"");
                     }
-                    story.apply(back(text, version, shapes()[held].clone(), Vec::new()));
+                    fixture.apply(reregister(text, version, shapes()[held].clone(), Vec::new()));
                 }
             }
-            story.registry.check_capacity();
-            let all = crate::registry::unallocated(story.registry.agents["a"].total());
+            fixture.registry.check_capacity();
+            let all = crate::registry::unallocated(fixture.registry.agents["a"].total());
             let own = crate::conversion::bases(&all).unwrap();
             prop_assert_eq!(own.to_string(), text);
         }
@@ -364,24 +369,25 @@ proptest! {
 #[test]
 fn a_forgotten_agent_keeps_its_reported_conversions() {
     let forgotten = |version: u64, resources: Vec<Resource>| {
-        let mut story = start();
-        let Operation::ReregisterAgent(mut word) = back("cpus:4;disk:100", version, resources, Vec::new())
+        let mut fixture = setup();
+        let Operation::ReregisterAgent(mut request) =
+            reregister("cpus:4;disk:100", version, resources, Vec::new())
         else {
             panic!()
         };
-        word.info.as_mut().unwrap().id = Some(v1::AgentId { value: Some("b".to_owned()) });
-        story.apply(Operation::ReregisterAgent(word));
-        let record = story.registry.agents["b"].clone();
-        (total(&story, "b"), record.resources_version, record.orphaned.len())
+        request.info.as_mut().unwrap().id = Some(v1::AgentId { value: Some("b".to_owned()) });
+        fixture.apply(Operation::ReregisterAgent(request));
+        let record = fixture.registry.agents["b"].clone();
+        (total(&fixture, "b"), record.resources_version, record.orphaned.len())
     };
     // For example, its machine was taken down without the agent noticing. Its tasks may still use the converted
     // resources, so the conversions must be kept.
-    let (one, cpus) = (volume(40, "web", "one"), reserved("cpus:1", &["web"]).remove(0));
+    let (first, cpus) = (volume(40, "web", "one"), reserved("cpus:1", &["web"]).remove(0));
     let all = "cpus:3;cpus(web, dynamic):1;disk:60;disk(web, dynamic)[one]:1x40".to_owned();
-    assert_eq!(forgotten(7, vec![one.clone(), cpus]), (all, 7, 0));
+    assert_eq!(forgotten(7, vec![first.clone(), cpus]), (all, 7, 0));
     // An implausible report is ignored, and the version is raised so that the agent gets an update.
     let own = "cpus:4;disk:100".to_owned();
-    assert_eq!(forgotten(7, vec![one.clone(), one]), (own.clone(), 8, 1));
+    assert_eq!(forgotten(7, vec![first.clone(), first]), (own.clone(), 8, 1));
     assert_eq!(forgotten(7, vec![volume(140, "web", "big")]), (own, 8, 1));
     assert_eq!(forgotten(0, Vec::new()), ("cpus:4;disk:100".to_owned(), 0, 0));
 }

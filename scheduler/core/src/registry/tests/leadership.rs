@@ -1,33 +1,33 @@
 //! Registry tests for epochs, cluster time and the fencing of former leaders.
 
 use super::*;
-use crate::registry::Refusal;
+use crate::registry::RejectReason;
 
 #[test]
 fn every_leadership_raises_the_epoch() {
-    let mut story = Story::new();
-    assert_eq!(story.registry.epoch, 1);
-    assert_eq!(&*story.registry.cluster_id, "c");
-    assert_eq!(story.changes, [Change::Leadership, Change::Cluster]);
-    assert_eq!(story.take_lead(2), Outcome::TookLead { epoch: 2 });
-    assert_eq!(story.changes, [Change::Leadership]);
-    let leader = story.registry.leader.clone().unwrap();
+    let mut fixture = Fixture::new();
+    assert_eq!(fixture.registry.epoch, 1);
+    assert_eq!(&*fixture.registry.cluster_id, "c");
+    assert_eq!(fixture.changes, [Change::Leadership, Change::Cluster]);
+    assert_eq!(fixture.take_lead(2), Outcome::TookLead { epoch: 2 });
+    assert_eq!(fixture.changes, [Change::Leadership]);
+    let leader = fixture.registry.leader.clone().unwrap();
     assert_eq!((leader.node_id, leader.since_ms), (2, 21));
 }
 
 #[test]
 fn the_cluster_id_is_set_only_once() {
-    let mut story = Story::new();
-    story.apply(Operation::TakeLead(TakeLead { cluster_id: "other".to_owned(), ..Default::default() }));
-    assert_eq!(&*story.registry.cluster_id, "c");
+    let mut fixture = Fixture::new();
+    fixture.apply(Operation::TakeLead(TakeLead { cluster_id: "other".to_owned(), ..Default::default() }));
+    assert_eq!(&*fixture.registry.cluster_id, "c");
 }
 
 #[test]
 fn an_older_leader_changes_nothing() {
-    let mut story = Story::new();
-    story.agent("a", "cpus:1");
-    story.take_lead(2);
-    let before = story.registry.clone();
+    let mut fixture = Fixture::new();
+    fixture.agent("a", "cpus:1");
+    fixture.take_lead(2);
+    let before = fixture.registry.clone();
     let late = Envelope {
         epoch: 1,
         cluster_ms: 99_999,
@@ -37,40 +37,41 @@ fn an_older_leader_changes_nothing() {
         })),
         ..Default::default()
     };
-    assert_eq!(story.registry.apply(&late), (Outcome::Stale { epoch: 2 }, Vec::new()));
-    assert_eq!(story.registry, before, "not even the time");
+    assert_eq!(fixture.registry.apply(&late), (Outcome::Stale { epoch: 2 }, Vec::new()));
+    assert_eq!(fixture.registry, before, "not even the time");
 }
 
 #[test]
 fn a_leader_change_disconnects_all_agents_and_frameworks() {
-    let mut story = Story::new();
-    story.agent("a", "cpus:1");
-    story.framework("f");
-    let connected = |story: &Story| {
-        let registry = &story.registry;
-        let agents = registry.agents.values().filter(|one| registry.agent_connected(one)).count();
-        let frameworks = registry.frameworks.values().filter(|one| registry.framework_connected(one));
+    let mut fixture = Fixture::new();
+    fixture.agent("a", "cpus:1");
+    fixture.framework("f");
+    let connected = |fixture: &Fixture| {
+        let registry = &fixture.registry;
+        let agents = registry.agents.values().filter(|record| registry.is_agent_connected(record)).count();
+        let frameworks =
+            registry.frameworks.values().filter(|record| registry.is_framework_connected(record));
         (agents, frameworks.count())
     };
-    assert_eq!(connected(&story), (1, 1));
-    story.take_lead(2);
-    assert_eq!(connected(&story), (0, 0));
+    assert_eq!(connected(&fixture), (1, 1));
+    fixture.take_lead(2);
+    assert_eq!(connected(&fixture), (0, 0));
 }
 
 #[test]
 fn cluster_time_is_monotonic() {
-    let mut story = Story::new();
-    story.cluster_ms = 5_000;
-    story.apply(Operation::Tick(Tick {}));
-    assert_eq!(story.registry.cluster_ms, 5_010);
-    story.cluster_ms = 100;
-    story.apply(Operation::Tick(Tick {}));
-    assert_eq!(story.registry.cluster_ms, 5_010);
+    let mut fixture = Fixture::new();
+    fixture.cluster_ms = 5_000;
+    fixture.apply(Operation::Tick(Tick {}));
+    assert_eq!(fixture.registry.cluster_ms, 5_010);
+    fixture.cluster_ms = 100;
+    fixture.apply(Operation::Tick(Tick {}));
+    assert_eq!(fixture.registry.cluster_ms, 5_010);
 }
 
 #[test]
 fn an_envelope_without_an_operation_is_rejected() {
-    let mut story = Story::new();
+    let mut fixture = Fixture::new();
     let empty = Envelope { epoch: 1, ..Default::default() };
-    assert_eq!(story.registry.apply(&empty).0, Outcome::Refused(Refusal::Malformed));
+    assert_eq!(fixture.registry.apply(&empty).0, Outcome::Rejected(RejectReason::Malformed));
 }

@@ -28,18 +28,18 @@ use crate::status::task_view;
 use crate::testing::{agent_info, framework_info, resources};
 
 /// Test fixture: a registry with helpers that apply operations and check the invariants.
-struct Story {
+struct Fixture {
     registry: Registry,
     cluster_ms: u64,
     changes: Vec<Change>,
 }
 
-impl Story {
+impl Fixture {
     /// Creates a registry in its first leadership.
     fn new() -> Self {
-        let mut story = Self { registry: Registry::default(), cluster_ms: 0, changes: Vec::new() };
-        story.take_lead(1);
-        story
+        let mut fixture = Self { registry: Registry::default(), cluster_ms: 0, changes: Vec::new() };
+        fixture.take_lead(1);
+        fixture
     }
 
     fn take_lead(&mut self, node_id: u64) -> Outcome {

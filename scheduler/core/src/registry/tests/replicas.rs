@@ -6,8 +6,8 @@ use tepui_proto::tepui::operator::DriverState;
 
 use super::*;
 use crate::ids::DRIVERS_FRAMEWORK;
-use crate::registry::{Checked, Checkpoint, StateHash, decode_envelope, encode_envelope};
-use crate::testing::{driver_spec, named, reserve, reserved, shared, volume};
+use crate::registry::{ConsistencyCheck, InvariantChecker, StateHash, decode_envelope, encode_envelope};
+use crate::testing::{driver_spec, reserve, reserved, shared, volume, with_id};
 
 const STATES: [TaskState; 6] = [
     TaskState::TaskRunning,
@@ -45,8 +45,8 @@ fn observation() -> impl Strategy<Value = Observed> {
     let task = prop_oneof![4 => name("t", 8), 1 => name("d0.g", 4)];
     let framework = prop_oneof![4 => name("f", 3), 1 => Just(DRIVERS_FRAMEWORK.to_owned())];
     let event = (framework, task, 0..STATES.len(), 0..STATES.len(), uuid, any::<bool>());
-    let status = event.prop_map(|(framework_id, task, state, latest, uuid, told)| {
-        if told {
+    let status = event.prop_map(|(framework_id, task, state, latest, uuid, is_status)| {
+        if is_status {
             Observation::Status(ObservedStatus {
                 framework_id,
                 status: Some(status(&task, STATES[state], uuid)),
@@ -87,14 +87,17 @@ fn observation() -> impl Strategy<Value = Observed> {
 }
 
 /// Generates a re-registration, either as a `ReregisterAgent` or as a `ReregisterMore` continuation.
-fn word_or_more() -> impl Strategy<Value = Operation> {
-    (word(), any::<bool>()).prop_map(|(operation, cut)| match operation {
-        Operation::ReregisterAgent(word) if cut => Operation::ReregisterMore(ReregisterMore {
-            agent_id: word.info.and_then(|info| info.id).map_or_else(String::new, |id| id.value().to_owned()),
-            frameworks: word.frameworks,
-            framework_grace_ms: word.framework_grace_ms,
-            executors: word.executors,
-            tasks: word.tasks,
+fn reregistration_or_part() -> impl Strategy<Value = Operation> {
+    (reregistration(), any::<bool>()).prop_map(|(operation, cut)| match operation {
+        Operation::ReregisterAgent(request) if cut => Operation::ReregisterMore(ReregisterMore {
+            agent_id: request
+                .info
+                .and_then(|info| info.id)
+                .map_or_else(String::new, |id| id.value().to_owned()),
+            frameworks: request.frameworks,
+            framework_grace_ms: request.framework_grace_ms,
+            executors: request.executors,
+            tasks: request.tasks,
         }),
         whole => whole,
     })
@@ -102,15 +105,15 @@ fn word_or_more() -> impl Strategy<Value = Operation> {
 
 /// Generates a plausible re-registration with tasks that the agent may have been given. Its resources are checked when
 /// the test replays it.
-fn word() -> impl Strategy<Value = Operation> {
-    let told = (name("f", 3), name("t", 8), 0..STATES.len());
+fn reregistration() -> impl Strategy<Value = Operation> {
+    let reported = (name("f", 3), name("t", 8), 0..STATES.len());
     let held =
         prop::sample::select(vec![Vec::new(), vec![volume(40, "web", "v")], reserved("cpus:1", &["web"])]);
     let resources = (0_u64..6, held.clone(), held);
-    (name("a", 3), prop::collection::vec(told, 0..4), 0_u64..10, resources).prop_map(
-        |(id, told, accepted, has)| {
+    (name("a", 3), prop::collection::vec(reported, 0..4), 0_u64..10, resources).prop_map(
+        |(id, reported, accepted, agent_resources)| {
             let mut tasks: Vec<AgentTask> = Vec::new();
-            for (framework, task, state) in told {
+            for (framework, task, state) in reported {
                 tasks.push(AgentTask {
                     framework_id: Some(v1::FrameworkId { value: Some(framework) }),
                     // No resources, so that a task that was never launched uses no capacity.
@@ -126,9 +129,9 @@ fn word() -> impl Strategy<Value = Operation> {
                 tasks,
                 frameworks: vec![framework("f0")],
                 framework_grace_ms: 10,
-                resources_version: has.0,
-                resources: has.1,
-                orphaned_volumes: has.2,
+                resources_version: agent_resources.0,
+                resources: agent_resources.1,
+                orphaned_volumes: agent_resources.2,
                 ..Default::default()
             })
         },
@@ -138,7 +141,7 @@ fn word() -> impl Strategy<Value = Operation> {
 fn launches() -> impl Strategy<Value = Operation> {
     let tasks = prop::collection::vec(task_and_text(), 1..4);
     (name("f", 3), name("a", 3), tasks).prop_map(|(framework_id, agent_id, tasks)| {
-        let one = |(id, text): &(String, String)| match text.as_str() {
+        let build_item = |(id, text): &(String, String)| match text.as_str() {
             // A task with an executor, in a task group.
             "executor" => {
                 let executor = format!("e{}", id.len() % 2);
@@ -149,7 +152,7 @@ fn launches() -> impl Strategy<Value = Operation> {
             }
             text => item(&framework_id, &agent_id, id, text),
         };
-        let tasks = tasks.iter().map(one).collect();
+        let tasks = tasks.iter().map(build_item).collect();
         Operation::Launch(Launch { framework_id, agent_id, tasks })
     })
 }
@@ -175,17 +178,20 @@ fn conversions() -> impl Strategy<Value = Operation> {
                     Box::new(crate::registry::OperationRecord {
                         framework_id: framework_id.clone(),
                         agent_id: agent_id.clone(),
-                        info: Some(named(&id, reserve(Vec::new()))),
+                        info: Some(with_id(&id, reserve(Vec::new()))),
                         status: Some(v1::OperationStatus { state: Some(2), ..Default::default() }),
                         ..Default::default()
                     })
                 });
                 steps.push(operate_step::Step::Convert(Convert { consumed, converted, operation }));
             }
-            let mut one = item(&framework_id, &agent_id, &task, "cpus:1");
-            one.task.as_mut().unwrap().resources = needs;
-            let launch =
-                Launch { framework_id: framework_id.clone(), agent_id: agent_id.clone(), tasks: vec![one] };
+            let mut launch_item = item(&framework_id, &agent_id, &task, "cpus:1");
+            launch_item.task.as_mut().unwrap().resources = needs;
+            let launch = Launch {
+                framework_id: framework_id.clone(),
+                agent_id: agent_id.clone(),
+                tasks: vec![launch_item],
+            };
             steps.push(operate_step::Step::Launch(launch));
             let steps = steps.into_iter().map(|step| OperateStep { step: Some(step) }).collect();
             Operation::Operate(Operate { framework_id, agent_id, steps })
@@ -308,7 +314,7 @@ fn operation() -> impl Strategy<Value = Operation> {
             reason: String::new(),
         })),
         2 => name("a", 3).prop_map(|id| Operation::AdmitAgent(AdmitAgent { info: agent(&id), ..Default::default() })),
-        3 => word_or_more(),
+        3 => reregistration_or_part(),
         1 => name("a", 3).prop_map(|agent_id| Operation::DisconnectAgent(DisconnectAgent { agent_id })),
         1 => name("a", 3).prop_map(|agent_id| Operation::MarkUnreachable(MarkUnreachable { agent_id })),
         1 => name("a", 9).prop_map(|agent_id| Operation::RemoveAgent(RemoveAgent {
@@ -325,7 +331,7 @@ fn operation() -> impl Strategy<Value = Operation> {
         6 => prop::collection::vec(observation(), 1..5)
             .prop_map(|events| Operation::Observe(Observe { events })),
         4 => driver_operation(),
-        1 => Just(Operation::Checkpoint(Checkpoint::default())),
+        1 => Just(Operation::ConsistencyCheck(ConsistencyCheck::default())),
         1 => setting(),
         6 => conversions(),
     ]
@@ -347,41 +353,41 @@ proptest! {
     ) {
         let mut first = Registry::default();
         let mut second = Registry::default();
-        let mut honest = true;
+        let mut within_capacity = true;
         let mut hash = StateHash::default();
-        let mut checked = Checked::default();
-        for (place, (operation, stale)) in operations.iter().enumerate() {
-            let epoch = if *stale && place % 7 == 0 { first.epoch.wrapping_sub(1) } else { first.epoch };
+        let mut checked = InvariantChecker::default();
+        for (index, (operation, stale)) in operations.iter().enumerate() {
+            let epoch = if *stale && index % 7 == 0 { first.epoch.wrapping_sub(1) } else { first.epoch };
             let envelope = Envelope {
                 epoch,
-                cluster_ms: place as u64 * 10,
-                wall_ms: place as u64 * 1000,
+                cluster_ms: index as u64 * 10,
+                wall_ms: index as u64 * 1000,
                 operation: Some(operation.clone()),
                 ..Default::default()
             };
             let before = (first.epoch, first.cluster_ms);
-            let one = first.apply(&envelope);
+            let outcome = first.apply(&envelope);
             let other = second.apply(&decode_envelope(encode_envelope(&envelope)).unwrap());
-            prop_assert_eq!(&one, &other);
+            prop_assert_eq!(&outcome, &other);
             prop_assert!(before.0 <= first.epoch && before.1 <= first.cluster_ms);
             first.check_invariants();
             if keeps_capacity(operation) {
-                if honest {
+                if within_capacity {
                     first.check_capacity();
                 }
             } else {
-                honest = false;
+                within_capacity = false;
             }
-            if place == cut {
+            if index == cut {
                 let mut bytes = Vec::new();
                 second.write_snapshot(&mut bytes).unwrap();
                 second = Registry::read_snapshot(&mut bytes.as_slice()).unwrap();
             }
             prop_assert_eq!(&first, &second);
-            if place % 3 == 0 {
+            if index % 3 == 0 {
                 checked.advance(&second);
                 hash.advance(&second);
-                prop_assert_eq!(hash.digest(), StateHash::of(&first).digest(), "incremental and full hash");
+                prop_assert_eq!(hash.digest(), StateHash::compute(&first).digest(), "incremental and full hash");
             }
         }
         let mut bytes = (Vec::new(), Vec::new());

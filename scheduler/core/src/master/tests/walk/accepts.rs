@@ -1,7 +1,7 @@
 //! Generator of random ACCEPT calls: valid, stale and malformed ones, with operations that depend on each other.
 
 use tepui_proto::resources::Resources;
-use tepui_proto::v1::framework_info::capability::Type as Can;
+use tepui_proto::v1::framework_info::capability::Type as CapabilityType;
 use tepui_proto::v1::offer::Operation;
 use tepui_proto::v1::offer::operation::Type as Kind;
 use tepui_proto::v1::resource::{ReservationInfo, reservation_info};
@@ -9,120 +9,121 @@ use tepui_proto::v1::scheduler::{Call, call};
 use tepui_proto::v1::value::Scalar;
 use tepui_proto::v1::{self, Resource};
 
-use super::chance::Chance;
-use super::frameworks::{Offered, filters, of};
+use super::chance::Rng;
+use super::frameworks::{ReceivedOffer, call_of, filters};
 use super::world::World;
-use crate::conversion::{modernise, volume_name, without_volume};
+use crate::conversion::{upgrade_format, volume_name, without_volume};
 use crate::testing::{
-    create, destroy, executor_task, grow, launch, launch_group, named, operation, reserve, reserved,
-    resources, shared, shrink, task, unreserve, volume,
+    create, destroy, executor_task, grow, launch, launch_group, operation, reserve, reserved, resources,
+    shared, shrink, task, unreserve, volume, with_id,
 };
 
 /// The resources that an ACCEPT can still use, from the framework's point of view.
-struct Pool {
-    left: Vec<Resource>,
+struct ResourcePool {
+    remaining: Vec<Resource>,
     role: String,
     shared: bool,
     refined: bool,
 }
 
-impl Pool {
+impl ResourcePool {
     /// Takes up to `amount` of the first matching scalar resource.
-    fn bite(&mut self, amount: f64, wanted: impl Fn(&Resource) -> bool) -> Option<Resource> {
-        let at = self.left.iter().position(|one| one.scalar.is_some() && wanted(one))?;
-        let has = self.left[at].scalar.as_ref()?.value();
-        if has <= amount {
-            return Some(self.left.remove(at));
+    fn take_scalar(&mut self, amount: f64, wanted: impl Fn(&Resource) -> bool) -> Option<Resource> {
+        let position = self.remaining.iter().position(|item| item.scalar.is_some() && wanted(item))?;
+        let available = self.remaining[position].scalar.as_ref()?.value();
+        if available <= amount {
+            return Some(self.remaining.remove(position));
         }
-        self.left[at].scalar = Some(Scalar { value: Some(has - amount) });
-        Some(Resource { scalar: Some(Scalar { value: Some(amount) }), ..self.left[at].clone() })
+        self.remaining[position].scalar = Some(Scalar { value: Some(available - amount) });
+        Some(Resource { scalar: Some(Scalar { value: Some(amount) }), ..self.remaining[position].clone() })
     }
 
     fn take(&mut self, wanted: impl Fn(&Resource) -> bool) -> Option<Resource> {
-        let at = self.left.iter().position(wanted)?;
-        Some(self.left.remove(at))
+        let position = self.remaining.iter().position(wanted)?;
+        Some(self.remaining.remove(position))
     }
 
-    fn dynamic(one: &Resource) -> bool {
-        one.reservations.last().is_some_and(|last| last.r#type() == reservation_info::Type::Dynamic)
+    fn is_dynamic(item: &Resource) -> bool {
+        item.reservations.last().is_some_and(|last| last.r#type() == reservation_info::Type::Dynamic)
     }
 
     /// Reserves resources for the role. Refines an existing reservation if the framework has the capability.
-    fn reserve(&mut self, chance: &mut Chance) -> Option<Operation> {
-        let (name, amount) = *chance.of(&[("cpus", 1.0), ("mem", 100.0), ("disk", 40.0)])?;
+    fn reserve(&mut self, rng: &mut Rng) -> Option<Operation> {
+        let (name, amount) = *rng.choose(&[("cpus", 1.0), ("mem", 100.0), ("disk", 40.0)])?;
         let (refined, role) = (self.refined, self.role.clone());
-        let deeper = |one: &Resource| {
-            one.reservations.iter().all(|below| role.starts_with(&format!("{}/", below.role())))
+        let deeper = |item: &Resource| {
+            item.reservations.iter().all(|below| role.starts_with(&format!("{}/", below.role())))
         };
-        let mut one = self.bite(amount, |one| {
-            let plain = one.reservations.is_empty() || (refined && deeper(one));
-            one.name() == name && one.disk.is_none() && plain
+        let mut item = self.take_scalar(amount, |item| {
+            let plain = item.reservations.is_empty() || (refined && deeper(item));
+            item.name() == name && item.disk.is_none() && plain
         })?;
-        one.reservations.push(dynamic_for(&role));
-        self.left.push(one.clone());
-        Some(reserve(vec![one]))
+        item.reservations.push(dynamic_reservation(&role));
+        self.remaining.push(item.clone());
+        Some(reserve(vec![item]))
     }
 
     fn unreserve(&mut self) -> Option<Operation> {
-        let one = self.bite(30.0, |one| Self::dynamic(one) && volume_name(one).is_none())?;
-        let mut less = one.clone();
+        let item = self.take_scalar(30.0, |item| Self::is_dynamic(item) && volume_name(item).is_none())?;
+        let mut less = item.clone();
         less.reservations.pop();
-        self.left.push(less);
-        Some(unreserve(vec![one]))
+        self.remaining.push(less);
+        Some(unreserve(vec![item]))
     }
 
     /// Creates a volume, preferably on disk that is already reserved.
-    fn create(&mut self, chance: &mut Chance) -> Vec<Operation> {
+    fn create(&mut self, rng: &mut Rng) -> Vec<Operation> {
         let mut list = Vec::new();
-        let reserved = |one: &Resource| {
-            one.name() == "disk" && !one.reservations.is_empty() && volume_name(one).is_none()
+        let reserved = |item: &Resource| {
+            item.name() == "disk" && !item.reservations.is_empty() && volume_name(item).is_none()
         };
-        let old = self.bite(20.0, reserved);
+        let old = self.take_scalar(20.0, reserved);
         let disk = old.or_else(|| {
-            let mut one = self.bite(20.0, |one| one.name() == "disk" && one.reservations.is_empty())?;
-            one.reservations.push(dynamic_for(&self.role));
-            list.push(reserve(vec![one.clone()]));
-            Some(one)
+            let mut item =
+                self.take_scalar(20.0, |item| item.name() == "disk" && item.reservations.is_empty())?;
+            item.reservations.push(dynamic_reservation(&self.role));
+            list.push(reserve(vec![item.clone()]));
+            Some(item)
         });
         let Some(disk) = disk else { return list };
-        let mut one = volume(1, "", &format!("v{}", chance.pick(6)));
-        one.scalar = disk.scalar;
-        one.reservations = disk.reservations;
-        one.allocation_info = disk.allocation_info;
-        if self.shared && chance.one_in(2) {
-            one = shared(one);
+        let mut item = volume(1, "", &format!("v{}", rng.below(6)));
+        item.scalar = disk.scalar;
+        item.reservations = disk.reservations;
+        item.allocation_info = disk.allocation_info;
+        if self.shared && rng.one_in(2) {
+            item = shared(item);
         }
-        self.left.push(one.clone());
-        list.push(create(vec![one]));
+        self.remaining.push(item.clone());
+        list.push(create(vec![item]));
         list
     }
 
     fn destroy(&mut self) -> Option<Operation> {
-        let one = self.take(|one| volume_name(one).is_some())?;
-        self.left.push(without_volume(&one));
-        Some(destroy(vec![one]))
+        let item = self.take(|item| volume_name(item).is_some())?;
+        self.remaining.push(without_volume(&item));
+        Some(destroy(vec![item]))
     }
 
     /// Grows or shrinks a volume. The result cannot be used in the same call.
-    fn resize(&mut self, chance: &mut Chance) -> Option<Operation> {
-        let one = self.take(|one| volume_name(one).is_some() && one.shared.is_none())?;
-        if chance.one_in(2) {
-            return Some(shrink(one, 5.0));
+    fn resize(&mut self, rng: &mut Rng) -> Option<Operation> {
+        let item = self.take(|item| volume_name(item).is_some() && item.shared.is_none())?;
+        if rng.one_in(2) {
+            return Some(shrink(item, 5.0));
         }
-        let same = one.reservations.clone();
-        let more = self.bite(10.0, |disk| {
+        let same = item.reservations.clone();
+        let more = self.take_scalar(10.0, |disk| {
             disk.name() == "disk" && disk.reservations == same && volume_name(disk).is_none()
         })?;
-        Some(grow(one, more))
+        Some(grow(item, more))
     }
 
     /// Picks resources for a task: any CPUs and memory, and sometimes ports or a volume.
-    fn needs(&mut self, chance: &mut Chance) -> Vec<Resource> {
+    fn task_resources(&mut self, rng: &mut Rng) -> Vec<Resource> {
         let mut needs = Vec::new();
-        needs.extend(self.bite(*chance.of(&[0.5, 1.0, 2.0]).unwrap(), |one| one.name() == "cpus"));
-        needs.extend(self.bite(64.0, |one| one.name() == "mem"));
-        if chance.one_in(4)
-            && let Some(mut ports) = self.take(|one| one.name() == "ports")
+        needs.extend(self.take_scalar(*rng.choose(&[0.5, 1.0, 2.0]).unwrap(), |item| item.name() == "cpus"));
+        needs.extend(self.take_scalar(64.0, |item| item.name() == "mem"));
+        if rng.one_in(4)
+            && let Some(mut ports) = self.take(|item| item.name() == "ports")
         {
             let mut range = ports.ranges.clone().unwrap_or_default().range;
             if let Some(first) = range.first_mut() {
@@ -132,11 +133,11 @@ impl Pool {
             ports.ranges = Some(v1::value::Ranges { range });
             needs.push(ports);
         }
-        if chance.one_in(3)
-            && let Some(volume) = self.take(|one| volume_name(one).is_some())
+        if rng.one_in(3)
+            && let Some(volume) = self.take(|item| volume_name(item).is_some())
         {
             if volume.shared.is_some() {
-                self.left.push(volume.clone());
+                self.remaining.push(volume.clone());
             }
             needs.push(volume);
         }
@@ -145,87 +146,87 @@ impl Pool {
 }
 
 impl World {
-    pub(super) fn accept(&mut self, who: usize, chance: &mut Chance) {
-        let Some(stream) = self.frameworks[who].streams.last() else { return };
-        let all: Vec<Offered> = stream.offers.values().cloned().collect();
-        let Some(first) = chance.of(&all).cloned() else { return };
+    pub(super) fn accept(&mut self, index: usize, rng: &mut Rng) {
+        let Some(stream) = self.frameworks[index].streams.last() else { return };
+        let all: Vec<ReceivedOffer> = stream.offers.values().cloned().collect();
+        let Some(first) = rng.choose(&all).cloned() else { return };
         let mut used = vec![first.clone()];
         for other in &all {
             let same = other.agent == first.agent && other.role == first.role;
-            if same && other.offer.id != first.offer.id && chance.one_in(2) {
+            if same && other.offer.id != first.offer.id && rng.one_in(2) {
                 used.push(other.clone());
             }
         }
-        let mut ids: Vec<v1::OfferId> = used.iter().filter_map(|one| one.offer.id.clone()).collect();
-        if chance.one_in(10) {
-            ids.extend(self.spoil(who, &first, chance));
+        let mut ids: Vec<v1::OfferId> = used.iter().filter_map(|item| item.offer.id.clone()).collect();
+        if rng.one_in(10) {
+            ids.extend(self.invalid_offer_id(index, &first, rng));
         }
-        let offered: Resources = used.iter().map(|one| &one.resources).sum();
-        let operations = self.operations(who, &first, &used, chance);
+        let offered: Resources = used.iter().map(|item| &item.resources).sum();
+        let operations = self.operations(index, &first, &used, rng);
         let accept = call::Accept {
             offer_ids: ids.clone(),
             operations,
-            filters: filters(chance.of(&[0.0, 0.0, 0.5, 3.0]).copied()),
+            filters: filters(rng.choose(&[0.0, 0.0, 0.5, 3.0]).copied()),
         };
-        let known = self.waiting();
-        let reply = self.make(who, Call { accept: Some(accept), ..of(call::Type::Accept) });
+        let known = self.pending_proposals();
+        let reply = self.send_call(index, Call { accept: Some(accept), ..call_of(call::Type::Accept) });
         if reply == Some(true) {
-            self.used(who, &ids);
-            self.hold_new(&known, &first.role, &offered);
+            self.mark_offers_used(index, &ids);
+            self.record_new_holds(&known, &first.role, &offered);
         }
     }
 
     /// Returns an offer ID that makes the call invalid.
-    fn spoil(&self, who: usize, first: &Offered, chance: &mut Chance) -> Option<v1::OfferId> {
-        match chance.pick(4) {
-            0 => chance.of(&self.frameworks[who].stale).cloned(),
+    fn invalid_offer_id(&self, index: usize, first: &ReceivedOffer, rng: &mut Rng) -> Option<v1::OfferId> {
+        match rng.below(4) {
+            0 => rng.choose(&self.frameworks[index].stale).cloned(),
             1 => first.offer.id.clone(),
             2 => {
-                let own = self.frameworks[who].streams.last()?;
+                let own = self.frameworks[index].streams.last()?;
                 let others =
-                    own.offers.values().find(|one| one.agent != first.agent || one.role != first.role);
-                others.and_then(|one| one.offer.id.clone())
+                    own.offers.values().find(|item| item.agent != first.agent || item.role != first.role);
+                others.and_then(|item| item.offer.id.clone())
             }
             _ => {
-                let others = self.frameworks.iter().enumerate().filter(|(other, _)| *other != who);
-                let streams = others.flat_map(|(_, one)| &one.streams);
-                streams.flat_map(|stream| stream.offers.values()).find_map(|one| one.offer.id.clone())
+                let others = self.frameworks.iter().enumerate().filter(|(other, _)| *other != index);
+                let streams = others.flat_map(|(_, item)| &item.streams);
+                streams.flat_map(|stream| stream.offers.values()).find_map(|item| item.offer.id.clone())
             }
         }
     }
 
     fn operations(
         &mut self,
-        who: usize,
-        first: &Offered,
-        used: &[Offered],
-        chance: &mut Chance,
+        index: usize,
+        first: &ReceivedOffer,
+        used: &[ReceivedOffer],
+        rng: &mut Rng,
     ) -> Vec<Operation> {
-        let one = &self.frameworks[who];
-        let mut pool = Pool {
-            left: used.iter().flat_map(|offer| offer.offer.resources.clone()).collect(),
+        let framework = &self.frameworks[index];
+        let mut pool = ResourcePool {
+            remaining: used.iter().flat_map(|offer| offer.offer.resources.clone()).collect(),
             role: first.role.clone(),
-            shared: one.can(Can::SharedResources),
-            refined: one.can(Can::ReservationRefinement),
+            shared: framework.can(CapabilityType::SharedResources),
+            refined: framework.can(CapabilityType::ReservationRefinement),
         };
-        pool.left.iter_mut().for_each(modernise);
+        pool.remaining.iter_mut().for_each(upgrade_format);
         let mut list = Vec::new();
-        for _ in 0..=chance.pick(4) {
-            let operation = match chance.pick(20) {
-                0..6 => vec![self.launch(who, first, &mut pool, chance)],
-                6..8 => vec![self.group(who, first, &mut pool, chance)],
-                8..11 => pool.reserve(chance).into_iter().collect(),
+        for _ in 0..=rng.below(4) {
+            let operation = match rng.below(20) {
+                0..6 => vec![self.launch(index, first, &mut pool, rng)],
+                6..8 => vec![self.group(index, first, &mut pool, rng)],
+                8..11 => pool.reserve(rng).into_iter().collect(),
                 11..13 => pool.unreserve().into_iter().collect(),
-                13..16 => pool.create(chance),
+                13..16 => pool.create(rng),
                 16 => pool.destroy().into_iter().collect(),
-                17..19 => pool.resize(chance).into_iter().collect(),
-                _ => vec![malformed(&first.role, chance)],
+                17..19 => pool.resize(rng).into_iter().collect(),
+                _ => vec![malformed(&first.role, rng)],
             };
             for operation in operation {
                 let launches = matches!(operation.r#type(), Kind::Launch | Kind::LaunchGroup);
-                list.push(match chance.pick(3) {
-                    0 if !launches || chance.one_in(10) => {
-                        named(&format!("o{}", self.tasks + chance.pick(50) as u64), operation)
+                list.push(match rng.below(3) {
+                    0 if !launches || rng.one_in(10) => {
+                        with_id(&format!("o{}", self.tasks + rng.below(50) as u64), operation)
                     }
                     _ => operation,
                 });
@@ -236,8 +237,8 @@ impl World {
 
     fn new_task(
         &mut self,
-        who: usize,
-        offer: &Offered,
+        index: usize,
+        offer: &ReceivedOffer,
         needs: Vec<Resource>,
         executor: bool,
     ) -> v1::TaskInfo {
@@ -249,20 +250,26 @@ impl World {
         };
         info.resources = needs;
         info.agent_id = offer.offer.agent_id.clone();
-        self.frameworks[who].launched.push(id);
-        let launched = &mut self.frameworks[who].launched;
+        self.frameworks[index].launched.push(id);
+        let launched = &mut self.frameworks[index].launched;
         let surplus = launched.len().saturating_sub(30);
         launched.drain(..surplus);
         info
     }
 
-    fn launch(&mut self, who: usize, offer: &Offered, pool: &mut Pool, chance: &mut Chance) -> Operation {
+    fn launch(
+        &mut self,
+        index: usize,
+        offer: &ReceivedOffer,
+        pool: &mut ResourcePool,
+        rng: &mut Rng,
+    ) -> Operation {
         let mut tasks = Vec::new();
-        for _ in 0..=chance.pick(2) {
-            let needs = pool.needs(chance);
-            tasks.push(self.new_task(who, offer, needs, chance.one_in(3)));
+        for _ in 0..=rng.below(2) {
+            let needs = pool.task_resources(rng);
+            tasks.push(self.new_task(index, offer, needs, rng.one_in(3)));
         }
-        match chance.pick(20) {
+        match rng.below(20) {
             0 => tasks[0].resources = resources("cpus:99;mem:10"),
             1 => tasks.extend(tasks.last().cloned()),
             2 => tasks[0].agent_id = Some(v1::AgentId { value: Some("elsewhere".to_owned()) }),
@@ -271,16 +278,22 @@ impl World {
         launch(tasks)
     }
 
-    fn group(&mut self, who: usize, offer: &Offered, pool: &mut Pool, chance: &mut Chance) -> Operation {
-        let tasks = (0..=chance.pick(3)).map(|_| {
-            let needs = pool.needs(chance);
-            self.new_task(who, offer, needs, true)
+    fn group(
+        &mut self,
+        index: usize,
+        offer: &ReceivedOffer,
+        pool: &mut ResourcePool,
+        rng: &mut Rng,
+    ) -> Operation {
+        let tasks = (0..=rng.below(3)).map(|_| {
+            let needs = pool.task_resources(rng);
+            self.new_task(index, offer, needs, true)
         });
         launch_group(tasks.collect())
     }
 }
 
-fn dynamic_for(role: &str) -> ReservationInfo {
+fn dynamic_reservation(role: &str) -> ReservationInfo {
     ReservationInfo {
         r#type: Some(reservation_info::Type::Dynamic as i32),
         role: Some(role.to_owned()),
@@ -289,8 +302,8 @@ fn dynamic_for(role: &str) -> ReservationInfo {
 }
 
 /// Returns an operation that is invalid or needs resources that were not offered.
-fn malformed(role: &str, chance: &mut Chance) -> Operation {
-    match chance.pick(9) {
+fn malformed(role: &str, rng: &mut Rng) -> Operation {
+    match rng.below(9) {
         0 => reserve(Vec::new()),
         1 => reserve(resources("cpus:1")),
         2 => reserve(reserved("cpus:1", &["nobody"])),

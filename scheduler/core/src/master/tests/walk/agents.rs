@@ -6,19 +6,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use tepui_proto::tepui::agent_link::event::Type as Order;
+use tepui_proto::tepui::agent_link::event::Type as AgentEventType;
 use tepui_proto::tepui::agent_link::{AgentExecutor, AgentTask, Call, Event, call, event};
 use tepui_proto::v1::{self, TaskState};
 
-use super::chance::Chance;
-use super::step::Deed;
+use super::chance::Rng;
+use super::step::AgentAction;
 use super::world::{AGENTS, World};
 use crate::ids::{AgentId, FrameworkId};
 use crate::registry::unallocated;
 use crate::testing::{AgentPeer, Harness, framework_info, resources, task};
 
 /// Resource sets for an agent that re-registers with different resources.
-const OTHERWISE: [&str; 3] = ["cpus:1;mem:300;disk:100", "cpus:6;mem:4096;disk:100", "cpus:3;mem:512"];
+const RESIZED_RESOURCES: [&str; 3] =
+    ["cpus:1;mem:300;disk:100", "cpus:6;mem:4096;disk:100", "cpus:3;mem:512"];
 
 /// Framework ID and task ID.
 pub(super) type Key = (String, String);
@@ -30,7 +31,7 @@ pub(super) struct Agent {
     /// All tasks that have ever terminated on this agent.
     pub(super) ended: BTreeSet<Key>,
     /// Whether the agent ignores pings.
-    pub(super) deaf: bool,
+    pub(super) ignores_pings: bool,
     /// Whether the agent re-registered with different resources, so that it may be overcommitted.
     pub(super) resized: bool,
 }
@@ -42,7 +43,7 @@ impl Agent {
             unacknowledged: BTreeMap::new(),
             launched: BTreeSet::new(),
             ended: BTreeSet::new(),
-            deaf: false,
+            ignores_pings: false,
             resized: false,
         }
     }
@@ -52,16 +53,16 @@ impl Agent {
     }
 
     /// Restarts as a new agent without an ID.
-    fn renew(&mut self, boot_id: String) {
-        let one = &mut self.peer;
-        one.id = AgentId::from("");
-        one.boot_id = boot_id;
-        one.accepted_launch_seq = 0;
-        one.tasks.clear();
-        one.executors.clear();
-        one.frameworks.clear();
-        one.resources.clear();
-        one.resources_version = 0;
+    fn reset(&mut self, boot_id: String) {
+        let peer = &mut self.peer;
+        peer.id = AgentId::from("");
+        peer.boot_id = boot_id;
+        peer.accepted_launch_seq = 0;
+        peer.tasks.clear();
+        peer.executors.clear();
+        peer.frameworks.clear();
+        peer.resources.clear();
+        peer.resources_version = 0;
         self.unacknowledged.clear();
         self.launched.clear();
     }
@@ -72,121 +73,121 @@ pub(super) fn key_of(task: &AgentTask) -> Key {
     (framework, task.task.as_ref().unwrap().task_id.as_ref().unwrap().value().to_owned())
 }
 
-fn is_of(executor: &AgentExecutor, framework: &str, id: &str) -> bool {
+fn is_executor(executor: &AgentExecutor, framework: &str, id: &str) -> bool {
     let own = executor.executor.as_ref().and_then(|info| info.executor_id.as_ref());
-    executor.framework_id.as_ref().is_some_and(|one| one.value() == framework)
-        && own.is_some_and(|one| one.value() == id)
+    executor.framework_id.as_ref().is_some_and(|owner| owner.value() == framework)
+        && own.is_some_and(|owner| owner.value() == id)
 }
 
 impl World {
-    pub(super) fn act(&mut self, who: usize, what: Deed, chance: &mut Chance) {
+    pub(super) fn run_agent_action(&mut self, index: usize, action: AgentAction, rng: &mut Rng) {
         // Prefer an agent to which the action applies.
-        let useful = |one: &Agent| match what {
-            Deed::Report | Deed::Forget => !one.peer.tasks.is_empty(),
-            Deed::ExecutorExit => !one.peer.executors.is_empty(),
-            Deed::Return => self.harness.is_closed(one.peer.connection),
+        let applies = |entry: &Agent| match action {
+            AgentAction::Report | AgentAction::Reboot => !entry.peer.tasks.is_empty(),
+            AgentAction::ExecutorExit => !entry.peer.executors.is_empty(),
+            AgentAction::Reconnect => self.harness.is_closed(entry.peer.connection),
             _ => true,
         };
-        let mut others = (who..who + AGENTS).map(|one| one % AGENTS);
-        let who = others.find(|one| useful(&self.agents[*one])).unwrap_or(who);
-        match what {
-            Deed::Report => {
-                let keys = self.live_tasks(who);
-                if let Some(key) = chance.of(&keys).cloned() {
+        let mut others = (index..index + AGENTS).map(|entry| entry % AGENTS);
+        let index = others.find(|entry| applies(&self.agents[*entry])).unwrap_or(index);
+        match action {
+            AgentAction::Report => {
+                let keys = self.live_tasks(index);
+                if let Some(key) = rng.choose(&keys).cloned() {
                     let states = [TaskState::TaskRunning, TaskState::TaskFinished, TaskState::TaskFailed];
-                    let state = *chance.of(&states).unwrap();
-                    if state.is_terminal() || !self.agents[who].unacknowledged.contains_key(&key) {
-                        self.update(who, &key, state);
+                    let state = *rng.choose(&states).unwrap();
+                    if state.is_terminal() || !self.agents[index].unacknowledged.contains_key(&key) {
+                        self.update_task(index, &key, state);
                     }
                 }
             }
-            Deed::ExecutorExit => {
-                let executors = self.agents[who].peer.executors.clone();
-                if let Some(one) = chance.of(&executors) {
-                    let framework = one.framework_id.clone().unwrap().value().to_owned();
-                    let id = one.executor.clone().unwrap().executor_id.unwrap().value().to_owned();
-                    self.executor_ends(who, &framework, &id);
+            AgentAction::ExecutorExit => {
+                let executors = self.agents[index].peer.executors.clone();
+                if let Some(entry) = rng.choose(&executors) {
+                    let framework = entry.framework_id.clone().unwrap().value().to_owned();
+                    let id = entry.executor.clone().unwrap().executor_id.unwrap().value().to_owned();
+                    self.terminate_executor(index, &framework, &id);
                 }
             }
-            Deed::Break => self.harness.break_stream(self.agents[who].peer.connection),
-            Deed::Return => self.return_agent(who),
-            Deed::Deaf => self.agents[who].deaf = !self.agents[who].deaf,
-            Deed::Forget => self.forget(who, chance),
-            Deed::Bring => self.bring(who, chance),
-            Deed::Resize => {
-                self.harness.break_stream(self.agents[who].peer.connection);
+            AgentAction::Break => self.harness.break_stream(self.agents[index].peer.connection),
+            AgentAction::Reconnect => self.reconnect_agent(index),
+            AgentAction::IgnorePings => self.agents[index].ignores_pings = !self.agents[index].ignores_pings,
+            AgentAction::Reboot => self.reboot(index, rng),
+            AgentAction::AddUnknownTask => self.add_unknown_task(index, rng),
+            AgentAction::Resize => {
+                self.harness.break_stream(self.agents[index].peer.connection);
                 // Only one agent is resized, because its accounting is then checked less strictly.
-                if let Some(one) = self.agents.last_mut().filter(|_| who + 1 == AGENTS) {
-                    one.resized = true;
-                    one.peer.info.resources = resources(chance.of(&OTHERWISE).unwrap());
+                if let Some(entry) = self.agents.last_mut().filter(|_| index + 1 == AGENTS) {
+                    entry.resized = true;
+                    entry.peer.info.resources = resources(rng.choose(&RESIZED_RESOURCES).unwrap());
                 }
-                self.return_agent(who);
+                self.reconnect_agent(index);
             }
-            Deed::Unregister => {
+            AgentAction::Unregister => {
                 let call = Call { r#type: Some(call::Type::Unregister as i32), ..Default::default() };
-                self.harness.agent_call(&self.agents[who].peer, call);
+                self.harness.agent_call(&self.agents[index].peer, call);
             }
         }
     }
 
-    fn live_tasks(&self, who: usize) -> Vec<Key> {
-        let live = self.agents[who].peer.tasks.iter().filter(|own| !own.state().is_terminal());
+    fn live_tasks(&self, index: usize) -> Vec<Key> {
+        let live = self.agents[index].peer.tasks.iter().filter(|own| !own.state().is_terminal());
         live.map(key_of).collect()
     }
 
-    fn return_agent(&mut self, who: usize) {
-        let mut peer = self.agents[who].peer.clone();
+    fn reconnect_agent(&mut self, index: usize) {
+        let mut peer = self.agents[index].peer.clone();
         if self.harness.is_closed(peer.connection) {
-            self.agents[who].deaf = false;
+            self.agents[index].ignores_pings = false;
             for own in &mut peer.tasks {
-                own.unacknowledged = self.agents[who].unacknowledged.get(&key_of(own)).cloned();
+                own.unacknowledged = self.agents[index].unacknowledged.get(&key_of(own)).cloned();
             }
-            self.came = true;
+            self.external_usage = true;
             // Half of the time, re-register by digest and send the full state only on request.
             if self.harness.next_id().is_multiple_of(2)
                 && !peer.id.as_str().is_empty()
                 && peer.orphaned.is_empty()
             {
-                let standing = peer.standing();
-                self.harness.attach(&mut peer, standing);
+                let digest = peer.state_digest();
+                self.harness.send_reregister(&mut peer, digest);
             } else {
                 self.harness.send_register(&mut peer);
             }
-            self.agents[who].peer = peer;
+            self.agents[index].peer = peer;
         }
     }
 
     /// Simulates a host reboot: the agent re-registers without some of its tasks.
-    fn forget(&mut self, who: usize, chance: &mut Chance) {
-        self.harness.break_stream(self.agents[who].peer.connection);
-        let lost: Vec<Key> = self.live_tasks(who).into_iter().filter(|_| chance.one_in(2)).collect();
-        let one = &mut self.agents[who];
-        one.peer.tasks.retain(|own| !lost.contains(&key_of(own)));
-        one.unacknowledged.retain(|key, _| !lost.contains(key));
-        let tasks = &one.peer.tasks;
-        one.peer.executors.retain(|executor| {
+    fn reboot(&mut self, index: usize, rng: &mut Rng) {
+        self.harness.break_stream(self.agents[index].peer.connection);
+        let lost: Vec<Key> = self.live_tasks(index).into_iter().filter(|_| rng.one_in(2)).collect();
+        let agent = &mut self.agents[index];
+        agent.peer.tasks.retain(|own| !lost.contains(&key_of(own)));
+        agent.unacknowledged.retain(|key, _| !lost.contains(key));
+        let tasks = &agent.peer.tasks;
+        agent.peer.executors.retain(|executor| {
             let mut used = tasks.iter().filter_map(|own| {
                 let info = own.task.as_ref()?.executor.as_ref()?.executor_id.as_ref()?;
                 Some((own.framework_id.as_ref()?.value(), info.value()))
             });
-            used.any(|(framework, id)| is_of(executor, framework, id))
+            used.any(|(framework, id)| is_executor(executor, framework, id))
         });
-        one.peer.boot_id = format!("boot-{}", self.harness.next_id());
-        one.ended.extend(lost);
-        self.return_agent(who);
+        agent.peer.boot_id = format!("boot-{}", self.harness.next_id());
+        agent.ended.extend(lost);
+        self.reconnect_agent(index);
     }
 
     /// Re-registers with a task unknown to the registry. Its framework is active, completed or unknown.
-    fn bring(&mut self, who: usize, chance: &mut Chance) {
-        self.harness.break_stream(self.agents[who].peer.connection);
-        self.settle_holds();
-        let id = self.agents[who].peer.id.clone();
+    fn add_unknown_task(&mut self, index: usize, rng: &mut Rng) {
+        self.harness.break_stream(self.agents[index].peer.connection);
+        self.release_holds();
+        let id = self.agents[index].peer.id.clone();
         let registry = &self.harness.registry;
         let Some(record) = registry.agents.get(&id) else { return };
         // Use only resources that stay free whichever pending proposals commit.
         let mut free = unallocated(record.total());
         for key in registry.tasks_on(&id) {
-            let list = registry.tasks[&key].read().task.map(|task| task.resources);
+            let list = registry.tasks[&key].decode().task.map(|task| task.resources);
             free = free.less(&unallocated(&list.unwrap_or_default()));
         }
         for (_, executor) in registry.executors_on(&id) {
@@ -196,7 +197,7 @@ impl World {
         for hold in self.holds.values().filter(|hold| hold.agent == id) {
             free = free.less(&hold.resources);
         }
-        let peer = &self.agents[who].peer;
+        let peer = &self.agents[index].peer;
         for own in &peer.tasks {
             free = free.less(&unallocated(&own.task.as_ref().unwrap().resources));
         }
@@ -207,23 +208,23 @@ impl World {
         let known = registry.frameworks.values().filter_map(|record| record.info.clone());
         let done = registry.completed_frameworks.iter().filter_map(|record| record.info.clone());
         let all: Vec<v1::FrameworkInfo> = known.chain(done).collect();
-        let stranger = || {
+        let unknown_framework = || {
             let mut info = framework_info("stranger");
             info.id = Some(v1::FrameworkId { value: Some("stranger".to_owned()) });
             info.role = Some("c".to_owned());
             info
         };
-        let framework = if chance.one_in(3) { None } else { chance.of(&all).cloned() };
-        let framework = framework.unwrap_or_else(stranger);
+        let framework = if rng.one_in(3) { None } else { rng.choose(&all).cloned() };
+        let framework = framework.unwrap_or_else(unknown_framework);
         let role = framework.roles.first().cloned().unwrap_or_else(|| framework.role().to_owned());
-        for one in &mut needs {
-            one.allocation_info = Some(v1::resource::AllocationInfo { role: Some(role.clone()) });
+        for resource in &mut needs {
+            resource.allocation_info = Some(v1::resource::AllocationInfo { role: Some(role.clone()) });
         }
         self.tasks += 1;
         let mut info = task(&format!("t{}", self.tasks), "");
         info.agent_id = Some(id.to_proto());
         info.resources = needs;
-        let peer = &mut self.agents[who].peer;
+        let peer = &mut self.agents[index].peer;
         peer.accepted_launch_seq += 1;
         peer.tasks.push(AgentTask {
             framework_id: framework.id.clone(),
@@ -234,68 +235,78 @@ impl World {
         });
         peer.frameworks.retain(|known| known.id != framework.id);
         peer.frameworks.push(framework);
-        self.return_agent(who);
+        self.reconnect_agent(index);
     }
 
-    pub(super) fn obey(&mut self, who: usize, order: Event) {
-        match order.r#type() {
-            Order::Registered => {
-                let id = order.registered.unwrap().agent_id.unwrap();
-                self.agents[who].peer.id = (&id).into();
-                let again: Vec<_> = self.agents[who].unacknowledged.clone().into_iter().collect();
+    pub(super) fn on_agent_event(&mut self, index: usize, event: Event) {
+        match event.r#type() {
+            AgentEventType::Registered => {
+                let id = event.registered.unwrap().agent_id.unwrap();
+                self.agents[index].peer.id = (&id).into();
+                let again: Vec<_> = self.agents[index].unacknowledged.clone().into_iter().collect();
                 for (key, status) in again {
-                    self.send(who, &key, status);
+                    self.send_status(index, &key, status);
                 }
             }
-            Order::RunTask => self.run(who, *order.run_task.unwrap()),
-            Order::KillTask => {
-                let kill = order.kill_task.unwrap();
+            AgentEventType::RunTask => self.on_run_task(index, *event.run_task.unwrap()),
+            AgentEventType::KillTask => {
+                let kill = event.kill_task.unwrap();
                 let framework = kill.framework_id.unwrap().value().to_owned();
-                self.end(who, &(framework, kill.task_id.unwrap().value().to_owned()), TaskState::TaskKilled);
+                self.terminate_task(
+                    index,
+                    &(framework, kill.task_id.unwrap().value().to_owned()),
+                    TaskState::TaskKilled,
+                );
             }
-            Order::ShutdownFramework => {
-                self.framework_ends(who, order.shutdown_framework.unwrap().value());
+            AgentEventType::ShutdownFramework => {
+                self.shut_down_framework(index, event.shutdown_framework.unwrap().value());
             }
-            Order::ShutdownExecutor => {
-                let shutdown = order.shutdown_executor.unwrap();
+            AgentEventType::ShutdownExecutor => {
+                let shutdown = event.shutdown_executor.unwrap();
                 let framework = shutdown.framework_id.unwrap().value().to_owned();
-                self.executor_ends(who, &framework, shutdown.executor_id.unwrap().value());
+                self.terminate_executor(index, &framework, shutdown.executor_id.unwrap().value());
             }
-            Order::Acknowledge => self.acknowledged(who, order.acknowledge.unwrap()),
-            Order::Reconcile => {
-                let asked = order.reconcile.unwrap();
-                let launch_seq = asked.launch_seq();
-                let framework = asked.framework_id.unwrap().value().to_owned();
-                let key = (framework, asked.task_id.unwrap().value().to_owned());
-                let one = &self.agents[who];
-                let known = one.peer.tasks.iter().any(|own| key_of(own) == key);
-                if !known && !one.unacknowledged.contains_key(&key) {
-                    let never = launch_seq > one.peer.accepted_launch_seq;
-                    self.update(who, &key, if never { TaskState::TaskDropped } else { TaskState::TaskGone });
+            AgentEventType::Acknowledge => self.on_acknowledge(index, event.acknowledge.unwrap()),
+            AgentEventType::Reconcile => {
+                let reconcile = event.reconcile.unwrap();
+                let launch_seq = reconcile.launch_seq();
+                let framework = reconcile.framework_id.unwrap().value().to_owned();
+                let key = (framework, reconcile.task_id.unwrap().value().to_owned());
+                let agent = &self.agents[index];
+                let known = agent.peer.tasks.iter().any(|own| key_of(own) == key);
+                if !known && !agent.unacknowledged.contains_key(&key) {
+                    let undelivered = launch_seq > agent.peer.accepted_launch_seq;
+                    self.update_task(
+                        index,
+                        &key,
+                        if undelivered { TaskState::TaskDropped } else { TaskState::TaskGone },
+                    );
                 }
             }
-            Order::Ping => {
-                if !self.agents[who].deaf {
-                    self.harness.pong(&self.agents[who].peer.clone());
+            AgentEventType::Ping => {
+                if !self.agents[index].ignores_pings {
+                    self.harness.pong(&self.agents[index].peer.clone());
                 }
             }
-            Order::UpdateResources => self.take_update(who, order.update_resources.unwrap()),
-            Order::Shutdown => self.leave(who),
-            Order::TellAll => {
-                self.came = true;
-                self.harness.tell(&self.agents[who].peer.clone());
+            AgentEventType::UpdateResources => {
+                self.on_update_resources(index, event.update_resources.unwrap())
             }
-            Order::UpdateFramework | Order::Message | Order::UpdateMasters => {}
+            AgentEventType::Shutdown => self.on_shutdown(index),
+            AgentEventType::TellAll => {
+                self.external_usage = true;
+                self.harness.send_full_state(&self.agents[index].peer.clone());
+            }
+            AgentEventType::UpdateFramework | AgentEventType::Message | AgentEventType::UpdateMasters => {}
             // The harness intercepts these and compares them with the leader's state after every input.
-            Order::UpdateDrain | Order::UpdateOperations => {
-                panic!("the harness should have intercepted {order:?}")
+            AgentEventType::UpdateDrain | AgentEventType::UpdateOperations => {
+                panic!("the harness should have intercepted {event:?}")
             }
-            Order::Unknown => panic!("unexpected {order:?}"),
+            AgentEventType::Unknown => panic!("unexpected {event:?}"),
         }
     }
 
-    fn take_update(&mut self, who: usize, update: event::UpdateResources) {
-        let peer = &mut self.agents[who].peer;
+    fn on_update_resources(&mut self, index: usize, update: event::UpdateResources) {
+        let peer = &mut self.agents[index].peer;
         if update.version() == peer.resources_version {
             assert_eq!(peer.resources, update.resources, "same version, different resources");
         }
@@ -308,31 +319,31 @@ impl World {
             resources_version: update.version,
             ..Default::default()
         };
-        self.harness.agent_call(&self.agents[who].peer, call);
+        self.harness.agent_call(&self.agents[index].peer, call);
     }
 
-    fn run(&mut self, who: usize, run: event::RunTask) {
+    fn on_run_task(&mut self, index: usize, run: event::RunTask) {
         let framework = run.framework.clone().unwrap();
         let group = run.task_group.clone().unwrap_or_default().tasks;
-        let one = &mut self.agents[who];
+        let agent = &mut self.agents[index];
         for (launch_seq, task) in (run.launch_seq()..).zip(run.task.clone().into_iter().chain(group)) {
-            if launch_seq <= one.peer.accepted_launch_seq {
+            if launch_seq <= agent.peer.accepted_launch_seq {
                 continue;
             }
-            assert!(one.launched.insert(launch_seq), "launched twice");
-            one.peer.accepted_launch_seq = launch_seq;
+            assert!(agent.launched.insert(launch_seq), "launched twice");
+            agent.peer.accepted_launch_seq = launch_seq;
             if let Some(executor) = &task.executor {
                 let owner = framework.id.as_ref().unwrap().value();
                 let id = executor.executor_id.as_ref().unwrap().value();
-                if !one.peer.executors.iter().any(|known| is_of(known, owner, id)) {
-                    one.peer.executors.push(AgentExecutor {
+                if !agent.peer.executors.iter().any(|known| is_executor(known, owner, id)) {
+                    agent.peer.executors.push(AgentExecutor {
                         framework_id: framework.id.clone(),
                         executor: Some(crate::registry::without_data(executor)),
                         container_id: None,
                     });
                 }
             }
-            one.peer.tasks.push(AgentTask {
+            agent.peer.tasks.push(AgentTask {
                 framework_id: framework.id.clone(),
                 task: Some(task),
                 launch_seq: Some(launch_seq),
@@ -340,83 +351,83 @@ impl World {
                 ..Default::default()
             });
         }
-        one.peer.frameworks.retain(|known| known.id != framework.id);
-        one.peer.frameworks.push(framework);
+        agent.peer.frameworks.retain(|known| known.id != framework.id);
+        agent.peer.frameworks.push(framework);
     }
 
-    fn acknowledged(&mut self, who: usize, acknowledged: event::Acknowledge) {
+    fn on_acknowledge(&mut self, index: usize, acknowledged: event::Acknowledge) {
         let framework = acknowledged.framework_id.unwrap().value().to_owned();
         let key = (framework, acknowledged.task_id.unwrap().value().to_owned());
-        let one = &mut self.agents[who];
-        if one.unacknowledged.get(&key).is_some_and(|status| status.uuid == acknowledged.uuid) {
-            let status = one.unacknowledged.remove(&key).unwrap();
+        let agent = &mut self.agents[index];
+        if agent.unacknowledged.get(&key).is_some_and(|status| status.uuid == acknowledged.uuid) {
+            let status = agent.unacknowledged.remove(&key).unwrap();
             if status.state().is_terminal() {
-                one.peer.tasks.retain(|own| key_of(own) != key);
+                agent.peer.tasks.retain(|own| key_of(own) != key);
             }
         }
     }
 
-    fn framework_ends(&mut self, who: usize, framework: &str) {
-        for key in self.live_tasks(who).into_iter().filter(|key| key.0 == framework) {
-            self.end(who, &key, TaskState::TaskKilled);
+    fn shut_down_framework(&mut self, index: usize, framework: &str) {
+        for key in self.live_tasks(index).into_iter().filter(|key| key.0 == framework) {
+            self.terminate_task(index, &key, TaskState::TaskKilled);
         }
-        let executors = self.agents[who].peer.executors.clone();
-        for one in executors {
-            let id = one.executor.unwrap().executor_id.unwrap().value().to_owned();
-            if one.framework_id.unwrap().value() == framework {
-                self.executor_ends(who, framework, &id);
+        let executors = self.agents[index].peer.executors.clone();
+        for executor in executors {
+            let id = executor.executor.unwrap().executor_id.unwrap().value().to_owned();
+            if executor.framework_id.unwrap().value() == framework {
+                self.terminate_executor(index, framework, &id);
             }
         }
     }
 
     /// Terminates an executor and fails its tasks.
-    fn executor_ends(&mut self, who: usize, framework: &str, id: &str) {
+    fn terminate_executor(&mut self, index: usize, framework: &str, id: &str) {
         let uses = |own: &&AgentTask| {
             let executor = own.task.as_ref().and_then(|task| task.executor.as_ref());
             let own_id = executor.and_then(|executor| executor.executor_id.as_ref());
             own_id.is_some_and(|own| own.value() == id)
                 && own.framework_id.as_ref().unwrap().value() == framework
         };
-        let tasks: Vec<Key> = self.agents[who].peer.tasks.iter().filter(uses).map(key_of).collect();
+        let tasks: Vec<Key> = self.agents[index].peer.tasks.iter().filter(uses).map(key_of).collect();
         for key in tasks {
-            self.end(who, &key, TaskState::TaskFailed);
+            self.terminate_task(index, &key, TaskState::TaskFailed);
         }
-        let mut peer = self.agents[who].peer.clone();
-        peer.executors.retain(|one| !is_of(one, framework, id));
-        let known = peer.executors.len() < self.agents[who].peer.executors.len();
+        let mut peer = self.agents[index].peer.clone();
+        peer.executors.retain(|executor| !is_executor(executor, framework, id));
+        let known = peer.executors.len() < self.agents[index].peer.executors.len();
         let left = peer.executors.clone();
         if known {
-            self.harness.executor_exits(&mut peer, &FrameworkId::from(framework), id, 9);
+            self.harness.report_executor_exit(&mut peer, &FrameworkId::from(framework), id, 9);
         }
-        self.agents[who].peer.executors = left;
+        self.agents[index].peer.executors = left;
     }
 
     /// Handles SHUTDOWN: terminates everything. An agent that was marked gone restarts as a new one.
-    fn leave(&mut self, who: usize) {
-        for key in self.live_tasks(who) {
-            self.end(who, &key, TaskState::TaskKilled);
+    fn on_shutdown(&mut self, index: usize) {
+        for key in self.live_tasks(index) {
+            self.terminate_task(index, &key, TaskState::TaskKilled);
         }
-        let executors = std::mem::take(&mut self.agents[who].peer.executors);
-        for one in executors {
-            let framework = FrameworkId::from(one.framework_id.as_ref().unwrap().value());
-            let id = one.executor.unwrap().executor_id.unwrap().value().to_owned();
-            let mut peer = self.agents[who].peer.clone();
-            self.harness.executor_exits(&mut peer, &framework, &id, 0);
+        let executors = std::mem::take(&mut self.agents[index].peer.executors);
+        for executor in executors {
+            let framework = FrameworkId::from(executor.framework_id.as_ref().unwrap().value());
+            let id = executor.executor.unwrap().executor_id.unwrap().value().to_owned();
+            let mut peer = self.agents[index].peer.clone();
+            self.harness.report_executor_exit(&mut peer, &framework, &id, 0);
         }
-        if self.harness.registry.is_gone(&self.agents[who].peer.id) {
+        if self.harness.registry.is_gone(&self.agents[index].peer.id) {
             let boot_id = format!("again-{}", self.harness.next_id());
-            self.agents[who].renew(boot_id);
+            self.agents[index].reset(boot_id);
         }
     }
 
-    fn end(&mut self, who: usize, key: &Key, state: TaskState) {
-        let own = self.agents[who].peer.tasks.iter().find(|own| key_of(own) == *key);
+    fn terminate_task(&mut self, index: usize, key: &Key, state: TaskState) {
+        let own = self.agents[index].peer.tasks.iter().find(|own| key_of(own) == *key);
         if own.is_some_and(|own| !own.state().is_terminal()) {
-            self.update(who, key, state);
+            self.update_task(index, key, state);
         }
     }
 
-    fn update(&mut self, who: usize, key: &Key, state: TaskState) {
+    fn update_task(&mut self, index: usize, key: &Key, state: TaskState) {
         self.uuids += 1;
         let mut uuid = [0; 16];
         uuid[..8].copy_from_slice(&self.uuids.to_be_bytes());
@@ -427,21 +438,21 @@ impl World {
             uuid: Some(Bytes::copy_from_slice(&uuid)),
             ..Default::default()
         };
-        let one = &mut self.agents[who];
-        if let Some(own) = one.peer.tasks.iter_mut().find(|own| key_of(own) == *key) {
+        let agent = &mut self.agents[index];
+        if let Some(own) = agent.peer.tasks.iter_mut().find(|own| key_of(own) == *key) {
             own.state = Some(state as i32);
             own.latest_status = Some(status.clone());
         }
         if state.is_terminal() {
-            one.ended.insert(key.clone());
+            agent.ended.insert(key.clone());
         }
-        one.unacknowledged.insert(key.clone(), status.clone());
-        self.send(who, key, status);
+        agent.unacknowledged.insert(key.clone(), status.clone());
+        self.send_status(index, key, status);
     }
 
-    fn send(&mut self, who: usize, key: &Key, status: v1::TaskStatus) {
+    fn send_status(&mut self, index: usize, key: &Key, status: v1::TaskStatus) {
         let framework_id = Some(v1::FrameworkId { value: Some(key.0.clone()) });
-        let (peer, latest) = (self.agents[who].peer.clone(), status.state());
+        let (peer, latest) = (self.agents[index].peer.clone(), status.state());
         self.harness.report_status(&peer, framework_id, status, latest);
     }
 }

@@ -2,9 +2,9 @@
 
 /// A splitmix64 generator.
 #[derive(Clone, Debug)]
-pub(super) struct Chance(u64);
+pub(super) struct Rng(u64);
 
-impl Chance {
+impl Rng {
     pub(super) fn new(seed: u64) -> Self {
         Self(seed)
     }
@@ -19,27 +19,27 @@ impl Chance {
     }
 
     /// Returns a number below `count`, which must not be 0.
-    pub(super) fn pick(&mut self, count: usize) -> usize {
+    pub(super) fn below(&mut self, count: usize) -> usize {
         usize::try_from(self.next() % count as u64).unwrap()
     }
 
     /// Returns `true` with probability 1 in `count`.
     pub(super) fn one_in(&mut self, count: usize) -> bool {
-        self.pick(count) == 0
+        self.below(count) == 0
     }
 
     /// Returns a random element, or `None` if the list is empty.
-    pub(super) fn of<'a, T>(&mut self, list: &'a [T]) -> Option<&'a T> {
-        if list.is_empty() { None } else { list.get(self.pick(list.len())) }
+    pub(super) fn choose<'a, T>(&mut self, list: &'a [T]) -> Option<&'a T> {
+        if list.is_empty() { None } else { list.get(self.below(list.len())) }
     }
 
     /// Returns a random element, with probability proportional to its weight.
     pub(super) fn weighted<T: Copy>(&mut self, list: &[(usize, T)]) -> T {
         let sum = list.iter().map(|(weight, _)| weight).sum();
-        let mut left = self.pick(sum);
-        for (weight, one) in list {
+        let mut left = self.below(sum);
+        for (weight, item) in list {
             if left < *weight {
-                return *one;
+                return *item;
             }
             left -= weight;
         }

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use tepui_proto::resources::Resources;
-use tepui_proto::v1::framework_info::{Capability, capability::Type as Can};
-use tepui_proto::v1::scheduler::event::Type as Told;
+use tepui_proto::v1::framework_info::{Capability, capability::Type as CapabilityType};
+use tepui_proto::v1::scheduler::event::Type as EventType;
 use tepui_proto::v1::scheduler::{Call, Event, call};
 use tepui_proto::v1::{self, Filters};
 
-use super::chance::Chance;
-use super::step::Ask;
+use super::chance::Rng;
+use super::step::FrameworkAction;
 use super::world::{FRAMEWORKS, World};
 use crate::ids::AgentId;
 use crate::master::Reply;
@@ -20,20 +20,20 @@ const MAX_STALE: usize = 8;
 
 /// An outstanding offer, from its framework's point of view.
 #[derive(Clone, Debug)]
-pub(super) struct Offered {
+pub(super) struct ReceivedOffer {
     pub(super) offer: v1::Offer,
     pub(super) agent: AgentId,
     pub(super) role: String,
     pub(super) resources: Resources,
     /// The step in which the offer arrived.
-    pub(super) born: usize,
+    pub(super) step: usize,
 }
 
 /// One instance of a framework.
 #[derive(Clone, Debug)]
 pub(super) struct Stream {
     pub(super) peer: FrameworkPeer,
-    pub(super) offers: BTreeMap<String, Offered>,
+    pub(super) offers: BTreeMap<String, ReceivedOffer>,
     /// Agent IDs by inverse offer ID.
     pub(super) inverse: BTreeMap<String, AgentId>,
 }
@@ -44,7 +44,7 @@ pub(super) struct Framework {
     /// Open streams, newest last.
     pub(super) streams: Vec<Stream>,
     pub(super) stale: Vec<v1::OfferId>,
-    waiting: Vec<v1::TaskStatus>,
+    unacknowledged: Vec<v1::TaskStatus>,
     operations: Vec<v1::OperationStatus>,
     pub(super) launched: Vec<String>,
 }
@@ -52,13 +52,30 @@ pub(super) struct Framework {
 /// Returns the `FrameworkInfo` for a kind of framework.
 fn info_of(kind: usize, name: &str) -> v1::FrameworkInfo {
     let mut info = framework_info(name);
-    let (roles, can): (&[&str], &[Can]) = match kind {
+    let (roles, can): (&[&str], &[CapabilityType]) = match kind {
         0 => (&["a"], &[]),
-        1 => (&["a/x", "b"], &[Can::MultiRole, Can::ReservationRefinement, Can::SharedResources]),
-        2 => (&["b/y", "c"], &[Can::MultiRole, Can::PartitionAware, Can::GpuResources]),
-        _ => (&["a", "c", "*"], &[Can::MultiRole, Can::ReservationRefinement, Can::PartitionAware]),
+        1 => (
+            &["a/x", "b"],
+            &[
+                CapabilityType::MultiRole,
+                CapabilityType::ReservationRefinement,
+                CapabilityType::SharedResources,
+            ],
+        ),
+        2 => (
+            &["b/y", "c"],
+            &[CapabilityType::MultiRole, CapabilityType::PartitionAware, CapabilityType::GpuResources],
+        ),
+        _ => (
+            &["a", "c", "*"],
+            &[
+                CapabilityType::MultiRole,
+                CapabilityType::ReservationRefinement,
+                CapabilityType::PartitionAware,
+            ],
+        ),
     };
-    if can.contains(&Can::MultiRole) {
+    if can.contains(&CapabilityType::MultiRole) {
         info.roles = roles.iter().map(|role| (*role).to_owned()).collect();
     } else {
         info.role = Some(roles[0].to_owned());
@@ -79,7 +96,7 @@ impl Framework {
             info,
             streams: Vec::new(),
             stale: Vec::new(),
-            waiting: Vec::new(),
+            unacknowledged: Vec::new(),
             operations: Vec::new(),
             launched: Vec::new(),
         };
@@ -92,284 +109,295 @@ impl Framework {
         self.streams.push(Stream { peer, offers: BTreeMap::new(), inverse: BTreeMap::new() });
     }
 
-    pub(super) fn can(&self, what: Can) -> bool {
-        self.info.capabilities.iter().any(|one| one.r#type == Some(what as i32))
+    pub(super) fn can(&self, capability: CapabilityType) -> bool {
+        self.info.capabilities.iter().any(|entry| entry.r#type == Some(capability as i32))
     }
 }
 
 impl World {
     /// Handles all events on a framework's streams. Returns whether there were any.
-    pub(super) fn hear_all(&mut self, who: usize) -> bool {
+    pub(super) fn handle_framework_events(&mut self, index: usize) -> bool {
         let mut any = false;
-        let mut at = 0;
-        while let Some(stream) = self.frameworks[who].streams.get(at).cloned() {
-            while let Some(told) = self.harness.try_event(&stream.peer) {
+        let mut stream_index = 0;
+        while let Some(stream) = self.frameworks[index].streams.get(stream_index).cloned() {
+            while let Some(event) = self.harness.try_event(&stream.peer) {
                 any = true;
-                self.hear(who, at, told);
+                self.on_framework_event(index, stream_index, event);
                 let same = |other: &Stream| other.peer.connection == stream.peer.connection;
-                if !self.frameworks[who].streams.get(at).is_some_and(same) {
+                if !self.frameworks[index].streams.get(stream_index).is_some_and(same) {
                     // The framework was replaced by a new one.
                     return true;
                 }
             }
             if self.harness.is_closed(stream.peer.connection) {
-                self.frameworks[who].streams.remove(at);
+                self.frameworks[index].streams.remove(stream_index);
             } else {
-                at += 1;
+                stream_index += 1;
             }
         }
         any
     }
 
-    fn hear(&mut self, who: usize, at: usize, told: Event) {
+    fn on_framework_event(&mut self, index: usize, stream_index: usize, event: Event) {
         let now = self.now;
-        let one = &mut self.frameworks[who];
-        let stream = &mut one.streams[at];
-        match told.r#type() {
-            Told::Subscribed => {
-                let id = told.subscribed.unwrap().framework_id.unwrap();
+        let framework = &mut self.frameworks[index];
+        let stream = &mut framework.streams[stream_index];
+        match event.r#type() {
+            EventType::Subscribed => {
+                let id = event.subscribed.unwrap().framework_id.unwrap();
                 stream.peer.id = (&id).into();
                 stream.peer.info.id = Some(id.clone());
-                one.info.id = Some(id);
+                framework.info.id = Some(id);
             }
-            Told::Offers => {
-                for offer in told.offers.unwrap().offers {
+            EventType::Offers => {
+                for offer in event.offers.unwrap().offers {
                     assert_eq!(
                         offer.framework_id,
                         Some(stream.peer.id.to_proto()),
                         "offer for another framework"
                     );
                     let role = offer.allocation_info.as_ref().and_then(|info| info.role.clone());
-                    let offered = Offered {
-                        agent: crate::ids::of(offer.agent_id.as_ref()),
-                        role: role.unwrap_or_else(|| one.info.role().to_owned()),
+                    let offered = ReceivedOffer {
+                        agent: crate::ids::from_wire(offer.agent_id.as_ref()),
+                        role: role.unwrap_or_else(|| framework.info.role().to_owned()),
                         resources: Resources::from_proto(&offer.resources).unwrap().unallocated(),
-                        born: now,
+                        step: now,
                         offer,
                     };
                     let id = offered.offer.id.as_ref().unwrap().value().to_owned();
                     assert!(stream.offers.insert(id, offered).is_none(), "an offer is made twice");
                 }
             }
-            Told::Rescind => {
-                *self.met.entry("offers rescinded").or_default() += 1;
-                let id = told.rescind.unwrap().offer_id.unwrap();
+            EventType::Rescind => {
+                *self.coverage.entry("offers rescinded").or_default() += 1;
+                let id = event.rescind.unwrap().offer_id.unwrap();
                 let known = stream.offers.remove(id.value());
                 assert!(known.is_some(), "{} was rescinded but not outstanding", id.value());
-                one.stale.push(id);
+                framework.stale.push(id);
             }
-            Told::InverseOffers => {
-                for offer in told.inverse_offers.unwrap().inverse_offers {
+            EventType::InverseOffers => {
+                for offer in event.inverse_offers.unwrap().inverse_offers {
                     let id = offer.id.as_ref().unwrap().value().to_owned();
-                    let agent = crate::ids::of(offer.agent_id.as_ref());
+                    let agent = crate::ids::from_wire(offer.agent_id.as_ref());
                     assert!(stream.inverse.insert(id, agent).is_none(), "an inverse offer is made twice");
                 }
             }
-            Told::RescindInverseOffer => {
-                let id = told.rescind_inverse_offer.unwrap().inverse_offer_id.unwrap();
+            EventType::RescindInverseOffer => {
+                let id = event.rescind_inverse_offer.unwrap().inverse_offer_id.unwrap();
                 let known = stream.inverse.remove(id.value());
                 assert!(known.is_some(), "{} was rescinded but not outstanding", id.value());
             }
-            Told::Update => {
-                let status = told.update.unwrap().status.unwrap();
-                self.heard += 1;
+            EventType::Update => {
+                let status = event.update.unwrap().status.unwrap();
+                self.updates_received += 1;
                 if status.uuid.is_some() {
-                    if self.heard.is_multiple_of(4) {
-                        one.waiting.push(status);
+                    if self.updates_received.is_multiple_of(4) {
+                        framework.unacknowledged.push(status);
                     } else {
                         let peer = stream.peer.clone();
                         self.harness.acknowledge(&peer, &status);
                     }
                 }
             }
-            Told::UpdateOperationStatus => {
-                let status = told.update_operation_status.unwrap().status.unwrap();
+            EventType::UpdateOperationStatus => {
+                let status = event.update_operation_status.unwrap().status.unwrap();
                 let kind = match status.state() {
                     v1::OperationState::OperationFinished => "operations finished",
                     v1::OperationState::OperationError => "operations rejected by validation",
                     v1::OperationState::OperationDropped => "operations dropped",
                     _ => "operations in other states",
                 };
-                *self.met.entry(kind).or_default() += 1;
+                *self.coverage.entry(kind).or_default() += 1;
                 if status.uuid.is_some() {
-                    one.operations.push(status);
+                    framework.operations.push(status);
                 }
             }
-            Told::Error => {
-                *self.met.entry("streams ended with an error").or_default() += 1;
-                if told.error.unwrap().message.unwrap().contains("removed") {
-                    let kind = one.kind;
-                    *one = Framework::new(&mut self.harness, kind);
+            EventType::Error => {
+                *self.coverage.entry("streams ended with an error").or_default() += 1;
+                if event.error.unwrap().message.unwrap().contains("removed") {
+                    let kind = framework.kind;
+                    *framework = Framework::new(&mut self.harness, kind);
                 }
             }
-            Told::Failure | Told::Message | Told::Heartbeat => {}
-            Told::Unknown => panic!("{told:?}"),
+            EventType::Failure | EventType::Message | EventType::Heartbeat => {}
+            EventType::Unknown => panic!("{event:?}"),
         }
-        let stale = &mut self.frameworks[who].stale;
+        let stale = &mut self.frameworks[index].stale;
         let surplus = stale.len().saturating_sub(MAX_STALE);
         stale.drain(..surplus);
     }
 
     /// Makes a call on the framework's newest stream. Returns whether it was accepted, or `None` without a stream or a
     /// reply.
-    pub(super) fn make(&mut self, who: usize, call: Call) -> Option<bool> {
-        let peer = self.frameworks[who].streams.last()?.peer.clone();
-        match self.harness.ask(&peer, call)? {
-            Reply::Accepted | Reply::Warned(_) | Reply::Ok => Some(true),
+    pub(super) fn send_call(&mut self, index: usize, call: Call) -> Option<bool> {
+        let peer = self.frameworks[index].streams.last()?.peer.clone();
+        match self.harness.send_call(&peer, call)? {
+            Reply::Accepted | Reply::AcceptedWithWarning(_) | Reply::Ok => Some(true),
             Reply::Rejected { .. } => Some(false),
             other @ Reply::Operator(_) => panic!("{other:?}"),
         }
     }
 
-    pub(super) fn ask(&mut self, who: usize, what: Ask, chance: &mut Chance) {
-        if matches!(what, Ask::Accept) && chance.one_in(2) {
-            self.pass(20);
+    pub(super) fn run_framework_action(&mut self, index: usize, action: FrameworkAction, rng: &mut Rng) {
+        if matches!(action, FrameworkAction::Accept) && rng.one_in(2) {
+            self.advance(20);
         }
         // Prefer a framework to which the action applies.
-        let useful = |one: &Framework| match what {
-            Ask::Accept | Ask::Decline => one.streams.last().is_some_and(|one| !one.offers.is_empty()),
-            Ask::Inverse => one.streams.last().is_some_and(|one| !one.inverse.is_empty()),
-            Ask::Subscribe => one.streams.is_empty(),
-            Ask::Acknowledge => !one.operations.is_empty() || !one.waiting.is_empty(),
+        let applies = |entry: &Framework| match action {
+            FrameworkAction::Accept | FrameworkAction::Decline => {
+                entry.streams.last().is_some_and(|entry| !entry.offers.is_empty())
+            }
+            FrameworkAction::Inverse => entry.streams.last().is_some_and(|entry| !entry.inverse.is_empty()),
+            FrameworkAction::Subscribe => entry.streams.is_empty(),
+            FrameworkAction::Acknowledge => !entry.operations.is_empty() || !entry.unacknowledged.is_empty(),
             _ => true,
         };
-        let mut others = (who..who + FRAMEWORKS).map(|one| one % FRAMEWORKS);
-        let who = others.find(|one| useful(&self.frameworks[*one])).unwrap_or(who);
-        match what {
-            Ask::Accept => self.accept(who, chance),
-            Ask::Decline => self.decline(who, chance),
-            Ask::Revive | Ask::Suppress => self.silence(who, what, chance),
-            Ask::Kill => {
-                let tasks = self.frameworks[who].launched.clone();
-                let task_id = chance.of(&tasks).map(|task| v1::TaskId { value: Some(task.clone()) });
+        let mut others = (index..index + FRAMEWORKS).map(|entry| entry % FRAMEWORKS);
+        let index = others.find(|entry| applies(&self.frameworks[*entry])).unwrap_or(index);
+        match action {
+            FrameworkAction::Accept => self.accept(index, rng),
+            FrameworkAction::Decline => self.decline(index, rng),
+            FrameworkAction::Revive | FrameworkAction::Suppress => {
+                self.revive_or_suppress(index, action, rng)
+            }
+            FrameworkAction::Kill => {
+                let tasks = self.frameworks[index].launched.clone();
+                let task_id = rng.choose(&tasks).map(|task| v1::TaskId { value: Some(task.clone()) });
                 let kill = call::Kill { task_id, ..Default::default() };
-                self.make(who, Call { kill: Some(kill), ..of(call::Type::Kill) });
+                self.send_call(index, Call { kill: Some(kill), ..call_of(call::Type::Kill) });
             }
-            Ask::Acknowledge => self.acknowledge_one(who, chance),
-            Ask::Reconcile => {
-                self.make(who, Call { reconcile: Some(Default::default()), ..of(call::Type::Reconcile) });
+            FrameworkAction::Acknowledge => self.acknowledge_pending(index, rng),
+            FrameworkAction::Reconcile => {
+                self.send_call(
+                    index,
+                    Call { reconcile: Some(Default::default()), ..call_of(call::Type::Reconcile) },
+                );
             }
-            Ask::ReconcileOperations => {
-                let call = of(call::Type::ReconcileOperations);
-                self.make(who, Call { reconcile_operations: Some(Default::default()), ..call });
+            FrameworkAction::ReconcileOperations => {
+                let call = call_of(call::Type::ReconcileOperations);
+                self.send_call(index, Call { reconcile_operations: Some(Default::default()), ..call });
             }
-            Ask::Inverse => self.answer_inverse(who, chance),
-            Ask::ShutDown => {
-                let agents: Vec<_> = self.agents.iter().map(|one| one.peer.id.to_proto()).collect();
+            FrameworkAction::Inverse => self.respond_to_inverse_offer(index, rng),
+            FrameworkAction::ShutDown => {
+                let agents: Vec<_> = self.agents.iter().map(|entry| entry.peer.id.to_proto()).collect();
                 let shutdown = call::Shutdown {
                     executor_id: Some(v1::ExecutorId { value: Some("x".to_owned()) }),
-                    agent_id: chance.of(&agents).cloned(),
+                    agent_id: rng.choose(&agents).cloned(),
                 };
-                self.make(who, Call { shutdown: Some(shutdown), ..of(call::Type::Shutdown) });
+                self.send_call(index, Call { shutdown: Some(shutdown), ..call_of(call::Type::Shutdown) });
             }
-            Ask::Update => self.update_info(who, chance),
-            Ask::Subscribe => {
-                if self.frameworks[who].streams.is_empty() {
-                    self.frameworks[who].subscribe(&mut self.harness);
+            FrameworkAction::Update => self.update_info(index, rng),
+            FrameworkAction::Subscribe => {
+                if self.frameworks[index].streams.is_empty() {
+                    self.frameworks[index].subscribe(&mut self.harness);
                 }
             }
-            Ask::FailOver => {
-                if self.frameworks[who].streams.len() < 3 && self.frameworks[who].info.id.is_some() {
-                    self.frameworks[who].subscribe(&mut self.harness);
+            FrameworkAction::FailOver => {
+                if self.frameworks[index].streams.len() < 3 && self.frameworks[index].info.id.is_some() {
+                    self.frameworks[index].subscribe(&mut self.harness);
                 }
             }
-            Ask::Break => {
-                let streams = &self.frameworks[who].streams;
-                if let Some(stream) = chance.of(streams).cloned() {
+            FrameworkAction::Break => {
+                let streams = &self.frameworks[index].streams;
+                if let Some(stream) = rng.choose(streams).cloned() {
                     self.harness.break_stream(stream.peer.connection);
                 }
             }
-            Ask::Teardown => {
-                self.make(who, of(call::Type::Teardown));
+            FrameworkAction::Teardown => {
+                self.send_call(index, call_of(call::Type::Teardown));
             }
         }
     }
 
     /// Marks the offers that a call consumed as stale, whatever its result.
-    pub(super) fn used(&mut self, who: usize, ids: &[v1::OfferId]) {
-        let one = &mut self.frameworks[who];
+    pub(super) fn mark_offers_used(&mut self, index: usize, ids: &[v1::OfferId]) {
+        let framework = &mut self.frameworks[index];
         for id in ids {
-            for stream in &mut one.streams {
+            for stream in &mut framework.streams {
                 if stream.offers.remove(id.value()).is_some() {
-                    one.stale.push(id.clone());
+                    framework.stale.push(id.clone());
                 }
             }
         }
     }
 
-    fn decline(&mut self, who: usize, chance: &mut Chance) {
-        let Some(stream) = self.frameworks[who].streams.last() else { return };
+    fn decline(&mut self, index: usize, rng: &mut Rng) {
+        let Some(stream) = self.frameworks[index].streams.last() else { return };
         let mut ids: Vec<v1::OfferId> =
-            stream.offers.values().filter_map(|one| one.offer.id.clone()).collect();
-        ids.retain(|_| chance.one_in(2));
-        if chance.one_in(4) {
-            ids.extend(chance.of(&self.frameworks[who].stale).cloned());
+            stream.offers.values().filter_map(|offered| offered.offer.id.clone()).collect();
+        ids.retain(|_| rng.one_in(2));
+        if rng.one_in(4) {
+            ids.extend(rng.choose(&self.frameworks[index].stale).cloned());
         }
-        let seconds = chance.of(&[0.0, 0.5, 3.0, -1.0]).copied();
+        let seconds = rng.choose(&[0.0, 0.5, 3.0, -1.0]).copied();
         let decline = call::Decline { offer_ids: ids.clone(), filters: filters(seconds) };
-        if self.make(who, Call { decline: Some(decline), ..of(call::Type::Decline) }) == Some(true) {
-            self.used(who, &ids);
+        if self.send_call(index, Call { decline: Some(decline), ..call_of(call::Type::Decline) })
+            == Some(true)
+        {
+            self.mark_offers_used(index, &ids);
         }
     }
 
-    fn silence(&mut self, who: usize, what: Ask, chance: &mut Chance) {
-        let roles = self.frameworks[who].info.roles.clone();
-        let some: Vec<String> = roles.into_iter().filter(|_| chance.one_in(3)).collect();
-        let call = match what {
-            Ask::Revive => Call { revive: Some(call::Revive { roles: some }), ..of(call::Type::Revive) },
-            _ => Call { suppress: Some(call::Suppress { roles: some }), ..of(call::Type::Suppress) },
+    fn revive_or_suppress(&mut self, index: usize, action: FrameworkAction, rng: &mut Rng) {
+        let roles = self.frameworks[index].info.roles.clone();
+        let selected: Vec<String> = roles.into_iter().filter(|_| rng.one_in(3)).collect();
+        let call = match action {
+            FrameworkAction::Revive => {
+                Call { revive: Some(call::Revive { roles: selected }), ..call_of(call::Type::Revive) }
+            }
+            _ => Call { suppress: Some(call::Suppress { roles: selected }), ..call_of(call::Type::Suppress) },
         };
-        self.make(who, call);
+        self.send_call(index, call);
     }
 
-    fn acknowledge_one(&mut self, who: usize, chance: &mut Chance) {
-        let one = &mut self.frameworks[who];
-        let Some(peer) = one.streams.last().map(|stream| stream.peer.clone()) else { return };
-        for status in std::mem::take(&mut one.waiting) {
+    fn acknowledge_pending(&mut self, index: usize, rng: &mut Rng) {
+        let framework = &mut self.frameworks[index];
+        let Some(peer) = framework.streams.last().map(|stream| stream.peer.clone()) else { return };
+        for status in std::mem::take(&mut framework.unacknowledged) {
             self.harness.acknowledge(&peer, &status);
         }
-        let one = &mut self.frameworks[who];
-        if one.operations.is_empty() {
+        let framework = &mut self.frameworks[index];
+        if framework.operations.is_empty() {
             return;
         }
-        let status = one.operations.swap_remove(chance.pick(one.operations.len()));
+        let status = framework.operations.swap_remove(rng.below(framework.operations.len()));
         let acknowledgement = call::AcknowledgeOperationStatus {
             agent_id: status.agent_id,
             uuid: status.uuid.and_then(|uuid| uuid.value),
             operation_id: status.operation_id,
             ..Default::default()
         };
-        let call = of(call::Type::AcknowledgeOperationStatus);
-        self.make(who, Call { acknowledge_operation_status: Some(acknowledgement), ..call });
+        let call = call_of(call::Type::AcknowledgeOperationStatus);
+        self.send_call(index, Call { acknowledge_operation_status: Some(acknowledgement), ..call });
     }
 
-    fn answer_inverse(&mut self, who: usize, chance: &mut Chance) {
-        let Some(stream) = self.frameworks[who].streams.last() else { return };
+    fn respond_to_inverse_offer(&mut self, index: usize, rng: &mut Rng) {
+        let Some(stream) = self.frameworks[index].streams.last() else { return };
         let ids: Vec<String> = stream.inverse.keys().cloned().collect();
-        let Some(id) = chance.of(&ids).cloned() else { return };
+        let Some(id) = rng.choose(&ids).cloned() else { return };
         let inverse_offer_ids = vec![v1::OfferId { value: Some(id.clone()) }];
-        let filters = filters(chance.of(&[0.0, 1.0, 5.0]).copied());
-        let call = if chance.one_in(2) {
+        let filters = filters(rng.choose(&[0.0, 1.0, 5.0]).copied());
+        let call = if rng.one_in(2) {
             let accept = call::AcceptInverseOffers { inverse_offer_ids, filters };
-            Call { accept_inverse_offers: Some(accept), ..of(call::Type::AcceptInverseOffers) }
+            Call { accept_inverse_offers: Some(accept), ..call_of(call::Type::AcceptInverseOffers) }
         } else {
             let decline = call::DeclineInverseOffers { inverse_offer_ids, filters };
-            Call { decline_inverse_offers: Some(decline), ..of(call::Type::DeclineInverseOffers) }
+            Call { decline_inverse_offers: Some(decline), ..call_of(call::Type::DeclineInverseOffers) }
         };
-        if self.make(who, call) == Some(true) {
-            for stream in &mut self.frameworks[who].streams {
+        if self.send_call(index, call) == Some(true) {
+            for stream in &mut self.frameworks[index].streams {
                 stream.inverse.remove(&id);
             }
         }
     }
 
     /// Updates the framework to a random subset of its roles.
-    fn update_info(&mut self, who: usize, chance: &mut Chance) {
-        let one = &self.frameworks[who];
-        let mut info = one.info.clone();
-        let all = info_of(one.kind, info.name()).roles;
-        info.roles = all.iter().filter(|_| !chance.one_in(3)).cloned().collect();
-        let suppressed_roles = info.roles.iter().filter(|_| chance.one_in(4)).cloned().collect();
+    fn update_info(&mut self, index: usize, rng: &mut Rng) {
+        let framework = &self.frameworks[index];
+        let mut info = framework.info.clone();
+        let all = info_of(framework.kind, info.name()).roles;
+        info.roles = all.iter().filter(|_| !rng.one_in(3)).cloned().collect();
+        let suppressed_roles = info.roles.iter().filter(|_| rng.one_in(4)).cloned().collect();
         if info.id.is_none() || (info.roles.is_empty() && !all.is_empty()) {
             return;
         }
@@ -378,15 +406,15 @@ impl World {
             suppressed_roles,
             ..Default::default()
         };
-        let call = of(call::Type::UpdateFramework);
-        if self.make(who, Call { update_framework: Some(update), ..call }) != Some(false) {
-            self.frameworks[who].info = info;
+        let call = call_of(call::Type::UpdateFramework);
+        if self.send_call(index, Call { update_framework: Some(update), ..call }) != Some(false) {
+            self.frameworks[index].info = info;
         }
     }
 }
 
 /// Returns a call with only its type set.
-pub(super) fn of(kind: call::Type) -> Call {
+pub(super) fn call_of(kind: call::Type) -> Call {
     Call { r#type: Some(kind as i32), ..Default::default() }
 }
 

@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use tepui_proto::tepui::agent_link::event::Type as Order;
+use tepui_proto::tepui::agent_link::event::Type as AgentEventType;
 use tepui_proto::tepui::agent_link::{AgentTask, Event as AgentEvent, event};
-use tepui_proto::v1::scheduler::event::Type as Told;
+use tepui_proto::v1::scheduler::event::Type as EventType;
 use tepui_proto::v1::{self, TaskState};
 
 use crate::ids::AgentId;
 use crate::master::{FleetCall, OperatorCall};
 use crate::testing::{
-    AgentPeer, FrameworkPeer, Harness, framework_info, named, reserve, reserved, task, unreserve,
+    AgentPeer, FrameworkPeer, Harness, framework_info, reserve, reserved, task, unreserve, with_id,
 };
 
 type Key = (String, String);
@@ -51,15 +51,15 @@ enum Step {
     Kill { framework: usize, task: u64 },
     BreakAgent(usize),
     BreakFramework(usize),
-    ReturnAgent(usize),
-    ReturnFramework(usize),
+    ReconnectAgent(usize),
+    ReconnectFramework(usize),
     Teardown(usize),
     Reconcile(usize),
     Hold,
     Commit,
     Lose { unknown: bool },
     Elect,
-    Pass(u64),
+    Advance(u64),
     Fleet(FleetStep),
 }
 
@@ -76,51 +76,51 @@ enum FleetStep {
     },
     Gone(usize),
     /// Schedules the machines of the agents whose bits are set.
-    Plan(usize),
+    Schedule(usize),
     Down(usize),
     Up(usize),
 }
 
 fn fleet_step() -> impl Strategy<Value = FleetStep> {
-    let one = 0..3_usize;
+    let index = 0..3_usize;
     prop_oneof![
-        3 => (one.clone(), any::<bool>()).prop_map(|(agent, mark_gone)| FleetStep::Drain { agent, mark_gone }),
-        3 => (one.clone(), any::<bool>()).prop_map(|(agent, active)| FleetStep::Activate { agent, active }),
-        1 => one.clone().prop_map(FleetStep::Gone),
-        2 => (0..8_usize).prop_map(FleetStep::Plan),
-        1 => one.clone().prop_map(FleetStep::Down),
-        2 => one.prop_map(FleetStep::Up),
+        3 => (index.clone(), any::<bool>()).prop_map(|(agent, mark_gone)| FleetStep::Drain { agent, mark_gone }),
+        3 => (index.clone(), any::<bool>()).prop_map(|(agent, active)| FleetStep::Activate { agent, active }),
+        1 => index.clone().prop_map(FleetStep::Gone),
+        2 => (0..8_usize).prop_map(FleetStep::Schedule),
+        1 => index.clone().prop_map(FleetStep::Down),
+        2 => index.prop_map(FleetStep::Up),
     ]
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let one = 0..3_usize;
+    let index = 0..3_usize;
     let states = prop_oneof![
         2 => Just(TaskState::TaskRunning),
         2 => Just(TaskState::TaskFinished),
         1 => Just(TaskState::TaskFailed),
     ];
     prop_oneof![
-        12 => (one.clone(), 1..3_usize, 1..3_usize)
+        12 => (index.clone(), 1..3_usize, 1..3_usize)
             .prop_map(|(framework, offers, tasks)| Step::Launch { framework, offers, tasks }),
-        6 => (one.clone(), any::<bool>())
+        6 => (index.clone(), any::<bool>())
             .prop_map(|(framework, launch)| Step::Operate { framework, launch }),
-        2 => one.clone().prop_map(|framework| Step::Decline { framework }),
-        16 => (one.clone(), 0..6_usize, states)
+        2 => index.clone().prop_map(|framework| Step::Decline { framework }),
+        16 => (index.clone(), 0..6_usize, states)
             .prop_map(|(agent, task, state)| Step::Report { agent, task, state }),
-        2 => (one.clone(), 0..12_u64).prop_map(|(framework, task)| Step::Kill { framework, task }),
-        1 => one.clone().prop_map(Step::BreakAgent),
-        1 => one.clone().prop_map(Step::BreakFramework),
-        8 => one.clone().prop_map(Step::ReturnAgent),
-        6 => one.clone().prop_map(Step::ReturnFramework),
-        1 => one.clone().prop_map(Step::Teardown),
-        1 => one.prop_map(Step::Reconcile),
+        2 => (index.clone(), 0..12_u64).prop_map(|(framework, task)| Step::Kill { framework, task }),
+        1 => index.clone().prop_map(Step::BreakAgent),
+        1 => index.clone().prop_map(Step::BreakFramework),
+        8 => index.clone().prop_map(Step::ReconnectAgent),
+        6 => index.clone().prop_map(Step::ReconnectFramework),
+        1 => index.clone().prop_map(Step::Teardown),
+        1 => index.prop_map(Step::Reconcile),
         2 => Just(Step::Hold),
         6 => Just(Step::Commit),
         1 => any::<bool>().prop_map(|unknown| Step::Lose { unknown }),
         1 => Just(Step::Elect),
         3 => fleet_step().prop_map(Step::Fleet),
-        4 => prop_oneof![Just(20_u64), Just(100), Just(1_000), Just(7_000), Just(40_000)].prop_map(Step::Pass),
+        4 => prop_oneof![Just(20_u64), Just(100), Just(1_000), Just(7_000), Just(40_000)].prop_map(Step::Advance),
     ]
 }
 
@@ -138,14 +138,14 @@ impl World {
         Self { harness, agents, frameworks, uuids: 0, tasks: 0 }
     }
 
-    fn take(&mut self, step: &Step) {
+    fn run_step(&mut self, step: &Step) {
         match step {
             Step::Launch { framework, offers, tasks } => self.launch(*framework, *offers, *tasks),
             Step::Operate { framework, launch } => self.operate(*framework, *launch),
             Step::Decline { framework } => {
-                let one = &mut self.frameworks[*framework];
-                if let Some((_, offer)) = one.offers.pop_first() {
-                    self.harness.decline(&one.peer, &offer, 1.0);
+                let entry = &mut self.frameworks[*framework];
+                if let Some((_, offer)) = entry.offers.pop_first() {
+                    self.harness.decline(&entry.peer, &offer, 1.0);
                 }
             }
             Step::Report { agent, task, state } => self.report(*agent, *task, *state),
@@ -154,14 +154,14 @@ impl World {
                 self.harness.kill(&self.frameworks[*framework].peer, &task);
             }
             Step::BreakAgent(agent) => self.harness.break_stream(self.agents[*agent].peer.connection),
-            Step::BreakFramework(one) => self.harness.break_stream(self.frameworks[*one].peer.connection),
-            Step::ReturnAgent(agent) => self.return_agent(*agent),
-            Step::ReturnFramework(one) => self.return_framework(*one),
-            Step::Teardown(one) => {
-                self.harness.bare(&self.frameworks[*one].peer, v1::scheduler::call::Type::Teardown);
+            Step::BreakFramework(entry) => self.harness.break_stream(self.frameworks[*entry].peer.connection),
+            Step::ReconnectAgent(agent) => self.reconnect_agent(*agent),
+            Step::ReconnectFramework(entry) => self.reconnect_framework(*entry),
+            Step::Teardown(entry) => {
+                self.harness.bare_call(&self.frameworks[*entry].peer, v1::scheduler::call::Type::Teardown);
             }
-            Step::Reconcile(one) => {
-                self.harness.reconcile(&self.frameworks[*one].peer, &[]);
+            Step::Reconcile(entry) => {
+                self.harness.reconcile(&self.frameworks[*entry].peer, &[]);
             }
             Step::Hold => self.harness.hold(),
             Step::Commit => self.harness.commit(),
@@ -170,15 +170,15 @@ impl World {
                 self.harness.held = false;
                 self.harness.elect();
             }
-            Step::Pass(ms) => self.harness.advance(*ms),
-            Step::Fleet(step) => self.manage(step),
+            Step::Advance(ms) => self.harness.advance(*ms),
+            Step::Fleet(step) => self.run_fleet_step(step),
         }
-        self.listen();
+        self.handle_events();
         self.harness.registry.check_capacity();
     }
 
     /// Makes an operator call, which the master may reject.
-    fn manage(&mut self, step: &FleetStep) {
+    fn run_fleet_step(&mut self, step: &FleetStep) {
         let id = |agent: &usize| self.agents[*agent].peer.id.clone();
         let machine = |agent: usize| self.agents[agent].machine();
         let call = match step {
@@ -188,7 +188,7 @@ impl World {
             FleetStep::Activate { agent, active: true } => FleetCall::Reactivate(id(agent)),
             FleetStep::Activate { agent, active: false } => FleetCall::Deactivate(id(agent)),
             FleetStep::Gone(agent) => FleetCall::MarkGone(id(agent)),
-            FleetStep::Plan(bits) => {
+            FleetStep::Schedule(bits) => {
                 let chosen = (0..self.agents.len()).filter(|agent| bits >> agent & 1 == 1);
                 FleetCall::UpdateSchedule(schedule(chosen.map(machine).collect()))
             }
@@ -199,83 +199,83 @@ impl World {
     }
 
     /// Handles SHUTDOWN: kills all tasks. An agent that was marked gone restarts without an ID.
-    fn leave(&mut self, agent: usize) {
+    fn on_shutdown(&mut self, agent: usize) {
         let keys: Vec<Key> = self.agents[agent].peer.tasks.iter().map(key_of).collect();
         for key in keys {
-            self.end(agent, &key, TaskState::TaskKilled);
+            self.terminate_task(agent, &key, TaskState::TaskKilled);
         }
-        let one = &mut self.agents[agent];
-        if self.harness.registry.is_gone(&one.peer.id) {
-            one.peer.id = AgentId::from("");
-            one.peer.boot_id = format!("again-{}", self.harness.next_id());
-            one.peer.accepted_launch_seq = 0;
-            one.peer.tasks.clear();
-            one.peer.frameworks.clear();
-            one.peer.resources.clear();
-            one.peer.resources_version = 0;
-            one.unacknowledged.clear();
-            one.launched.clear();
+        let entry = &mut self.agents[agent];
+        if self.harness.registry.is_gone(&entry.peer.id) {
+            entry.peer.id = AgentId::from("");
+            entry.peer.boot_id = format!("again-{}", self.harness.next_id());
+            entry.peer.accepted_launch_seq = 0;
+            entry.peer.tasks.clear();
+            entry.peer.frameworks.clear();
+            entry.peer.resources.clear();
+            entry.peer.resources_version = 0;
+            entry.unacknowledged.clear();
+            entry.launched.clear();
         }
     }
 
     /// Lets all agents and frameworks handle their pending events.
-    fn listen(&mut self) {
+    fn handle_events(&mut self) {
         for _ in 0..4 {
             for agent in 0..self.agents.len() {
-                while let Some(order) = self.harness.try_order(&self.agents[agent].peer) {
-                    self.obey(agent, order);
+                while let Some(event) = self.harness.try_agent_event(&self.agents[agent].peer) {
+                    self.on_agent_event(agent, event);
                 }
             }
-            for one in 0..self.frameworks.len() {
-                while let Some(told) = self.harness.try_event(&self.frameworks[one].peer) {
-                    self.hear(one, told);
+            for index in 0..self.frameworks.len() {
+                while let Some(event) = self.harness.try_event(&self.frameworks[index].peer) {
+                    self.on_framework_event(index, event);
                 }
             }
         }
     }
 
-    fn obey(&mut self, agent: usize, order: AgentEvent) {
-        match order.r#type() {
-            Order::Registered => {
-                let id = order.registered.unwrap().agent_id.unwrap();
+    fn on_agent_event(&mut self, agent: usize, event: AgentEvent) {
+        match event.r#type() {
+            AgentEventType::Registered => {
+                let id = event.registered.unwrap().agent_id.unwrap();
                 self.agents[agent].peer.id = (&id).into();
                 let again: Vec<_> = self.agents[agent].unacknowledged.clone().into_iter().collect();
                 for (key, status) in again {
                     self.send(agent, &key, status);
                 }
             }
-            Order::RunTask => self.run(agent, *order.run_task.unwrap()),
-            Order::KillTask => {
-                let kill = order.kill_task.unwrap();
+            AgentEventType::RunTask => self.on_run_task(agent, *event.run_task.unwrap()),
+            AgentEventType::KillTask => {
+                let kill = event.kill_task.unwrap();
                 let key =
                     (kill.framework_id.unwrap().value().to_owned(), kill.task_id.unwrap().value().to_owned());
-                self.end(agent, &key, TaskState::TaskKilled);
+                self.terminate_task(agent, &key, TaskState::TaskKilled);
             }
-            Order::ShutdownFramework => {
-                let framework = order.shutdown_framework.unwrap().value().to_owned();
+            AgentEventType::ShutdownFramework => {
+                let framework = event.shutdown_framework.unwrap().value().to_owned();
                 let keys = self.agents[agent].peer.tasks.iter().map(key_of);
                 for key in keys.filter(|key| key.0 == framework).collect::<Vec<_>>() {
-                    self.end(agent, &key, TaskState::TaskKilled);
+                    self.terminate_task(agent, &key, TaskState::TaskKilled);
                 }
             }
-            Order::Acknowledge => self.acknowledged(agent, order.acknowledge.unwrap()),
-            Order::Reconcile => {
-                let asked = order.reconcile.unwrap();
-                let launch_seq = asked.launch_seq();
-                let framework = asked.framework_id.unwrap().value().to_owned();
-                let key = (framework, asked.task_id.unwrap().value().to_owned());
-                let one = &self.agents[agent];
-                if !one.peer.tasks.iter().any(|own| key_of(own) == key)
-                    && !one.unacknowledged.contains_key(&key)
+            AgentEventType::Acknowledge => self.on_acknowledge(agent, event.acknowledge.unwrap()),
+            AgentEventType::Reconcile => {
+                let reconcile = event.reconcile.unwrap();
+                let launch_seq = reconcile.launch_seq();
+                let framework = reconcile.framework_id.unwrap().value().to_owned();
+                let key = (framework, reconcile.task_id.unwrap().value().to_owned());
+                let entry = &self.agents[agent];
+                if !entry.peer.tasks.iter().any(|own| key_of(own) == key)
+                    && !entry.unacknowledged.contains_key(&key)
                 {
-                    let never = launch_seq > one.peer.accepted_launch_seq;
-                    let state = if never { TaskState::TaskDropped } else { TaskState::TaskGone };
+                    let undelivered = launch_seq > entry.peer.accepted_launch_seq;
+                    let state = if undelivered { TaskState::TaskDropped } else { TaskState::TaskGone };
                     self.update(agent, &key, state);
                 }
             }
-            Order::Ping => self.harness.pong(&self.agents[agent].peer.clone()),
-            Order::UpdateResources => {
-                let update = order.update_resources.unwrap();
+            AgentEventType::Ping => self.harness.pong(&self.agents[agent].peer.clone()),
+            AgentEventType::UpdateResources => {
+                let update = event.update_resources.unwrap();
                 let peer = &mut self.agents[agent].peer;
                 if update.version() > peer.resources_version {
                     peer.resources_version = update.version();
@@ -284,63 +284,66 @@ impl World {
                     assert_eq!(peer.resources, update.resources, "same version, different resources");
                 }
             }
-            Order::UpdateFramework | Order::Message | Order::ShutdownExecutor | Order::UpdateMasters => {}
-            Order::TellAll => panic!("no agent sent a digest: {order:?}"),
-            Order::Shutdown => self.leave(agent),
+            AgentEventType::UpdateFramework
+            | AgentEventType::Message
+            | AgentEventType::ShutdownExecutor
+            | AgentEventType::UpdateMasters => {}
+            AgentEventType::TellAll => panic!("no agent sent a digest: {event:?}"),
+            AgentEventType::Shutdown => self.on_shutdown(agent),
             // The harness intercepts these and compares them with the leader's state after every input.
-            Order::UpdateDrain | Order::UpdateOperations => {
-                panic!("the harness should have intercepted {order:?}")
+            AgentEventType::UpdateDrain | AgentEventType::UpdateOperations => {
+                panic!("the harness should have intercepted {event:?}")
             }
-            Order::Unknown => panic!("unexpected {order:?}"),
+            AgentEventType::Unknown => panic!("unexpected {event:?}"),
         }
     }
 
-    fn run(&mut self, agent: usize, run: event::RunTask) {
-        let one = &mut self.agents[agent];
-        if run.launch_seq() <= one.peer.accepted_launch_seq {
+    fn on_run_task(&mut self, agent: usize, run: event::RunTask) {
+        let entry = &mut self.agents[agent];
+        if run.launch_seq() <= entry.peer.accepted_launch_seq {
             return;
         }
-        assert!(one.launched.insert(run.launch_seq()), "launched twice");
-        one.peer.accepted_launch_seq = run.launch_seq();
+        assert!(entry.launched.insert(run.launch_seq()), "launched twice");
+        entry.peer.accepted_launch_seq = run.launch_seq();
         let framework = run.framework.unwrap();
-        one.peer.tasks.push(AgentTask {
+        entry.peer.tasks.push(AgentTask {
             framework_id: framework.id.clone(),
             task: run.task,
             launch_seq: run.launch_seq,
             state: Some(TaskState::TaskStaging as i32),
             ..Default::default()
         });
-        one.peer.frameworks.retain(|known| known.id != framework.id);
-        one.peer.frameworks.push(framework);
+        entry.peer.frameworks.retain(|known| known.id != framework.id);
+        entry.peer.frameworks.push(framework);
     }
 
-    fn acknowledged(&mut self, agent: usize, acknowledged: event::Acknowledge) {
+    fn on_acknowledge(&mut self, agent: usize, acknowledged: event::Acknowledge) {
         let key = (
             acknowledged.framework_id.unwrap().value().to_owned(),
             acknowledged.task_id.unwrap().value().to_owned(),
         );
-        let one = &mut self.agents[agent];
-        if one.unacknowledged.get(&key).is_some_and(|status| status.uuid == acknowledged.uuid) {
-            let status = one.unacknowledged.remove(&key).unwrap();
+        let entry = &mut self.agents[agent];
+        if entry.unacknowledged.get(&key).is_some_and(|status| status.uuid == acknowledged.uuid) {
+            let status = entry.unacknowledged.remove(&key).unwrap();
             if status.state().is_terminal() {
-                one.peer.tasks.retain(|own| key_of(own) != key);
+                entry.peer.tasks.retain(|own| key_of(own) != key);
             }
         }
     }
 
-    fn hear(&mut self, one: usize, told: v1::scheduler::Event) {
-        let framework = &mut self.frameworks[one];
-        match told.r#type() {
-            Told::Offers => {
-                for offer in told.offers.unwrap().offers {
+    fn on_framework_event(&mut self, index: usize, event: v1::scheduler::Event) {
+        let framework = &mut self.frameworks[index];
+        match event.r#type() {
+            EventType::Offers => {
+                for offer in event.offers.unwrap().offers {
                     framework.offers.insert(offer.id.as_ref().unwrap().value().to_owned(), offer);
                 }
             }
-            Told::Rescind => {
-                framework.offers.remove(told.rescind.unwrap().offer_id.unwrap().value());
+            EventType::Rescind => {
+                framework.offers.remove(event.rescind.unwrap().offer_id.unwrap().value());
             }
-            Told::Update => {
-                let status = told.update.unwrap().status.unwrap();
+            EventType::Update => {
+                let status = event.update.unwrap().status.unwrap();
                 let peer = framework.peer.clone();
                 if status.uuid.is_some() {
                     if status.state().is_terminal() {
@@ -349,10 +352,10 @@ impl World {
                     self.harness.acknowledge(&peer, &status);
                 }
             }
-            Told::Error => {
-                let message = told.error.unwrap().message.unwrap();
+            EventType::Error => {
+                let message = event.error.unwrap().message.unwrap();
                 if message.contains("removed") {
-                    *framework = self::framework(&mut self.harness, one);
+                    *framework = self::framework(&mut self.harness, index);
                 }
             }
             _ => {}
@@ -361,12 +364,12 @@ impl World {
 
     fn launch(&mut self, framework: usize, offers: usize, tasks: usize) {
         self.harness.advance(20);
-        self.listen();
-        let one = &mut self.frameworks[framework];
-        let Some((_, first)) = one.offers.pop_first() else { return };
+        self.handle_events();
+        let entry = &mut self.frameworks[framework];
+        let Some((_, first)) = entry.offers.pop_first() else { return };
         let mut used = vec![first];
         while used.len() < offers {
-            let Some((_, more)) = one.offers.pop_first() else { break };
+            let Some((_, more)) = entry.offers.pop_first() else { break };
             used.push(more);
         }
         let infos = (0..tasks).map(|_| {
@@ -374,21 +377,21 @@ impl World {
             task(&format!("t{}", self.tasks), "cpus:1;mem:100")
         });
         let infos = infos.collect();
-        let peer = one.peer.clone();
+        let peer = entry.peer.clone();
         self.harness.accept(&peer, &used.iter().collect::<Vec<_>>(), infos);
     }
 
     /// Unreserves an offered reservation or makes a new one, optionally followed by a launch that needs it.
     fn operate(&mut self, framework: usize, launch: bool) {
         self.harness.advance(20);
-        self.listen();
-        let one = &mut self.frameworks[framework];
-        let Some((_, offer)) = one.offers.pop_first() else { return };
-        let role = one.peer.info.role().to_owned();
+        self.handle_events();
+        let entry = &mut self.frameworks[framework];
+        let Some((_, offer)) = entry.offers.pop_first() else { return };
+        let role = entry.peer.info.role().to_owned();
         let own = reserved("cpus:1", &[&role]);
-        let held = offer.resources.iter().any(|one| one.reservation.is_some() && one.name() == "cpus");
+        let held = offer.resources.iter().any(|entry| entry.reservation.is_some() && entry.name() == "cpus");
         let change = if held { unreserve(own.clone()) } else { reserve(own.clone()) };
-        let mut operations = vec![named(&format!("o{}", self.tasks), change)];
+        let mut operations = vec![with_id(&format!("o{}", self.tasks), change)];
         if launch {
             self.tasks += 1;
             let mut info = task(&format!("t{}", self.tasks), "cpus:1");
@@ -396,7 +399,7 @@ impl World {
             info.agent_id = offer.agent_id.clone();
             operations.push(crate::testing::launch(vec![info]));
         }
-        let peer = one.peer.clone();
+        let peer = entry.peer.clone();
         self.harness.accept_with(&peer, &[&offer], operations, Some(1.0));
     }
 
@@ -405,14 +408,14 @@ impl World {
         if let Some(own) = own {
             let key = key_of(&own);
             if state.is_terminal() {
-                self.end(agent, &key, state);
+                self.terminate_task(agent, &key, state);
             } else if !own.state().is_terminal() && !self.agents[agent].unacknowledged.contains_key(&key) {
                 self.update(agent, &key, state);
             }
         }
     }
 
-    fn end(&mut self, agent: usize, key: &Key, state: TaskState) {
+    fn terminate_task(&mut self, agent: usize, key: &Key, state: TaskState) {
         let own = self.agents[agent].peer.tasks.iter().find(|own| key_of(own) == *key);
         if own.is_some_and(|own| !own.state().is_terminal()) {
             self.update(agent, key, state);
@@ -430,12 +433,12 @@ impl World {
             uuid: Some(Bytes::copy_from_slice(&uuid)),
             ..Default::default()
         };
-        let one = &mut self.agents[agent];
-        if let Some(own) = one.peer.tasks.iter_mut().find(|own| key_of(own) == *key) {
+        let entry = &mut self.agents[agent];
+        if let Some(own) = entry.peer.tasks.iter_mut().find(|own| key_of(own) == *key) {
             own.state = Some(state as i32);
             own.latest_status = Some(status.clone());
         }
-        one.unacknowledged.insert(key.clone(), status.clone());
+        entry.unacknowledged.insert(key.clone(), status.clone());
         self.send(agent, key, status);
     }
 
@@ -445,7 +448,7 @@ impl World {
         self.harness.report_status(&peer, framework_id, status, latest);
     }
 
-    fn return_agent(&mut self, agent: usize) {
+    fn reconnect_agent(&mut self, agent: usize) {
         let mut peer = self.agents[agent].peer.clone();
         if self.harness.is_closed(peer.connection) {
             self.harness.send_register(&mut peer);
@@ -453,16 +456,16 @@ impl World {
         }
     }
 
-    fn return_framework(&mut self, one: usize) {
-        if self.harness.is_closed(self.frameworks[one].peer.connection) {
-            let info = self.frameworks[one].peer.info.clone();
-            self.frameworks[one].peer = self.harness.subscribe(info, None);
-            self.frameworks[one].offers.clear();
+    fn reconnect_framework(&mut self, index: usize) {
+        if self.harness.is_closed(self.frameworks[index].peer.connection) {
+            let info = self.frameworks[index].peer.info.clone();
+            self.frameworks[index].peer = self.harness.subscribe(info, None);
+            self.frameworks[index].offers.clear();
         }
     }
 
     /// Stops the faults: reconnects all clients and lets all updates be delivered and acknowledged.
-    fn make_peace(&mut self) {
+    fn heal(&mut self) {
         if self.harness.held {
             self.harness.commit();
         }
@@ -474,20 +477,20 @@ impl World {
         }
         for _ in 0..8 {
             for agent in 0..self.agents.len() {
-                self.return_agent(agent);
+                self.reconnect_agent(agent);
             }
-            for one in 0..self.frameworks.len() {
-                self.return_framework(one);
+            for index in 0..self.frameworks.len() {
+                self.reconnect_framework(index);
             }
-            self.listen();
+            self.handle_events();
             self.harness.advance(1_000);
-            self.listen();
+            self.handle_events();
             for agent in 0..self.agents.len() {
                 for (key, status) in self.agents[agent].unacknowledged.clone() {
                     self.send(agent, &key, status);
                 }
             }
-            self.listen();
+            self.handle_events();
         }
         self.harness.advance(1_000);
     }
@@ -496,11 +499,12 @@ impl World {
         let registry = &self.harness.registry;
         let mut running = BTreeSet::new();
         for agent in &self.agents {
-            let waiting: Vec<_> = agent.unacknowledged.iter().map(|(key, one)| (key, one.state())).collect();
+            let waiting: Vec<_> =
+                agent.unacknowledged.iter().map(|(key, entry)| (key, entry.state())).collect();
             assert!(waiting.is_empty(), "unacknowledged updates {waiting:?} on {}", agent.peer.id);
             let record = registry.agents.get(&agent.peer.id).expect("the agent is known");
-            assert!(registry.agent_connected(record), "agent {} is not connected", agent.peer.id);
-            let made = crate::conversion::made(&crate::registry::unallocated(record.total()));
+            assert!(registry.is_agent_connected(record), "agent {} is not connected", agent.peer.id);
+            let made = crate::conversion::converted_part(&crate::registry::unallocated(record.total()));
             assert_eq!(agent.peer.resources, made.to_proto(), "reservations on {}", agent.peer.id);
             let drained = record.drain.as_ref().is_none_or(|drain| drain.drained);
             assert!(drained, "agent {} is not drained after all acknowledgements", agent.peer.id);
@@ -512,10 +516,10 @@ impl World {
         let known: BTreeSet<Key> =
             registry.tasks.keys().map(|key| (key.framework.to_string(), key.task.to_string())).collect();
         assert_eq!(known, running, "the registry and the agents have different tasks");
-        for one in &self.frameworks {
-            for task in &one.ended {
+        for entry in &self.frameworks {
+            for task in &entry.ended {
                 assert!(
-                    !running.contains(&(one.peer.id.to_string(), task.clone())),
+                    !running.contains(&(entry.peer.id.to_string(), task.clone())),
                     "{task} runs after its end"
                 );
             }
@@ -557,11 +561,11 @@ proptest! {
     #[test]
     fn invariants_hold_and_state_converges_after_faults(steps in prop::collection::vec(step(), 1..100)) {
         let mut world = World::new();
-        world.listen();
+        world.handle_events();
         for step in &steps {
-            world.take(step);
+            world.run_step(step);
         }
-        world.make_peace();
+        world.heal();
         world.check_agreement();
     }
 }
@@ -569,18 +573,18 @@ proptest! {
 #[test]
 fn a_removal_that_fails_to_commit_is_not_reported() {
     let mut world = World::new();
-    world.listen();
+    world.handle_events();
     for step in [
         Step::Launch { framework: 2, offers: 1, tasks: 1 },
         Step::Hold,
         Step::Teardown(2),
         Step::BreakFramework(2),
-        Step::ReturnFramework(2),
+        Step::ReconnectFramework(2),
         Step::Lose { unknown: false },
         Step::Report { agent: 1, task: 0, state: TaskState::TaskRunning },
     ] {
-        world.take(&step);
+        world.run_step(&step);
     }
-    world.make_peace();
+    world.heal();
     world.check_agreement();
 }

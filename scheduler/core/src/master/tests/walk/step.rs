@@ -1,26 +1,26 @@
 //! Step types of the random walk and their probabilities.
 
-use super::chance::Chance;
+use super::chance::Rng;
 use super::world::{AGENTS, FRAMEWORKS};
 
-/// One step of a walk. Its details follow from `dice` and the current state, so shrinking can remove any step.
+/// One step of a walk. Its details follow from `seed` and the current state, so shrinking can remove any step.
 #[derive(Clone, Debug)]
 pub(super) enum Step {
     /// Advances time by this many milliseconds.
-    Pass(u64),
+    Advance(u64),
     Framework {
-        who: usize,
-        what: Ask,
-        dice: u64,
+        index: usize,
+        action: FrameworkAction,
+        seed: u64,
     },
     Agent {
-        who: usize,
-        what: Deed,
-        dice: u64,
+        index: usize,
+        action: AgentAction,
+        seed: u64,
     },
     Operator {
-        what: Wish,
-        dice: u64,
+        action: OperatorAction,
+        seed: u64,
     },
     /// Stops committing proposals.
     Hold,
@@ -33,17 +33,17 @@ pub(super) enum Step {
         unknown: bool,
         held: bool,
     },
-    /// Fails the leader after `unheard` of its proposals commit without its knowledge. With `same`, the same master is
+    /// Fails the leader after `unreported` of its proposals commit without its knowledge. With `same`, the same master is
     /// re-elected.
     Elect {
-        unheard: usize,
+        unreported: usize,
         same: bool,
     },
 }
 
 /// A framework action.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Ask {
+pub(super) enum FrameworkAction {
     Accept,
     Decline,
     Revive,
@@ -63,17 +63,17 @@ pub(super) enum Ask {
 
 /// An agent action.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Deed {
+pub(super) enum AgentAction {
     Report,
     ExecutorExit,
     Break,
-    Return,
+    Reconnect,
     /// Ignores pings for a while.
-    Deaf,
+    IgnorePings,
     /// Re-registers without some of its tasks.
-    Forget,
+    Reboot,
     /// Re-registers with a task that the master does not know.
-    Bring,
+    AddUnknownTask,
     /// Re-registers with different resources.
     Resize,
     Unregister,
@@ -81,7 +81,7 @@ pub(super) enum Deed {
 
 /// An operator action.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Wish {
+pub(super) enum OperatorAction {
     Quota,
     RemoveQuota,
     Weight,
@@ -96,60 +96,64 @@ pub(super) enum Wish {
     Teardown,
 }
 
-const ASKS: [(usize, Ask); 15] = [
-    (90, Ask::Accept),
-    (6, Ask::Decline),
-    (8, Ask::Revive),
-    (2, Ask::Suppress),
-    (4, Ask::Kill),
-    (8, Ask::Acknowledge),
-    (2, Ask::Reconcile),
-    (1, Ask::ReconcileOperations),
-    (5, Ask::Inverse),
-    (1, Ask::ShutDown),
-    (4, Ask::Update),
-    (12, Ask::Subscribe),
-    (2, Ask::FailOver),
-    (2, Ask::Break),
-    (1, Ask::Teardown),
+const FRAMEWORK_ACTIONS: [(usize, FrameworkAction); 15] = [
+    (90, FrameworkAction::Accept),
+    (6, FrameworkAction::Decline),
+    (8, FrameworkAction::Revive),
+    (2, FrameworkAction::Suppress),
+    (4, FrameworkAction::Kill),
+    (8, FrameworkAction::Acknowledge),
+    (2, FrameworkAction::Reconcile),
+    (1, FrameworkAction::ReconcileOperations),
+    (5, FrameworkAction::Inverse),
+    (1, FrameworkAction::ShutDown),
+    (4, FrameworkAction::Update),
+    (12, FrameworkAction::Subscribe),
+    (2, FrameworkAction::FailOver),
+    (2, FrameworkAction::Break),
+    (1, FrameworkAction::Teardown),
 ];
 
-const DEEDS: [(usize, Deed); 9] = [
-    (30, Deed::Report),
-    (3, Deed::ExecutorExit),
-    (2, Deed::Break),
-    (24, Deed::Return),
-    (2, Deed::Deaf),
-    (3, Deed::Forget),
-    (2, Deed::Bring),
-    (2, Deed::Resize),
-    (1, Deed::Unregister),
+const AGENT_ACTIONS: [(usize, AgentAction); 9] = [
+    (30, AgentAction::Report),
+    (3, AgentAction::ExecutorExit),
+    (2, AgentAction::Break),
+    (24, AgentAction::Reconnect),
+    (2, AgentAction::IgnorePings),
+    (3, AgentAction::Reboot),
+    (2, AgentAction::AddUnknownTask),
+    (2, AgentAction::Resize),
+    (1, AgentAction::Unregister),
 ];
 
-const WISHES: [(usize, Wish); 12] = [
-    (8, Wish::Quota),
-    (1, Wish::RemoveQuota),
-    (2, Wish::Weight),
-    (8, Wish::Operate),
-    (4, Wish::Schedule),
-    (2, Wish::Down),
-    (5, Wish::Up),
-    (2, Wish::Drain),
-    (2, Wish::Deactivate),
-    (10, Wish::Reactivate),
-    (1, Wish::Gone),
-    (1, Wish::Teardown),
+const OPERATOR_ACTIONS: [(usize, OperatorAction); 12] = [
+    (8, OperatorAction::Quota),
+    (1, OperatorAction::RemoveQuota),
+    (2, OperatorAction::Weight),
+    (8, OperatorAction::Operate),
+    (4, OperatorAction::Schedule),
+    (2, OperatorAction::Down),
+    (5, OperatorAction::Up),
+    (2, OperatorAction::Drain),
+    (2, OperatorAction::Deactivate),
+    (10, OperatorAction::Reactivate),
+    (1, OperatorAction::Gone),
+    (1, OperatorAction::Teardown),
 ];
 
 impl Step {
-    pub(super) fn draw(chance: &mut Chance) -> Self {
-        let kind = chance.pick(100);
-        let dice = chance.next();
+    pub(super) fn random(rng: &mut Rng) -> Self {
+        let kind = rng.below(100);
+        let seed = rng.next();
         match kind {
-            0..40 => Self::Framework { who: chance.pick(FRAMEWORKS), what: chance.weighted(&ASKS), dice },
-            40..60 => Self::Agent { who: chance.pick(AGENTS), what: chance.weighted(&DEEDS), dice },
-            60..70 => Self::Operator { what: chance.weighted(&WISHES), dice },
-            70..88 => Self::Pass(chance.weighted(&[
+            0..40 => Self::Framework {
+                index: rng.below(FRAMEWORKS),
+                action: rng.weighted(&FRAMEWORK_ACTIONS),
+                seed,
+            },
+            40..60 => Self::Agent { index: rng.below(AGENTS), action: rng.weighted(&AGENT_ACTIONS), seed },
+            60..70 => Self::Operator { action: rng.weighted(&OPERATOR_ACTIONS), seed },
+            70..88 => Self::Advance(rng.weighted(&[
                 (30, 25),
                 (20, 100),
                 (20, 600),
@@ -159,9 +163,9 @@ impl Step {
             ])),
             88..91 => Self::Hold,
             91..95 => Self::Commit,
-            95..97 => Self::CommitFirst(1 + chance.pick(3)),
-            97..99 => Self::Lose { unknown: chance.one_in(2), held: chance.one_in(2) },
-            _ => Self::Elect { unheard: chance.pick(4), same: chance.one_in(3) },
+            95..97 => Self::CommitFirst(1 + rng.below(3)),
+            97..99 => Self::Lose { unknown: rng.one_in(2), held: rng.one_in(2) },
+            _ => Self::Elect { unreported: rng.below(4), same: rng.one_in(3) },
         }
     }
 }

@@ -6,7 +6,7 @@ use tepui_proto::resources::Resources;
 
 use super::account::Consumption;
 use super::agents::Agent;
-use super::chance::Chance;
+use super::chance::Rng;
 use super::frameworks::Framework;
 use super::step::Step;
 use crate::ids::{AgentId, FrameworkId};
@@ -18,7 +18,7 @@ pub(super) const AGENTS: usize = 4;
 pub(super) const FRAMEWORKS: usize = 4;
 
 /// Initial resources of each agent.
-const HAS: [&str; AGENTS] = [
+const AGENT_RESOURCES: [&str; AGENTS] = [
     "cpus:4;mem:1024;disk:500;ports:[1-12]",
     "cpus:3;cpus(a):1;mem:1024;disk:300;ports:[1-4, 8-12]",
     "cpus:2;mem:512;mem(b):256;disk:200",
@@ -27,7 +27,7 @@ const HAS: [&str; AGENTS] = [
 
 /// Resources that a proposal holds until its outcome is known.
 #[derive(Clone, Debug)]
-pub(super) struct Hold {
+pub(super) struct ProposalHold {
     pub(super) agent: AgentId,
     /// Empty for an operator's proposal.
     pub(super) framework: FrameworkId,
@@ -35,12 +35,12 @@ pub(super) struct Hold {
     /// Excludes executors, unless the proposal holds whole offers.
     pub(super) resources: Resources,
     /// Executors of the proposal's launches, and who is charged for each.
-    pub(super) executors: BTreeMap<String, (Resources, Payer)>,
+    pub(super) executors: BTreeMap<String, (Resources, ChargedTo)>,
 }
 
 /// The launch that was charged for an executor when this one was proposed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Payer {
+pub(super) enum ChargedTo {
     /// An earlier launch.
     Other,
     /// This launch.
@@ -56,21 +56,21 @@ pub(super) struct World {
     pub(super) uuids: u64,
     pub(super) tasks: u64,
     /// Number of status updates received so far.
-    pub(super) heard: u64,
+    pub(super) updates_received: u64,
     pub(super) now: usize,
     /// Resources held by pending proposals.
-    pub(super) holds: BTreeMap<ProposalId, Hold>,
+    pub(super) holds: BTreeMap<ProposalId, ProposalHold>,
     /// Proposals of this leadership whose outcome is unknown.
-    pub(super) doubtful: BTreeSet<ProposalId>,
+    pub(super) unknown_outcomes: BTreeSet<ProposalId>,
     /// Quota consumption after the last step.
     pub(super) consumption: Consumption,
     /// Whether this step changed usage outside the allocator: an agent with its tasks, an operator's reservation, or a
     /// new leader with less state.
-    pub(super) came: bool,
+    pub(super) external_usage: bool,
     /// Quotas after the last step.
     pub(super) limits: imbl::OrdMap<std::sync::Arc<str>, std::sync::Arc<QuotaRecord>>,
     /// Coverage counters.
-    pub(super) met: BTreeMap<&'static str, u64>,
+    pub(super) coverage: BTreeMap<&'static str, u64>,
     /// A registry built from the log alone.
     pub(super) replica: Registry,
     pub(super) replayed: usize,
@@ -85,7 +85,7 @@ impl World {
             ..Config::default()
         };
         let mut harness = Harness::with(config);
-        let agents = HAS.iter().map(|text| Agent::new(&mut harness, text)).collect();
+        let agents = AGENT_RESOURCES.iter().map(|text| Agent::new(&mut harness, text)).collect();
         let frameworks = (0..FRAMEWORKS).map(|kind| Framework::new(&mut harness, kind)).collect();
         let mut world = Self {
             harness,
@@ -93,72 +93,76 @@ impl World {
             frameworks,
             uuids: seed << 32,
             tasks: 0,
-            heard: 0,
+            updates_received: 0,
             now: 0,
             holds: BTreeMap::new(),
-            doubtful: BTreeSet::new(),
+            unknown_outcomes: BTreeSet::new(),
             consumption: Consumption::new(),
-            came: true,
+            external_usage: true,
             limits: imbl::OrdMap::new(),
-            met: BTreeMap::new(),
+            coverage: BTreeMap::new(),
             replica: Registry::default(),
             replayed: 0,
         };
-        world.listen();
-        world.judge();
+        world.handle_events();
+        world.check_invariants();
         world
     }
 
-    pub(super) fn take(&mut self, step: &Step) {
+    pub(super) fn run_step(&mut self, step: &Step) {
         self.now += 1;
-        self.came = false;
+        self.external_usage = false;
         match step {
-            Step::Pass(ms) => self.pass(*ms),
-            Step::Framework { who, what, dice } => self.ask(*who, *what, &mut Chance::new(*dice)),
-            Step::Agent { who, what, dice } => self.act(*who, *what, &mut Chance::new(*dice)),
-            Step::Operator { what, dice } => self.wish(*what, &mut Chance::new(*dice)),
+            Step::Advance(ms) => self.advance(*ms),
+            Step::Framework { index, action, seed } => {
+                self.run_framework_action(*index, *action, &mut Rng::new(*seed))
+            }
+            Step::Agent { index, action, seed } => {
+                self.run_agent_action(*index, *action, &mut Rng::new(*seed))
+            }
+            Step::Operator { action, seed } => self.run_operator_action(*action, &mut Rng::new(*seed)),
             Step::Hold => self.harness.hold(),
             Step::Commit => {
-                self.forget_doubts();
+                self.account_for_commit();
                 self.harness.commit();
             }
             Step::CommitFirst(count) => {
                 self.harness.hold();
-                self.came |= self.brings(*count);
+                self.external_usage |= self.adds_external_usage(*count);
                 self.harness.commit_first(*count);
             }
             Step::Lose { unknown, held } => self.lose(*unknown, *held),
-            Step::Elect { unheard, same } => self.elect(*unheard, *same),
+            Step::Elect { unreported, same } => self.elect(*unreported, *same),
         }
-        self.listen();
-        self.settle_holds();
-        self.judge();
+        self.handle_events();
+        self.release_holds();
+        self.check_invariants();
     }
 
     /// Accounts for all pending proposals being committed now.
-    fn forget_doubts(&mut self) {
-        self.came |= self.brings(usize::MAX);
+    fn account_for_commit(&mut self) {
+        self.external_usage |= self.adds_external_usage(usize::MAX);
     }
 
     fn lose(&mut self, unknown: bool, held: bool) {
         let lost: Vec<ProposalId> = self.harness.queue.iter().map(|(proposal, _)| *proposal).collect();
         if unknown {
-            self.doubtful.extend(lost);
+            self.unknown_outcomes.extend(lost);
         }
         self.harness.fail(unknown);
         if !held {
-            self.came |= self.brings(usize::MAX);
+            self.external_usage |= self.adds_external_usage(usize::MAX);
             self.harness.commit();
         }
     }
 
-    fn elect(&mut self, unheard: usize, same: bool) {
-        self.harness.commit_unheard(unheard);
+    fn elect(&mut self, unreported: usize, same: bool) {
+        self.harness.commit_silently(unreported);
         self.holds.clear();
-        self.doubtful.clear();
-        self.came = true;
+        self.unknown_outcomes.clear();
+        self.external_usage = true;
         for agent in &mut self.agents {
-            agent.deaf = false;
+            agent.ignores_pings = false;
         }
         if same {
             self.harness.reelect();
@@ -168,30 +172,30 @@ impl World {
     }
 
     /// Advances time while all clients handle their events.
-    pub(super) fn pass(&mut self, ms: u64) {
+    pub(super) fn advance(&mut self, ms: u64) {
         let mut left = ms;
         while left > 0 {
-            let some = left.min(1_000);
-            self.harness.advance(some);
-            left -= some;
-            self.listen();
+            let slice = left.min(1_000);
+            self.harness.advance(slice);
+            left -= slice;
+            self.handle_events();
         }
         // Fire the timers that are due right now.
         self.harness.advance(0);
     }
 
     /// Lets all agents and frameworks handle their events until none remain.
-    pub(super) fn listen(&mut self) {
+    pub(super) fn handle_events(&mut self) {
         for _ in 0..20 {
             let mut quiet = true;
             for agent in 0..self.agents.len() {
-                while let Some(order) = self.harness.try_order(&self.agents[agent].peer) {
+                while let Some(event) = self.harness.try_agent_event(&self.agents[agent].peer) {
                     quiet = false;
-                    self.obey(agent, order);
+                    self.on_agent_event(agent, event);
                 }
             }
-            for one in 0..self.frameworks.len() {
-                quiet &= !self.hear_all(one);
+            for index in 0..self.frameworks.len() {
+                quiet &= !self.handle_framework_events(index);
             }
             if quiet {
                 return;
